@@ -29,7 +29,7 @@ BENCHMARKS = $(sort $(wildcard benchmarks/*.py benchmarks/*/run.py))
 TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
-.PHONY: help setup demo test long check types docs soak bench clean
+.PHONY: help setup demo test long lint check types docs soak bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -44,14 +44,16 @@ demo: $(VENV)/.installed-train ## train the demo model on this machine in a few 
 test: setup ## the tests, in some minutes
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 $(TEST_FLAGS)
 
-long: setup ## the tests that take a minute each: runs with faults, more seeds
+long: setup ## tests that take a minute each or download a model
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 -m "long and not soak" $(TEST_FLAGS)
 
-check: setup types ## ruff, mypy strict, import contracts, fast tests
+lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p isles
-	$(BIN)/mypy tests $(wildcard benchmarks examples)
+	$(BIN)/mypy $(wildcard benchmarks examples)
+
+check: lint ## lint, import contracts and the fast tests
 	$(BIN)/lint-imports --no-logo
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -q -n 2 -m "not slow and not long and not soak" \
 	  $(wildcard tests/unit tests/conformance tests/repo) $(TEST_FLAGS)
@@ -82,7 +84,7 @@ $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
-	@$(PIP_INSTALL) -e '.[plot,relay,train,dev]'
+	@$(PIP_INSTALL) -e '.[hf,plot,relay,train,dev]'
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/bin/python:

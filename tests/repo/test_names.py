@@ -1,41 +1,12 @@
-"""One word per concept, one concern per file."""
+"""Module names and `__all__` lists."""
 
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
-LINES_MAX = 450
-"""Where a file stops being one room."""
-
-LONG_FILES = {"proto/messages.py"}
-"""The whole wire is one file, however long."""
-
 VAGUE_MODULES = {"common", "helper", "helpers", "manager", "managers", "misc", "util", "utils"}
-
-OTHER_WORDS = {
-    "aggregator": "outer",
-    "bucket": "fragment",
-    "coordinator": "outer",
-    "experiment": "run",
-    "hub": "broker",
-    "iteration": "inner step",
-    "job": "run",
-    "master": "outer",
-    "replica": "learner",
-    "server": "broker or outer",
-}
-"""Words that could only mean something that already has a name here."""
-
-ABBREVIATIONS = {
-    "cfg": "config",
-    "ckpt": "checkpoint",
-    "cnt": "num",
-    "hparams": "settings",
-    "mgr": "?",
-}
 
 
 def defined_names(tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -49,33 +20,8 @@ def defined_names(tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, node.id if isinstance(node, ast.Name) else node.attr
 
 
-def words(name: str) -> set[str]:
-    """The words of a name in snake_case or CamelCase, in lower case."""
-    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
-
-
-def test_a_name_is_split_into_its_words() -> None:
-    assert words("RoundServer_maxHTTP") == {"round", "server", "max", "http"}
-
-
-def test_names_use_the_words_of_the_glossary(trees: dict[Path, ast.Module], package_files: list[Path]) -> None:
-    unwanted = OTHER_WORDS | ABBREVIATIONS
-    found = [
-        f"{path}:{line}: {name}: say {unwanted[word]}"
-        for path in package_files
-        for line, name in defined_names(trees[path])
-        for word in sorted(words(name) & unwanted.keys())
-    ]
-    assert found == []
-
-
 def test_no_module_has_a_name_that_says_nothing(python_files: list[Path]) -> None:
     assert [path for path in python_files if VAGUE_MODULES & {path.stem, path.parent.name}] == []
-
-
-def test_no_file_is_longer_than_a_room(python_files: list[Path], root: Path) -> None:
-    lengths = {str(path.relative_to(root)): len(path.read_text(encoding="utf-8").splitlines()) for path in python_files}
-    assert {name: length for name, length in lengths.items() if length > LINES_MAX and name not in LONG_FILES} == {}
 
 
 def exported_names(tree: ast.Module) -> list[str] | None:

@@ -49,6 +49,7 @@ def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> Non
     assert all(re.fullmatch(r"[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*", pin) for pin in pins)
     extras = project["project"]["optional-dependencies"]
     wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
+    wanted += [line for line in extras["hf"] if requirement_name(line) != "isles"]
     assert {requirement_name(line) for line in wanted} <= {requirement_name(pin) for pin in pins}
 
 

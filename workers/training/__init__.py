@@ -1,0 +1,1 @@
+"""The built-in trainer: worker process, inner step and derived run settings."""
