@@ -66,7 +66,7 @@ def _serve_outer(config: Config, logger: Logger, should_stop: threading.Event) -
 
 def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) -> int:
     check_task(config.section("run", RunSettings).task)
-    from isles.workers.trainer import serve
+    from isles.workers.training.worker import serve
 
     # Every optimizer of torch imports it when it is made, which takes as long as torch itself: it belongs to loading.
     importlib.import_module("torch._dynamo")

@@ -15,7 +15,7 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -54,25 +54,32 @@ class RunSettings(BaseModel):
         default=1, description="of the initial parameters and of the order of the data"
     )
     task: Annotated[str, Field(min_length=1, max_length=256)] = Field(
-        default="gpt", description="what is trained: gpt, or module:function of one's own"
+        default="gpt", description="what is trained: gpt, hf (implied by --model), or a custom module:function"
     )
     tokens: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
         default=None,
-        description=f"budget in merged tokens; {DEFAULT_TOKENS} if neither this nor rounds is given",
+        description=f"budget in merged tokens; without any budget, one epoch for --model and {DEFAULT_TOKENS} otherwise",
     )
     rounds: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
         default=None, description="budget in committed rounds, summed over the fragments, instead of tokens"
     )
+    epochs: Annotated[float, Field(gt=0, le=1_000_000, allow_inf_nan=False)] | None = Field(
+        default=None, description="budget in passes over the training set, instead of tokens"
+    )
+    learners: Annotated[int, Field(ge=1, le=100_000)] = Field(
+        default=4, description="expected number of learners; used only to derive the sync interval of a short run"
+    )
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if self.tokens is not None and self.rounds is not None:
-            raise ValueError("run.tokens and run.rounds are two budgets for one run: give only one of them")
+        given = [name for name in ("tokens", "rounds", "epochs") if getattr(self, name) is not None]
+        if len(given) > 1:
+            raise ValueError(f"run.{given[0]} and run.{given[1]} are two budgets for one run: give only one of them")
         return self
 
     @property
     def budget(self) -> Budget:
-        """What the run record says about its end."""
+        """The budget in tokens or rounds. A budget in epochs needs the data; see `workers.training.run_plan`."""
         if self.rounds is not None:
             return Budget(rounds=self.rounds)
         return Budget(tokens=self.tokens or DEFAULT_TOKENS)
@@ -115,9 +122,9 @@ class Config:
         dumped = self.sections[name].model_dump(mode="json")
         return {key: value for key, value in dumped.items() if f"{name}.{key}" in self.stated}
 
-    def to_toml(self) -> str:
-        """Everything as a settings file that gives the same configuration, each setting explained."""
-        return "\n".join(_section_lines(name, settings) for name, settings in self.sections.items())
+    def to_toml(self, unset: Container[str] = ()) -> str:
+        """Render a commented settings file with the same configuration, leaving out the dotted keys in `unset`."""
+        return "\n".join(_section_lines(name, settings, unset) for name, settings in self.sections.items())
 
 
 def resolve(
@@ -357,12 +364,12 @@ def _sentence(
 # ------------------------------------------------------------------------------------------------------------- writing
 
 
-def _section_lines(name: str, settings: BaseModel) -> str:
+def _section_lines(name: str, settings: BaseModel, unset: Container[str]) -> str:
     fields = type(settings).model_fields
     lines = [f"[{name}]"]
     for key, value in settings.model_dump(mode="json").items():
         text = fields[key].description if key in fields else None
-        if value is None:
+        if value is None or f"{name}.{key}" in unset:
             lines.append(f"# {key} is not set" + (f": {text}" if text else ""))
             continue
         lines += [f"# {text}"] if text else []

@@ -291,7 +291,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:
     """The run record, waiting for the worker that starts the run. Raises UnreachableError after the timeout."""
     clock = SystemClock()
-    deadline = clock.now() + settings.record_timeout_seconds
+    deadline = clock.now() + (settings.record_timeout_seconds or math.inf)
     while clock.now() < deadline and not should_stop():
         seconds, address = settings.join_timeout_seconds, settings.address
         welcome = say_hello(connection, seconds, address=address, should_stop=should_stop)

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from isles.proto.agreement import NotNegative, Positive
+from isles.proto.agreement import BUDGET_MAX, NotNegative, Positive
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.route import RELAY_TIMEOUT_SECONDS, Route
@@ -18,6 +18,8 @@ from isles.proto.timeouts import faults, times_of
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 DeviceName = Literal["auto", "cpu", "cuda", "mps"]
+
+Precision = Literal["auto", "fp32", "bf16", "fp16"]
 
 RANK_VARIABLE: Final = "LOCAL_RANK"
 """Environment variable, also of torchrun: the place of a process among those of its machine, which share its GPUs."""
@@ -74,6 +76,13 @@ class WorkerSettings(_ClientSettings):
     )
     region: Name = Field(default="local", description="name of the place, for status and relays")
     threads: Threads = Field(default=0, description="threads of one tensor operation; 0 = torch decides")
+    precision: Precision = Field(
+        default="auto",
+        description="autocast precision; auto is bf16 (fp16 on older GPUs) for --model on CUDA, and fp32 otherwise",
+    )
+    gradient_accumulation: Annotated[int, Field(ge=1, le=65_536)] = Field(
+        default=1, description="batches per optimizer step"
+    )
     step_seconds: NotNegative = Field(
         default=0.0, description="an inner step takes at least so many seconds, waiting if need be; 0 = full speed"
     )
@@ -121,12 +130,16 @@ class EvaluatorSettings(_ClientSettings):
     quiet_seconds: Positive = Field(
         default=5.0, description="a finished run without a new version for so many seconds is evaluated once more"
     )
+    save_every: Annotated[int, Field(ge=0, le=BUDGET_MAX)] = Field(
+        default=0, description="keep an intermediate model every this many merged tokens; 0 = none"
+    )
+    save_dir: Path = Field(default=Path("models"), description="folder for intermediate models")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(
         default=5, description="how far it steps back for learners on the same machine; 0 = not at all"
     )
     join_timeout_seconds: Positive = Field(default=120.0, description="seconds to wait for the broker before giving up")
-    record_timeout_seconds: Positive = Field(
-        default=3600.0, description="seconds to wait for the first worker, which starts the run, before giving up"
+    record_timeout_seconds: NotNegative = Field(
+        default=0.0, description="seconds to wait for the first worker to start the run; 0 = no limit"
     )
     fetch_timeout_seconds: Positive = Field(
         default=600.0, description="seconds that bringing all fragments may take before it is tried again"

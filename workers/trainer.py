@@ -8,32 +8,21 @@ that fills the run's budget or somebody asks it to stop.
 
 from __future__ import annotations
 
-import hashlib
 import math
-import os
-import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass
-from threading import Event
-from typing import Final, Literal
+from typing import Final
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.agreement import RunRecord, SyncSettings
-from isles.proto.clock import Clock, SystemClock
-from isles.proto.config import Config, RunSettings
-from isles.proto.errors import FencedError, ManifestMismatchError, NonFiniteError, RefusedError, UnreachableError
+from isles.proto.clock import Clock
+from isles.proto.errors import NonFiniteError, UnreachableError
 from isles.proto.logs import Logger
-from isles.workers.claim import Claim, Identity, claim_given, claim_learner
-from isles.workers.device import choose_device
 from isles.workers.learner import Learner
-from isles.workers.record import asking_for_id, make_task, read_run_record, shared_task_settings, statements
 from isles.workers.settings import WorkerSettings
 from isles.workers.task import Batches, Task
+from isles.workers.training.step import InnerStep
 
 SKIPPED_MAX: Final = 100
 """Inner steps in a row with a loss that is not finite before the worker gives up: a burst of bad data is shorter."""
@@ -87,7 +76,7 @@ class Trainer:
         self._sleep = sleep
         self._is_deterministic = is_deterministic
         self._rate_shares = rate_shares
-        self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._inner_step = InnerStep(task, model, optimizer, settings)
         self._skipped_in_a_row = 0
         self._asked_at = -math.inf
         self._logged_at = clock.now()
@@ -121,30 +110,13 @@ class Trainer:
 
     def _take_inner_step(self) -> int:
         """Learns from one batch; returns the tokens it learned from: 0 if their gradient would have done harm."""
-        loss = self._task.loss(self._model, self._batches.next_batch())
-        loss.backward()  # type: ignore[no-untyped-call]
-        norm = self._clip_gradient()
-        loss_value, norm_value = torch.stack((loss.detach().float(), norm.to(loss.device).float())).tolist()
-        is_finite = math.isfinite(loss_value) and math.isfinite(norm_value)
-        if is_finite:
-            self._optimizer.step()
-            self._skipped_in_a_row = 0
-            self._losses.append(loss_value)
-        self._optimizer.zero_grad(set_to_none=True)
-        if not is_finite:
-            self._count_skipped(loss_value, norm_value)
-        return self._task.tokens_per_batch if is_finite else 0
-
-    def _clip_gradient(self) -> torch.Tensor:
-        """Scales the gradient down to the task's largest norm; returns the norm it had, a scalar."""
-        for parameter in self._parameters:
-            if parameter.grad is not None and parameter.grad.is_sparse:
-                parameter.grad = parameter.grad.coalesce()  # a row that was used twice is in it twice
-        gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
-        norm = torch.nn.utils.get_total_norm([one.values() if one.is_sparse else one for one in gradients])
-        if self._task.gradient_norm_max > 0:
-            torch.nn.utils.clip_grads_with_norm_(self._parameters, self._task.gradient_norm_max, norm)
-        return norm
+        result = self._inner_step.run(self._batches)
+        if not result.is_applied:
+            self._count_skipped(result.loss, result.gradient_norm)
+            return 0
+        self._skipped_in_a_row = 0
+        self._losses.append(result.loss)
+        return result.tokens
 
     def _count_skipped(self, loss: float, norm: float) -> None:
         self.num_skipped += 1
@@ -230,178 +202,3 @@ class Trainer:
         end = started + self._settings.step_seconds
         while (left := end - self._clock.now()) > 0 and not self._should_stop():
             self._sleep(min(left, SLICE_SECONDS))
-
-
-# --------------------------------------------------------------------------------------------------------- the process
-
-
-def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
-    """Runs one worker until the run is finished or `should_stop` is set; drains and leaves before; returns 0.
-
-    `config` has the sections worker, run, sync and task. A run that exists already replaces the last three by its
-    record, all but what was stated on purpose, which must agree with it. A run that does not exist yet is started
-    with them.
-
-    Raises ConfigError or UsageError for what a person can mend, RefusedError or FencedError if the broker will not
-    have this worker, UnreachableError if nobody answers in time, NonFiniteError if training diverged.
-    """
-    settings = config.section("worker", WorkerSettings)
-    device = choose_device(settings.device)
-    if settings.threads:
-        torch.set_num_threads(settings.threads)
-    try:
-        with _claim(settings, should_stop) as claim:
-            _Worker(config, settings, logger, should_stop, claim, device).work()
-    except UnreachableError:
-        if not should_stop.is_set():
-            raise
-    return 0
-
-
-def _claim(settings: WorkerSettings, should_stop: Event) -> Claim:
-    """The name of this learner: its own, or with a key one from the broker, or one made from the machine's."""
-    if settings.id or settings.key is None:
-        return claim_learner(settings.id, settings.checkpoint_dir, host=socket.gethostname())
-
-    def ask(incarnation: str) -> AbstractContextManager[Identity]:
-        return asking_for_id(
-            settings.route,
-            settings.region,
-            settings.join_timeout_seconds,
-            incarnation=incarnation,
-            should_stop=should_stop.is_set,
-        )
-
-    return claim_given(settings.checkpoint_dir, ask)
-
-
-_Outcome = Literal["done", "unfinished", "another run"]
-
-
-@dataclass(frozen=True)
-class _Worker:
-    """One process: builds what the run trains, joins, trains, drains."""
-
-    config: Config
-    settings: WorkerSettings
-    logger: Logger
-    should_stop: Event
-    claim: Claim
-    device: torch.device
-
-    def work(self) -> None:
-        """Joins the run, or starts it, and trains to the end; anew if work that it had counted on was rejected."""
-        while self._join_and_train() == "unfinished":
-            pass
-
-    def _join_and_train(self) -> _Outcome:
-        record = self._read_record()
-        if record is not None:
-            return self._train(record)
-        try:
-            outcome = self._train(None)
-        except FencedError:
-            raise
-        except (RefusedError, ManifestMismatchError):
-            outcome = "another run"
-        # Between our look at the record and our joining another worker started the run: its settings count.
-        return self._train(self._read_record()) if outcome == "another run" else outcome
-
-    def _read_record(self) -> RunRecord | None:
-        return read_run_record(
-            self.settings.route,
-            self.settings.join_timeout_seconds,
-            stated=statements(self.config),
-            should_stop=self.should_stop.is_set,
-        )
-
-    def _train(self, record: RunRecord | None) -> _Outcome:
-        """What came of it; another run is one that has another record than the one that we would write."""
-        run = self.config.section("run", RunSettings)
-        sync = self.config.section("sync", SyncSettings) if record is None else record.sync
-        seed = run.seed if record is None else record.seed
-        if sync.is_deterministic:
-            make_deterministic()
-        task = make_task(record, run.task, self.config.sections["task"].model_dump())
-        model = task.build_model(seed).to(self.device)
-        optimizer = task.make_optimizer(model)
-        shares = rate_shares(optimizer)  # a checkpoint puts other rates into it
-        with self._make_learner(record, task, model, optimizer) as learner:
-            found = learner.record
-            if record is None and (found.seed, found.sync, found.task_settings) != (
-                seed,
-                sync,
-                shared_task_settings(task),
-            ):
-                return "another run"
-            torch.manual_seed(learner_seed(seed, self.claim.name, learner.num_steps))
-            trainer = Trainer(
-                learner,
-                task,
-                model,
-                optimizer,
-                task.batches({}, seed),
-                self.settings,
-                name=self.claim.name,
-                logger=self.logger,
-                should_stop=self.should_stop.is_set,
-                clock=SystemClock(),
-                is_deterministic=sync.is_deterministic,
-                rate_shares=shares,
-            )
-            has_enough = trainer.train()
-            if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and has_enough:
-                # A supervisor starts us again, and the checkpoint's work is handed in then.
-                raise UnreachableError(
-                    f"there is work enough to finish the run, but the last of learner {self.claim.name} was not merged "
-                    f"within {self.settings.drain_timeout_seconds:g} s: start this worker again once broker and outer "
-                    "run"
-                )
-            return "unfinished" if has_enough and not learner.is_finished else "done"
-
-    def _make_learner(self, record: RunRecord | None, task: Task, model: nn.Module, optimizer: Optimizer) -> Learner:
-        run = self.config.section("run", RunSettings)
-        return Learner(
-            model,
-            optimizer,
-            broker=self.settings.route,
-            learner=self.claim.name,
-            rejoin=self.claim.rejoin,
-            region=self.settings.region,
-            run=run.id if record is None else record.run,
-            sync=self.config.section("sync", SyncSettings),
-            budget=run.budget,
-            seed=run.seed,
-            task=run.task,
-            task_settings=shared_task_settings(task),
-            corpus_digest=task.corpus_digest,
-            stated=statements(self.config),
-            checkpoint_dir=self.claim.folder,
-            checkpoint_seconds=self.settings.checkpoint_seconds,
-            join_timeout_seconds=self.settings.join_timeout_seconds,
-            drain_timeout_seconds=self.settings.drain_timeout_seconds,
-            should_stop=self.should_stop.is_set,
-            log=self.logger,
-        )
-
-
-def rate_shares(optimizer: Optimizer) -> list[float]:
-    """The learning rate of each group of parameters as a share of the highest one."""
-    rates = [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
-    highest = max(rates)
-    return [rate / highest if highest else 1.0 for rate in rates]
-
-
-def make_deterministic() -> None:
-    """Makes equal inputs give equal bits: deterministic kernels, and one thread, so that sums have one order."""
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    torch.use_deterministic_algorithms(True)
-    torch.set_num_threads(1)
-
-
-def learner_seed(seed: int, name: str, num_steps: int) -> int:
-    """The seed of a learner's own randomness, such as dropout, from so many inner steps on.
-
-    Learners of one run must not drop the same values, nor one that starts again those that it has dropped before.
-    """
-    return int.from_bytes(hashlib.sha256(f"{seed} {name} {num_steps}".encode()).digest()[:8]) >> 1

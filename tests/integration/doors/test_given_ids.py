@@ -20,7 +20,7 @@ from isles.proto.config import Stated, resolve
 from isles.proto.errors import RefusedError
 from isles.proto.logs import SilentLogger
 from isles.workers.claim import IDENTITY_NAME
-from isles.workers.trainer import serve
+from isles.workers.training.worker import serve
 
 if TYPE_CHECKING:
     from tests.integration.doors.conftest import House, Lines

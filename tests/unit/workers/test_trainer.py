@@ -28,7 +28,8 @@ from isles.workers.record import make_task, shared_task_settings, statements
 from isles.workers.schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.task import TaskSettings
-from isles.workers.trainer import SKIPPED_MAX, Trainer, _Worker, learner_seed, rate_shares
+from isles.workers.trainer import SKIPPED_MAX, Trainer
+from isles.workers.training.worker import _Worker, learner_seed, rate_shares
 
 
 class FakeLearner:

@@ -1,0 +1,22 @@
+"""Settings that select and interpret training data. They are part of the `task` section; no tensor library is loaded."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import BaseModel, ConfigDict, Field
+
+Text = Annotated[str, Field(max_length=4096)]
+
+
+class DataSettings(BaseModel):
+    """Where the data is and how its records become examples."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    data: Text = Field(default="", description="training data: a file, folder, glob or Hub dataset name")
+    eval_data: Text = Field(
+        default="", description="validation data; without it the data's validation split is used, or one is held out"
+    )
+    data_revision: Text = Field(default="", description="branch, tag or commit of a Hub dataset")
+    eval_data_revision: Text = Field(default="", description="the same for validation data on the Hub")
