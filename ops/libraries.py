@@ -1,4 +1,4 @@
-"""Libraries that only a machine that trains has: they come with the extra `train`, and a broker needs none of them."""
+"""Turn a missing optional library into an error that names the extra to install."""
 
 from __future__ import annotations
 
@@ -7,26 +7,28 @@ from typing import Final
 
 from isles.proto.errors import UsageError
 
-TRAINING_LIBRARIES: Final = frozenset({"numpy", "safetensors", "torch", "zstandard"})
+EXTRAS: Final = {
+    **dict.fromkeys(("numpy", "safetensors", "torch", "zstandard"), "train"),
+    **dict.fromkeys(("PIL", "datasets", "filelock", "huggingface_hub", "peft", "pyarrow", "transformers"), "hf"),
+}
+"""Import name -> the extra that installs it."""
 
 
 def require(*names: str) -> None:
-    """Raises UsageError if one of these libraries is not installed, without loading any."""
+    """Raise UsageError if one of these libraries is not installed. Imports none of them."""
     for name in names:
         if find_spec(name) is None:
             raise _not_installed(name)
 
 
 def missing_library(error: BaseException) -> UsageError | None:
-    """The sentence about an import that failed because the extra is not installed; None for any other error."""
+    """Return the error to show if `error` is a failed import of an optional library, else None."""
     name = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else ""
-    if name not in TRAINING_LIBRARIES:
-        return None
-    return _not_installed(name)
+    return _not_installed(name) if name in EXTRAS else None
 
 
 def _not_installed(name: str) -> UsageError:
     return UsageError(
-        f"this command needs {name}, which is not installed here: install isles with its extra, as in "
-        "`pip install 'isles[train]'`, or run it where that is"
+        f"this command needs {name}, which is not installed here: run `pip install '.[{EXTRAS[name]}]'` in the isles "
+        "checkout"
     )

@@ -11,6 +11,7 @@ A command ends with one of the exit codes below, and with one sentence on standa
     7    the broker's disk is full
     8    a running broker let go of what was being recomputed
     9    this learner is in quarantine
+    10   out of memory
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ COMMANDS: Final[dict[str, _Entry]] = {
     "outer": _Entry("isles.ops.processes", "Merge contributions into new versions."),
     "worker": _Entry("isles.ops.processes", "Train: one learner."),
     "evaluate": _Entry("isles.ops.processes", "Validate the global parameters while they change."),
+    "data": _Entry("isles.ops.cli.data", "Show how a data set will be read and trained."),
     "keys": _Entry("isles.ops.keys", "Say who may talk to a broker: make, list, change and end keys."),
     "status": _Entry("isles.ops.status", "Show what a broker knows of its run."),
     "doctor": _Entry("isles.ops.doctor", "Examine the way from here to a broker, and say what to mend."),
@@ -56,7 +58,7 @@ COMMANDS: Final[dict[str, _Entry]] = {
     "plan": _Entry("isles.ops.plan.command", "Say what a run takes of links, memory, disk and money."),
     "simulate": _Entry("isles.ops.simulate", "Run the state machines, or a fleet, in a simulated world."),
     "sample": _Entry("isles.ops.sample", "Let trained parameters continue a text."),
-    "export": _Entry("isles.ops.export", "Write the global parameters as a safetensors file."),
+    "export": _Entry("isles.ops.export", "Write the trained model as a folder or a safetensors file."),
 }
 
 

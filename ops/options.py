@@ -25,7 +25,8 @@ from isles.proto.config import (
     variable_name,
 )
 from isles.proto.errors import ConfigError
-from isles.workers.task import BUILT_IN
+from isles.workers.data.settings import DataSettings
+from isles.workers.task import BUILT_IN_TASKS
 
 SOURCES_TEXT: Final = (
     "Each setting can also stand in a TOML file, below [section] as `key = value`, or in a variable "
@@ -35,7 +36,28 @@ SOURCES_TEXT: Final = (
 NUMBER_MAX: Final = 2**53 - 1
 """Of a flag that is no setting: more than anything that is counted, and no more than any reader of it can hold."""
 
+TRAINING_SETTINGS: Final = (
+    "task.model",
+    "task.revision",
+    "task.lora_rank",
+    "task.from_scratch",
+    "task.dtype",
+    "task.gradient_checkpointing",
+    "task.trust_remote_code",
+    "task.private_data",
+    "task.context",
+    "task.batch_size",
+    "task.learning_rate",
+    *(f"task.{name}" for name in DataSettings.model_fields),
+    "run.epochs",
+    "worker.precision",
+    "worker.gradient_accumulation",
+    "evaluator.save_every",
+)
+"""Common training options. Their flag is `--field-name`, without the section."""
+
 SHORT_FLAGS: Final = {
+    **{key: flag_name(key, key.partition(".")[0]) for key in TRAINING_SETTINGS},
     "log.level": "--log-level",
     "log.file": "--log-file",
     "run.task": "--task",
@@ -50,6 +72,14 @@ SHORT_FLAGS: Final = {
 }
 """Settings that have one short flag in every command that takes them."""
 
+FLAG_ALIASES: Final = {
+    "task.context": ("--task.context",),
+    "task.batch_size": ("--task.batch-size",),
+    "task.learning_rate": ("--lr", "--task.learning-rate"),
+    "worker.gradient_accumulation": ("--grad-accum", "--gradient-accumulation-steps"),
+}
+"""Other accepted spellings: flags of earlier releases and of other trainers."""
+
 METAVARS: Final = {"integer": "N", "number": "X", "boolean": "BOOL", "string": "TEXT", "array": "LIST"}
 
 
@@ -63,8 +93,9 @@ class SettingOption(click.Option):
         self.heading = heading
         schema = property_schema(model, name)
         is_switch = schema.get("type") == "boolean"
+        declaration = f"{flag}/--no-{flag.removeprefix('--')}" if is_switch else flag
         super().__init__(
-            [f"{flag}/--no-{flag.removeprefix('--')}" if is_switch else flag, f"{section}__{name}"],
+            [declaration, *FLAG_ALIASES.get(key, ()), f"{section}__{name}"],
             default=None,
             type=None if is_switch else str,
             metavar=None if is_switch else _metavar(schema),
@@ -207,7 +238,7 @@ def load_config(
     run = resolve(
         section_models(has_own_task=True), known=["run"], file=file, environment=os.environ, flags=flags
     ).section("run", RunSettings)
-    models = section_models(has_own_task=run.task != BUILT_IN)
+    models = section_models(has_own_task=run.task not in BUILT_IN_TASKS)
     config = resolve(models, known=known, file=file, environment=os.environ, flags=flags)
     for one in assigned:
         section = one.key.partition(".")[0]

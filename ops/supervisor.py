@@ -98,10 +98,12 @@ class Supervisor:
         clock: Clock,
         signals: Signals,
         faults: FaultSource | None = None,
+        export_flags: Sequence[str] = (),
     ) -> None:
         """`commands` are the children's command lines after `isles`; `state` is kept up to date in the folder.
 
-        `faults` is whoever makes faults happen to the run, to be shown.
+        `faults` is whoever makes faults happen to the run, to be shown. `export_flags` are added to the final
+        `isles export`.
         """
         self._supervision = supervision
         self._commands = commands
@@ -115,6 +117,7 @@ class Supervisor:
         self._clock = clock
         self._signals = signals
         self._faults = faults or NoFaults()
+        self._export_flags = export_flags
         self._running: dict[str, ChildProcess] = {}
         self._conclusion: Conclusion | None = None
         self._has_asked_record = self._is_described = False
@@ -208,6 +211,7 @@ class Supervisor:
                         self._environment,
                         self._clock.now(),
                         is_hurried=self._supervision.status == "failed",
+                        export_flags=self._export_flags,
                     )
                 case End():
                     self._end = instruction

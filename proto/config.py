@@ -272,8 +272,21 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
             variables = [variable_name(f"{s}.{n}") for s, m in models.items() for n in m.model_fields]
             hint = _did_you_mean(variable, variables, "they are named ISLES_<SECTION>__<KEY>, as `--help` lists them")
             raise ConfigError(f"the variable {variable} sets nothing that exists: {hint}")
-        stated.append(Stated(f"{section}.{name}", environment[variable], f"the variable {variable}"))
+        # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
+        if environment[variable] or (section != "task" and _is_free_text(property_schema(model, name))):
+            stated.append(Stated(f"{section}.{name}", environment[variable], f"the variable {variable}"))
     return stated
+
+
+def _is_free_text(schema: Mapping[str, Any]) -> bool:
+    return schema.get("type") == "string" and not _choices(schema)
+
+
+def _choices(schema: Mapping[str, Any]) -> list[Any]:
+    """List the named values of a setting; empty if it is not a choice."""
+    if "const" in schema:
+        return [schema["const"]]
+    return [value for one in schema.get("anyOf", [schema]) for value in one.get("enum", ())]
 
 
 def _takes(model: type[BaseModel], name: str) -> bool:

@@ -94,7 +94,13 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.failed": ("learner", "path", "text"),
     "checkpoint.damaged": ("learner", "path", "text"),
     "learner.drained": ("learner", "steps", "tokens"),
+    # worker, evaluator
+    "device.selected": ("device", "name", "threads"),
+    "gpu.unusable": ("text",),
+    "data.prepared": ("text",),
+    "data.warning": ("text",),
     # evaluator
+    "model.saved": ("path", "tokens"),
     "loss.evaluated": ("value", "versions", "tokens"),
     # up, change
     "run.changed": ("settings_epoch", "changes"),

@@ -5,10 +5,11 @@ Nothing here is agreed between processes: what a run's processes must have in co
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, WithJsonSchema, field_validator, model_validator
 
 from isles.proto.agreement import BUDGET_MAX, NotNegative, Positive
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
@@ -17,7 +18,29 @@ from isles.proto.route import RELAY_TIMEOUT_SECONDS, Route
 from isles.proto.timeouts import faults, times_of
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
-DeviceName = Literal["auto", "cpu", "cuda", "mps"]
+DEVICE_KINDS: Final = ("auto", "cpu", "cuda", "mps")
+
+
+def parse_device(text: str) -> str:
+    """Return the canonical spelling of a device name. Raises ValueError if it is invalid."""
+    name = text.strip().lower()
+    if name not in DEVICE_KINDS and not re.fullmatch(r"cuda:[0-9]{1,3}", name):
+        raise ValueError("unknown device; use 'auto', 'cpu', 'cuda' or 'mps', or a GPU index such as 'cuda:1'")
+    return name
+
+
+DeviceName = Annotated[
+    str,
+    AfterValidator(parse_device),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string", "enum": list(DEVICE_KINDS)},
+                {"type": "string", "title": "cuda:N", "description": "a GPU index such as cuda:1"},
+            ]
+        }
+    ),
+]
 
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
 

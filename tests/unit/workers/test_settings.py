@@ -65,9 +65,12 @@ def test_the_processes_of_a_machine_take_its_gpus_in_turn(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
+    current: list[int] = []
+    monkeypatch.setattr(torch.cuda, "set_device", current.append)
     monkeypatch.setenv(RANK_VARIABLE, rank)
     for name in ("auto", "cuda"):
         assert choose_device(name) == torch.device("cuda", index)
+    assert current == [index, index]
 
 
 def test_a_device_that_this_machine_lacks_is_refused_with_those_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
