@@ -223,7 +223,7 @@ def take_shards(state: State, session: Session, arrival: MessageArrived, message
     """SHARDS: takes data shards back and lends others; nothing to who has left, since nobody would ever free it."""
     if session.has_left:
         return reply(arrival, ShardsLeased(shards={}))
-    held = state.membership.lease_shards(session.id, message.num_wanted, message.returned)
+    held = state.membership.lease_shards(session.id, message.num_wanted, message.returned, message.num_shards)
     said = log("info", "shards.leased", learner=session.id, num_shards=len(held))
     return [*reply(arrival, ShardsLeased(shards=held)), said]
 

@@ -37,7 +37,7 @@ class RoutingSettings(BaseModel):
         default=8, description="how old a checkpoint has to be before what is older than it is deleted, in versions"
     )
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
-        default=1024, description="data shards that are leased to learners"
+        default=1024, description="data shards to lease to learners that do not state their data set's shard count"
     )
     chunk_bytes: Annotated[int, Field(ge=4096, le=16 << 20)] = Field(
         default=2 << 20, description="payload of one chunk, in bytes"

@@ -81,7 +81,7 @@ class Membership:
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
         self._index = index
         self._lease_seconds = lease_seconds
-        self._num_shards = num_shards
+        self._num_shards = self._num_shards_created = num_shards
         index.create_shards(num_shards)
         self._learners = {stored.learner: _restore(index, stored, now) for stored in index.learners_awake()}
 
@@ -332,8 +332,17 @@ class Membership:
         """The data shards that a learner holds, with their cursors."""
         return self._index.shards_of(learner)
 
-    def lease_shards(self, learner: str, num_wanted: int, returned: dict[int, int]) -> dict[int, int]:
-        """Takes back some shards, then lends free ones, those with the least data taken first, up to `num_wanted`."""
+    def lease_shards(
+        self, learner: str, num_wanted: int, returned: dict[int, int], num_shards: int = 0
+    ) -> dict[int, int]:
+        """Take back `returned`, then lease free shards, lowest cursor first, until the learner holds `num_wanted`.
+
+        `num_shards` is the shard count of the learner's data set; 0 means the broker's setting.
+        """
+        num_shards = num_shards or self._num_shards
+        if num_shards > self._num_shards_created:
+            self._index.create_shards(num_shards)
+            self._num_shards_created = num_shards
         self._wake(learner).has_lost_shards = False
         held = self._index.shards_of(learner)
         given_back = {shard: cursor for shard, cursor in returned.items() if shard in held}
@@ -341,7 +350,7 @@ class Membership:
         self._index.put_shard_holder(given_back, "")
         num_missing = num_wanted - (len(held) - len(given_back))
         if num_missing > 0:
-            self._index.put_shard_holder(self._index.free_shards(num_missing, self._num_shards), learner)
+            self._index.put_shard_holder(self._index.free_shards(num_missing, num_shards), learner)
         return self._index.shards_of(learner)
 
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:

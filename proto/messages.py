@@ -806,6 +806,8 @@ class Shards(Message):
     tag = 50
     num_wanted: Annotated[int, Field(ge=0, le=SHARDS_MAX)]
     returned: Cursor = {}
+    num_shards: Annotated[int, Field(ge=0, le=SHARDS_MAX)] = 0
+    """Number of shards that the data set has; 0 = the broker's `num_shards` setting."""
 
 
 class ShardsLeased(Message):

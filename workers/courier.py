@@ -120,7 +120,7 @@ class Courier:
         self._versions = VersionBuilder(
             connection, flat.num_values, log, accounts.held, own=flat.gather, work=self._work
         )
-        self._num_shards_wanted = 0
+        self._num_shards_wanted = self._num_shards = 0
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}
@@ -207,7 +207,7 @@ class Courier:
                 case Want():
                     self._versions.want(order.fragment)
                 case RequestShards():
-                    self._num_shards_wanted = order.num_wanted
+                    self._num_shards_wanted, self._num_shards = order.num_wanted, order.num_shards
                     self._returning.update(order.returned)
                     self._ask_shards()
                 case SayGoodbye():
@@ -357,7 +357,9 @@ class Courier:
     def _ask_shards(self) -> None:
         """One question at a time, with everything that is to be returned: they must not pile up without a broker."""
         self._connection.client.forget(lambda ask: isinstance(ask, Shards))
-        self._connection.ask(Shards(num_wanted=self._num_shards_wanted, returned=dict(self._returning)))
+        self._connection.ask(
+            Shards(num_wanted=self._num_shards_wanted, returned=dict(self._returning), num_shards=self._num_shards)
+        )
 
     def _take_shards(self, shards: Mapping[int, int]) -> None:
         self.shards = dict(shards)

@@ -28,6 +28,8 @@ class RequestShards:
 
     num_wanted: int
     returned: dict[int, int]
+    num_shards: int = 0
+    """Shard count of the data set; 0 = the broker's setting."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -270,12 +270,18 @@ class Learner:
         if self._writer is not None:
             self._writer.wait()
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int] | None = None) -> None:
-        """Asks for so many data shards in all, and gives some back with their cursors; `shards` changes later."""
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int] | None = None, *, total: int = 0) -> None:
+        """Ask the broker for data shards. Returns at once; `shards` changes when the answer arrives.
+
+        Args:
+            num_wanted: Number of shards to hold afterwards.
+            returned: Shards to give back, with their cursors.
+            total: Number of shards that the data set has; 0 means the broker's `num_shards` setting.
+        """
         joined = self._joined
         for shard in returned or ():
             joined.session.cursor.pop(shard, None)
-        joined.courier.submit(RequestShards(num_wanted, dict(returned or {})))
+        joined.courier.submit(RequestShards(num_wanted, dict(returned or {}), total))
 
     def finish_copies(self) -> None:
         """Returns when the parameters may be changed; `optimizer.step` does this by itself.

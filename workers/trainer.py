@@ -56,6 +56,8 @@ class Trainer:
         sleep: Callable[[float], None] = time.sleep,
         is_deterministic: bool = False,
         rate_shares: Sequence[float],
+        epochs: float | None = None,
+        is_private: bool = False,
     ) -> None:
         """`batches` may still be without shards; `is_deterministic` makes the steps at which they change repeatable.
 
@@ -76,6 +78,8 @@ class Trainer:
         self._sleep = sleep
         self._is_deterministic = is_deterministic
         self._rate_shares = rate_shares
+        self._epochs = epochs
+        self._is_private = is_private
         self._inner_step = InnerStep(task, model, optimizer, settings)
         self._skipped_in_a_row = 0
         self._asked_at = -math.inf

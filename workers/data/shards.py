@@ -112,6 +112,13 @@ class ShardReader:
         kept = [shard for shard in self._turns if shard in leased]
         self._turns = deque(kept + [shard for shard in self._cursors if shard not in held])
 
+    def seek(self, num_batches: int) -> None:
+        """Hold every shard, as a single reader would after `num_batches`. For private data, which has no leases."""
+        cursor, turn = divmod(num_batches * self._batch_size, self._plan.num_shards)
+        self.replace({})
+        self.replace({shard: cursor + (shard < turn) for shard in range(self._plan.num_shards)})
+        self._turns.rotate(-turn)
+
     def finished_shards(self) -> dict[int, int]:
         """Those read to the end of a pass since they were leased, with their cursors: to be returned for others."""
         return {shard: self._cursors[shard] for shard in self._cursors if self._pass(shard) > self._first_passes[shard]}
