@@ -25,6 +25,12 @@ def isles_command(*arguments: str) -> list[str]:
     return [sys.executable, "-P", "-c", program, "isles", *arguments]
 
 
+def threads_per_process(num_processes: int) -> int:
+    """Divide the cores that this process may use (its CPU affinity) between processes."""
+    num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(1, num_cores // num_processes)
+
+
 def child_environment(num_computing: int, base: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment of a child: settings travel in a file, and cores are shared by those that compute.
 
@@ -32,10 +38,9 @@ def child_environment(num_computing: int, base: Mapping[str, str] | None = None)
     """
     environment = dict(os.environ if base is None else base)
     environment = {key: value for key, value in environment.items() if not key.startswith(VARIABLE_PREFIX)}
-    num_cores = os.cpu_count() or 1
     if num_computing > 1:
         for variable in THREAD_VARIABLES:
-            environment.setdefault(variable, str(max(1, num_cores // num_computing)))
+            environment.setdefault(variable, str(threads_per_process(num_computing)))
     return environment
 
 

@@ -74,6 +74,8 @@ class View:
     num_warned: int = 0
     faults: FaultsShown | None = None
     """What is done to the run on purpose, if anything is."""
+    devices: Mapping[str, str] = field(default_factory=dict)
+    """Process -> the device that it computes on."""
 
     def warn(self, now: float, warned: Warned) -> None:
         """Remembers what a child complained about."""
@@ -125,8 +127,12 @@ class LineDisplay:
         self._printed_at: float | None = None
         self._last_event: tuple[float, str] | None = None
         self._num_warned = 0
+        self._devices: dict[str, str] = {}
 
     def update(self, view: View, now: float) -> None:
+        for child, device in sorted(view.devices.items() - self._devices.items()):
+            self._devices[child] = device
+            self._print(now - view.started_at, f"{child} uses {device}")
         for event in self._new_events(view):
             self._print(event[0], event[1])
         if self._printed_at is None or now - self._printed_at >= LINE_SECONDS:
@@ -228,6 +234,9 @@ def _loss_text(view: View) -> str:
 def render(view: View, now: float) -> RenderableType:
     """The whole screen."""
     parts: list[RenderableType] = [_title(view, now), Text()]
+    if view.devices:
+        devices = ", ".join(sorted(set(view.devices.values())))
+        parts.append(Text.assemble(("device  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
     if view.status is not None and view.status.run:
         parts += [_figures(view, view.status), Text()]
     parts += [_process_table(view, now)]

@@ -1,4 +1,4 @@
-"""Reads along in the logs of some processes for what somebody should see: warnings and errors."""
+"""Reads along in the logs of some processes for what somebody should see: warnings, errors and the devices in use."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.ops.logbook import Line, parse
+from isles.ops.wording import counted
 
 READ_BYTES_MAX: Final = 1 << 20
 """Of one log at one look: more than a process says in the second between two looks, unless it is in trouble."""
@@ -41,12 +42,21 @@ class LogWatch:
     def __init__(self, logs: Mapping[str, Path]) -> None:
         """`logs` are the files by the name of their process; what stands in them now is not looked at."""
         self._places = {child: _Place(path) for child, path in logs.items()}
+        self.devices: dict[str, str] = {}
+        """Process -> the device that it last reported."""
         for place in self._places.values():
             _, place.inode, place.offset = _state(place.path)
 
     def poll(self) -> list[Warned]:
         """Warnings and errors since the last call, process by process."""
-        return [warned for child, place in self._places.items() for warned in _read(child, place)]
+        warnings = []
+        for child, place in self._places.items():
+            for line in _read(place):
+                if line["event"] == "device.selected":
+                    self.devices[child] = _device_text(line)
+                elif (warned := _warned(child, line)) is not None:
+                    warnings.append(warned)
+        return warnings
 
 
 def _state(path: Path) -> tuple[bool, int, int]:
@@ -58,7 +68,7 @@ def _state(path: Path) -> tuple[bool, int, int]:
     return True, found.st_ino, found.st_size
 
 
-def _read(child: str, place: _Place) -> list[Warned]:
+def _read(place: _Place) -> list[Line]:
     exists, inode, size = _state(place.path)
     if not exists:
         return []
@@ -75,11 +85,18 @@ def _read(child: str, place: _Place) -> list[Warned]:
     whole = data.rfind(b"\n") + 1
     # A line that is still being written is read when it is whole; one longer than a look is none of ours.
     place.offset += whole or (len(data) if len(data) == READ_BYTES_MAX else 0)
-    return [warned for line in data[:whole].splitlines() if (warned := _warned(child, line)) is not None]
+    return [line for text in data[:whole].splitlines() if (line := parse(text)) is not None]
 
 
-def _warned(child: str, data: bytes) -> Warned | None:
-    line = parse(data) or {}
+def _device_text(line: Line) -> str:
+    device, threads = line.get("device"), line.get("threads")
+    detail = counted(threads, "thread") if device == "cpu" and isinstance(threads, int) else line.get("name")
+    return f"{device} ({detail})"
+
+
+def _warned(child: str, line: Line) -> Warned | None:
+    if line["event"] == "data.warning":  # `isles up` prints these before it starts any process
+        return None
     level = line.get("level")
     return Warned(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
 

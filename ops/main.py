@@ -25,6 +25,8 @@ from typing import Final, NamedTuple
 
 import click
 
+from isles.ops.cli.spellings import add_spellings
+
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 EXIT_MISTAKE: Final = 70
@@ -73,7 +75,7 @@ class Commands(click.Group):
         if entry is None:
             return None
         build: Callable[[str], click.Command] = importlib.import_module(entry.module).build
-        return build(cmd_name)
+        return add_spellings(build(cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -20,6 +20,7 @@ from isles.proto.config import (
     allowed_values,
     flag_name,
     from_assignment,
+    parse_count,
     property_schema,
     resolve,
     variable_name,
@@ -136,11 +137,8 @@ class Number(click.ParamType[int]):
         self._most = most
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        try:
-            number = int(value)
-        except ValueError:
-            number = self._least - 1
-        if number < self._least:
+        number = parse_count(str(value))
+        if number is None or number < self._least:
             self.fail(f"{value!r:.80} is no whole number of at least {self._least}", param, ctx)
         if number > self._most:
             self.fail(f"{value!r:.80} is more than {self._most}", param, ctx)

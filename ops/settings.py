@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
 from isles.proto.agreement import NotNegative
 from isles.proto.config import FreeSettings
@@ -33,6 +33,20 @@ SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "log": ("isles.ops.settings", "LogSettings"),
 }
 """Every section and the model that its component owns; none of these modules needs a tensor library."""
+
+WorkerCounts = Annotated[
+    str,
+    Field(max_length=4096),
+    BeforeValidator(str),  # `workers = 4` in a TOML file
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "integer", "title": "N", "description": "a number of workers"},
+                {"type": "string", "title": "REGION=N,...", "description": "a number per region such as us=2,eu=2"},
+            ]
+        }
+    ),
+]
 
 
 class LogSettings(BaseModel):
@@ -66,8 +80,8 @@ class UpSettings(BaseModel):
     run_dir: Path = Field(
         default=Path("runs/demo"), description="folder of the run: settings, logs, store, parameters, summary"
     )
-    workers: Annotated[str, Field(max_length=4096)] = Field(
-        default="us=2,eu=2", description="regions and how many workers each has, as region=count,region=count"
+    workers: WorkerCounts = Field(
+        default="us=2,eu=2", description="number of workers, in total (4) or per region (us=2,eu=2)"
     )
     outers: Annotated[int, Field(ge=1, le=OUTERS_MAX)] = Field(
         default=1, description="outers: one merges, the others stand by and take over within its lease"
@@ -120,13 +134,13 @@ class UpSettings(BaseModel):
 
 
 def parse_workers(text: str) -> dict[str, int]:
-    """Region -> number of workers. Raises ValueError that says how to write it."""
+    """Parse `us=2,eu=2` into workers per region; a bare number means the region `local`. Raises ValueError."""
     counts: dict[str, int] = {}
-    for part in text.split(","):
+    for part in [f"local={text}"] if text.strip().isdecimal() else text.lower().split(","):
         match = re.fullmatch(r"\s*([^=\s]+)\s*=\s*(\d{1,6})\s*", part)
         if match is None or not is_name(match[1]) or len(match[1]) > 48:
             raise ValueError(
-                f"up.workers = {text!r:.200}: write it as region=count,region=count, for example us=2,eu=2"
+                f"up.workers = {text!r:.200}: write it as region=count,region=count (us=2,eu=2) or as a number"
             )
         if match[1] in counts:
             raise ValueError(f"up.workers = {text!r:.200} names the region {match[1]} twice: add the counts up")

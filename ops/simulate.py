@@ -90,6 +90,7 @@ def _faults_command() -> click.Command:
             ),
             click.Option(
                 ["--without"],
+                type=str.lower,
                 metavar="RULE",
                 default="",
                 help="Do without one rule of the system, to see that it is needed; an unknown one lists them all.",

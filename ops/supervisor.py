@@ -51,6 +51,12 @@ LOG_SECONDS: Final = 1.0
 PHASES: Final = {"finished": "finishing", "interrupted": "draining", "failed": "stopping"}
 
 
+def local_rank(child: str, commands: Mapping[str, Sequence[str]]) -> int:
+    """Number the workers from 0. Other processes come next, so that the evaluator gets a spare GPU if there is one."""
+    workers = [name for name, arguments in commands.items() if arguments[0] == "worker"]
+    return workers.index(child) if child in workers else len(workers)
+
+
 class Signals:
     """Counts SIGINT and SIGTERM while it is entered; those that nobody takes any more do no harm."""
 
@@ -217,8 +223,8 @@ class Supervisor:
                     self._end = instruction
 
     def _start(self, child: str) -> None:
-        output, rank = self._folder.errors(child), list(self._commands).index(child)
-        environment = {**self._environment, RANK_VARIABLE: str(rank)}
+        output = self._folder.errors(child)
+        environment = {**self._environment, RANK_VARIABLE: str(local_rank(child, self._commands))}
         process = ChildProcess(self._commands[child], output=output, environment=environment)
         self._running[child] = process
         self._logger.info("child.started", child=child, pid=process.pid)
@@ -298,6 +304,7 @@ class Supervisor:
         view, status = self._view, self._watch.status
         for text in self._faults.news():
             view.note(self._clock.now(), text)
+        view.devices = self._logs.devices
         view.faults = self._faults.shown()
         view.status, view.status_at, view.curve = status, self._watch.status_at, self._watch.curve
         view.unix = self._clock.unix()

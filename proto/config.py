@@ -17,6 +17,7 @@ import re
 import tomllib
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Final, Self, TypeVar
@@ -40,7 +41,9 @@ DEFAULT_RUN: Final = "main"
 """Name of a run to which nobody gave one."""
 DEFAULT_TOKENS: Final = 1_600_000
 """Budget of a run to which nobody gave one."""
+COUNT_SUFFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
+_COUNT: Final = re.compile(r"([+-]?[0-9]{1,30}(?:\.[0-9]{1,30})?(?:e[+-]?[0-9]{1,2})?) *([kmbgt]?)")
 _Section = TypeVar("_Section", bound=BaseModel)
 
 
@@ -58,7 +61,7 @@ class RunSettings(BaseModel):
     )
     tokens: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
         default=None,
-        description=f"budget in merged tokens; without any budget, one epoch for --model and {DEFAULT_TOKENS} otherwise",
+        description=f"budget in merged tokens; with no budget, one epoch for --model and {DEFAULT_TOKENS} otherwise",
     )
     rounds: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
         default=None, description="budget in committed rounds, summed over the fragments, instead of tokens"
@@ -166,6 +169,15 @@ def from_assignment(text: str) -> Stated:
     return Stated(key.replace("-", "_"), value.strip(), f"--set {text}")
 
 
+def parse_count(text: str) -> int | None:
+    """Parse a whole number such as `4096`, `1e6`, `10M` or `1.5B` exactly. Return None for anything else."""
+    match = _COUNT.fullmatch(text.strip().lower().replace("_", ""))
+    if match is None:
+        return None
+    count = Fraction(match[1]) * COUNT_SUFFIXES[match[2]]
+    return int(count) if count.denominator == 1 else None
+
+
 def variable_name(key: str) -> str:
     """The environment variable of a dotted key."""
     return VARIABLE_PREFIX + key.replace(".", "__").upper()
@@ -195,8 +207,8 @@ def allowed_values(model: type[BaseModel], name: str) -> str:
     """What a setting may be, in words: `a whole number from 1 to 4096`."""
     schema = property_schema(model, name)
     if families := [choice for choice in schema.get("anyOf", []) if "title" in choice]:  # names, and families of names
-        names = [str(value) for choice in schema["anyOf"] for value in choice.get("enum", [])]
-        return "one of " + ", ".join(names) + "".join(f", or {choice['description']}" for choice in families)
+        names = ["one of " + ", ".join(_choices(schema))] if _choices(schema) else []
+        return ", or ".join([*names, *(choice["description"] for choice in families)])
     if "enum" in schema:
         return "one of " + ", ".join(str(value) for value in schema["enum"])
     if "const" in schema:
@@ -273,13 +285,13 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
             hint = _did_you_mean(variable, variables, "they are named ISLES_<SECTION>__<KEY>, as `--help` lists them")
             raise ConfigError(f"the variable {variable} sets nothing that exists: {hint}")
         # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
-        if environment[variable] or (section != "task" and _is_free_text(property_schema(model, name))):
+        if environment[variable] or (section != "task" and _may_be_empty(property_schema(model, name))):
             stated.append(Stated(f"{section}.{name}", environment[variable], f"the variable {variable}"))
     return stated
 
 
-def _is_free_text(schema: Mapping[str, Any]) -> bool:
-    return schema.get("type") == "string" and not _choices(schema)
+def _may_be_empty(schema: Mapping[str, Any]) -> bool:
+    return schema.get("type") == "string" and not schema.get("minLength") and not _choices(schema)
 
 
 def _choices(schema: Mapping[str, Any]) -> list[Any]:
@@ -317,12 +329,30 @@ def _build(name: str, model: type[BaseModel], stated: Mapping[str, Stated]) -> B
     for field, one in mine.items():
         _check_type(one, model, field)
     is_free = model.model_config.get("extra") == "allow"
-    values = {field: _scalar(one) if is_free else one.value for field, one in mine.items()}
+    values = {field: _scalar(one) if is_free else _normalise(one.value, model, field) for field, one in mine.items()}
     try:
         return model.model_validate(values)
     except ValidationError as error:
         fault = error.errors(include_url=False)[0]
         raise ConfigError(_sentence(name, model, fault["loc"], fault["msg"], mine)) from error
+
+
+def _normalise(value: Any, model: type[BaseModel], field: str) -> Any:
+    """Convert other spellings of a value to the one that the model takes. Invalid values are left to validation."""
+    if not isinstance(value, str):
+        return value
+    schema = property_schema(model, field)
+    if schema.get("type") == "integer":
+        is_ambiguous = "bytes" in field and value.strip().lower().endswith("b")  # 512B: bytes or billions?
+        count = None if is_ambiguous else parse_count(value)
+        return value if count is None else count
+    if _choices(schema) or field == "region":
+        return value.lower()
+    if schema.get("pattern", "").startswith("^tcp://") and "://" not in value:
+        return f"tcp://{value}"
+    if model is RunSettings and field == "task" and value.isalpha():  # a built-in task, not module:function
+        return value.lower()
+    return value
 
 
 def _scalar(one: Stated) -> Any:
@@ -344,7 +374,7 @@ def _check_type(one: Stated, model: type[BaseModel], field: str) -> None:
     value = one.value
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     is_right = {
-        "integer": is_number,
+        "integer": is_number or (isinstance(value, str) and not value.isdecimal()),  # "10M" needs its quotes
         "number": is_number,
         "boolean": isinstance(value, bool),
         "string": isinstance(value, str),

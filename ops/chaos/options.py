@@ -78,7 +78,7 @@ def read_plan(text: str, options: Mapping[str, Any], roster: Roster, kinds: Sequ
     UsageError for a file that cannot be read.
     """
     given = {name.removeprefix("chaos_"): value for name, value in options.items() if value is not None}
-    if text != RANDOM:
+    if text.lower() != RANDOM:
         unused = sorted(given.keys() - {"seed"})
         if unused:
             raise ConfigError(f"{unused[0]} belongs to a random plan: the plan {text} says itself what happens when")
@@ -91,7 +91,7 @@ def read_plan(text: str, options: Mapping[str, Any], roster: Roster, kinds: Sequ
         if name in given:
             wanted[key] = given[name]
     if "kinds" in given:
-        wanted["kinds"] = parse_kinds(given["kinds"])
+        wanted["kinds"] = parse_kinds(given["kinds"].lower())
     if "processes" in given:
         named = tuple(name.strip() for name in given["processes"].split(",") if name.strip())
         roster.check_names(named, "a random plan: processes")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,7 +14,7 @@ import click
 from isles.ops.goodput.published import CHIPS, LEARNERS
 from isles.ops.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenario, System
 from isles.ops.options import SettingOption, settings_command
-from isles.proto.config import Stated, resolve
+from isles.proto.config import Stated, parse_count, resolve
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 SECTION: Final = "goodput"
 """What its settings are called in sentences; they stand in no file."""
 SYSTEMS: Final[tuple[System, ...]] = ("data-parallel", "elastic", "decoupled")
-UNITS: Final = {"": 1, "k": 1_000, "m": 1_000_000}
 EVENTS_CHIPS_MAX: Final = 200_000
 """Of a fleet that is simulated event by event: a month of it has 16,000 failures, and a round each second."""
 
@@ -119,11 +117,8 @@ class Counts(click.ParamType[tuple[int, ...]]):
         return tuple(dict.fromkeys(count for count in counts if count is not None))
 
     def _count(self, text: str) -> int | None:
-        match = re.fullmatch(r"\s*(\d{1,12}(?:\.\d{1,6})?)\s*([kM]?)\s*", text)
-        if match is None:
-            return None
-        count = float(match[1]) * UNITS[match[2].lower()]
-        return int(count) if count == int(count) and 1 <= count <= self._count_max else None
+        count = parse_count(text)
+        return count if count is not None and 1 <= count <= self._count_max else None
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -11,12 +10,11 @@ import click
 
 from isles.ops.options import SettingOption, settings_command
 from isles.ops.plan.settings import PlanSettings
-from isles.proto.config import Stated, resolve
+from isles.proto.config import Stated, parse_count, resolve
 from isles.proto.errors import UsageError
 
 SECTION: Final = "plan"
 """What its settings are called in sentences; they stand in no file."""
-SIZES: Final = {"": 1, "k": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
     "The model and its sites": (
@@ -85,7 +83,7 @@ def _run(stated: Sequence[Stated], parameters: str | None, is_json: bool, plot: 
 
 def parse_size(text: str) -> int:
     """`5B`, `350M` or `123456` as a number. Raises UsageError that says how to write it."""
-    match = re.fullmatch(r"\s*(\d{1,15}(?:\.\d{1,9})?)\s*([kMBGT]?)\s*", text)
-    if match is None:
+    size = parse_count(text)
+    if size is None:
         raise UsageError(f"--parameters {text:.40}: write it as 350M, 5B, 1.3T or a whole number")
-    return round(float(match[1]) * SIZES[match[2]])
+    return size

@@ -1,6 +1,7 @@
 """Where a broker listens: one host and three ports.
 
 `tcp://HOST:PORT` means control on PORT, bulk on PORT + 1, events on PORT + 2; `tcp://HOST:A,B,C` names all three.
+The scheme is optional.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from isles.proto.errors import ConfigError
 if TYPE_CHECKING:
     from isles.proto.messages import Channel
 
-_PATTERN: Final = re.compile(r"^tcp://(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<ports>\d+(?:,\d+,\d+)?)$")
+_PATTERN: Final = re.compile(r"^(?i:tcp://)?(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<ports>\d+(?:,\d+,\d+)?)$")
 PORT_MAX: Final = 65_535
 DEFAULT_BROKER: Final = "tcp://127.0.0.1:7700"
 """Where a broker listens, and everybody looks for one, unless told otherwise."""

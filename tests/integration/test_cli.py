@@ -94,7 +94,7 @@ def test_the_help_of_a_command_explains_every_setting(
     for section in (own, *others):
         for name, field in section_models()[section].model_fields.items() if section in section_models() else ():
             flag = SHORT_FLAGS.get(f"{section}.{name}") or flag_name(f"{section}.{name}", own)
-            assert f" {flag} " in text, flag
+            assert f" {flag} " in text or f" {flag}, " in text, flag
             assert field.description
             assert field.description[1:30] in text
 

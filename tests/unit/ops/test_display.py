@@ -334,3 +334,13 @@ def test_the_time_of_earlier_starts_is_told_as_such() -> None:
 def test_a_run_that_never_began_has_a_headline_only() -> None:
     summary = summarise(None, Curve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={}, **TRAINED)
     assert text_of(render_summary(summary)).split() == ["Failed", "after", "1.0", "s:", "no", "broker."]
+
+
+def test_both_displays_show_the_device(view):
+    view.devices = {"us-0": "cpu (2 threads)", "us-1": "cpu (2 threads)"}
+    assert line_of(text_of(render(view, 50.0)), "device") == "device  cpu (2 threads)"
+    console = Console(file=io.StringIO(), width=200)
+    display = LineDisplay(console)
+    display.update(view, 50.0)
+    display.update(view, 51.0)
+    assert console.file.getvalue().count("us-0 uses cpu (2 threads)") == 1

@@ -92,3 +92,11 @@ def test_a_long_text_is_one_shortened_line(log: Path) -> None:
     assert len(text) == CHARACTERS_MAX
     assert text.startswith("process.failed: no room no room")
     assert text.endswith("…")
+
+
+def test_devices_are_collected_and_data_warnings_are_not_repeated(log):
+    watch = LogWatch({"us-0": log})
+    say(log, level="info", event="device.selected", device="cuda:1", name="A100", threads=4)
+    say(log, level="warning", event="data.warning", text="skipped 2 rows")
+    assert watch.poll() == []
+    assert watch.devices == {"us-0": "cuda:1 (A100)"}

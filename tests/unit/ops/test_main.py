@@ -75,7 +75,7 @@ def test_a_machine_without_what_training_needs_says_so(
 ) -> None:
     assert run_raising(ModuleNotFoundError(f"No module named {name!r}", name=name)) == 2
     (sentence,) = capsys.readouterr().err.splitlines()
-    assert f"needs {name.partition('.')[0]}, which is not installed here: install isles with its extra" in sentence
+    assert f"needs {name.partition('.')[0]}, which is not installed here: run `pip install '.[train]'`" in sentence
 
 
 def test_a_module_of_isles_that_is_missing_is_a_mistake_of_isles(run_raising: Callable[[BaseException], int]) -> None:

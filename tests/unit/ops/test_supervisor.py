@@ -160,7 +160,8 @@ def test_each_child_is_told_its_place_on_the_machine_by_which_it_takes_a_gpu(
         return SimpleNamespace(pid=1)
 
     monkeypatch.setattr("isles.ops.supervisor.ChildProcess", begin)
-    house.supervisor._commands = {"us-0": [], "us-1": [], "eu-0": []}
-    for child in ("eu-0", "us-0", "us-1", "eu-0"):
+    house.supervisor._commands = {"broker": ["broker"], "evaluator": ["evaluate"]}
+    house.supervisor._commands |= {name: ["worker"] for name in ("us-0", "us-1", "eu-0")}
+    for child in ("eu-0", "us-0", "us-1", "eu-0", "evaluator"):
         house.supervisor._start(child)
-    assert told == ["2", "0", "1", "2"]
+    assert told == ["2", "0", "1", "2", "3"]

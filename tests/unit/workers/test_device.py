@@ -1,0 +1,47 @@
+"""GPU selection and device events, with a mocked CUDA runtime."""
+
+import pytest
+import torch
+
+from isles.proto.errors import ConfigError
+from isles.proto.logs import ListLogger
+from isles.workers.device import choose_device, log_device
+
+
+@pytest.fixture
+def current(monkeypatch):
+    """Pretend to have four GPUs, and record which ones are made current."""
+    indices = []
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
+    monkeypatch.setattr(torch.cuda, "set_device", indices.append)
+    return indices
+
+
+@pytest.mark.parametrize(("name", "rank", "index"), [("CUDA:1", "2", 1), ("cuda", "2", 2), ("Auto", "", 3)])
+def test_an_index_wins_over_local_rank_and_that_over_slurm(name, rank, index, current, monkeypatch):
+    monkeypatch.setenv("LOCAL_RANK", rank)
+    monkeypatch.setenv("SLURM_LOCALID", "3")
+    assert choose_device(name) == torch.device("cuda", index)
+    assert current == [index]
+
+
+@pytest.mark.parametrize(("name", "words"), [("cuda:4", "last visible GPU is cuda:3"), ("cuda:x", "unknown device")])
+def test_a_wrong_index_is_rejected(name, words, current):
+    with pytest.raises(ConfigError, match=words):
+        choose_device(name)
+
+
+@pytest.mark.parametrize(
+    ("file", "visible", "warnings"), [("nvidia0", "0", ["gpu.unusable"]), ("nvidia0", "", []), ("null", "0", [])]
+)
+def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_path, monkeypatch):
+    (tmp_path / file).touch()
+    monkeypatch.setattr("isles.workers.device.DEVICE_FILES", tmp_path)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    logger = ListLogger()
+    log_device(torch.device("cpu"), logger, precision="fp32")
+    assert logger.events() == ["device.selected", *warnings]
+    fields = logger.records[0][2]
+    assert (fields["device"], fields["threads"], fields["precision"]) == ("cpu", torch.get_num_threads(), "fp32")
