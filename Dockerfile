@@ -21,7 +21,8 @@ COPY pyproject.toml constraints.txt wheels*/ ./wheels/
 RUN mv wheels/pyproject.toml wheels/constraints.txt . \
  && python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 print(*p['dependencies'], *p['optional-dependencies']['relay'], sep='\n', file=open('base.txt', 'w')); \
-print(*p['optional-dependencies']['train'], sep='\n', file=open('train.txt', 'w'))" \
+hf = [one for one in p['optional-dependencies']['hf'] if not one.startswith('isles')]; \
+print(*p['optional-dependencies']['train'], *hf, sep='\n', file=open('train.txt', 'w'))" \
  && $INSTALL -r base.txt
 
 FROM build AS build-broker
@@ -40,8 +41,8 @@ COPY . .
 RUN $INSTALL --no-deps .
 
 FROM python AS process
-RUN useradd --system --uid 10001 --home-dir /nonexistent --shell /usr/sbin/nologin isles \
- && mkdir /data && chown isles:isles /data
+RUN useradd --system --uid 10001 --create-home --shell /usr/sbin/nologin isles \
+ && mkdir /data /cache && chown isles:isles /data /cache
 USER isles
 WORKDIR /data
 ENTRYPOINT ["isles"]
@@ -55,6 +56,11 @@ HEALTHCHECK --interval=10s --timeout=30s --start-period=60s --retries=3 \
 CMD ["broker"]
 
 FROM process AS train
+# Triton compiles a launcher for GPU kernels at run time, and torch uses it even in eager mode.
+USER root
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
+USER isles
+ENV HF_HOME=/cache
 COPY --from=build-train /srv/isles /srv/isles
 # A process that ended has ended its container, so what is left to notice is one that is stopped or a zombie.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \

@@ -1,10 +1,12 @@
 # One broker, one outer, two regions of workers behind their relays, an evaluator:
 #
-#   docker compose up --build
+#   docker compose up --build                                     the demo
+#   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
+#   US=2 EU=1 docker compose up                                   workers per region
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     at the start or while it runs
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
-# The service `keys` makes what opens the broker's door, once: each process sees its own key and no other.
+# The service `keys` creates all keys on the first start: each process sees its own key and no other.
 # No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the Dockerfile's build arguments. Every setting of a
 # process can be added under its `environment` as ISLES_<SECTION>__<KEY>; `isles COMMAND --help` explains them.
 name: isles
@@ -38,11 +40,49 @@ x-relay: &relay
     test: [CMD, grep, -q, "^State:.[RSD]", /proc/1/status]
     interval: 10s
 
-x-worker: &worker
+# An empty variable leaves its setting at the default. Local paths are relative to INPUT_DIR.
+x-task-environment: &task-environment
+  HF_TOKEN: ${HF_TOKEN:-}
+  REPLICAS: ${US:-1} ${EU:-1}
+  ISLES_RUN__TASK: ${TASK:-}
+  ISLES_TASK__MODEL: ${MODEL:-}
+  ISLES_TASK__REVISION: ${REVISION:-}
+  ISLES_TASK__DATA: ${DATA:-}
+  ISLES_TASK__EVAL_DATA: ${EVAL_DATA:-}
+  ISLES_TASK__LORA_RANK: ${LORA_RANK:-}
+  ISLES_TASK__FROM_SCRATCH: ${FROM_SCRATCH:-}
+  ISLES_TASK__DTYPE: ${DTYPE:-}
+  ISLES_TASK__CONTEXT: ${CONTEXT:-}
+  ISLES_TASK__BATCH_SIZE: ${BATCH_SIZE:-}
+  ISLES_TASK__LEARNING_RATE: ${LEARNING_RATE:-}
+  ISLES_TASK__GRADIENT_CHECKPOINTING: ${GRADIENT_CHECKPOINTING:-}
+  ISLES_TASK__TRUST_REMOTE_CODE: ${TRUST_REMOTE_CODE:-}
+
+x-worker-environment: &worker-environment
+  <<: *task-environment
+  ISLES_RUN__EPOCHS: ${EPOCHS:-}
+  ISLES_RUN__TOKENS: ${TOKENS:-}
+  ISLES_SYNC__INTERVAL_STEPS: ${INTERVAL_STEPS:-}
+  ISLES_WORKER__GRADIENT_ACCUMULATION: ${GRADIENT_ACCUMULATION:-}
+  ISLES_WORKER__PRECISION: ${PRECISION:-}
+  ISLES_WORKER__THREADS: ${THREADS:-}
+
+x-input: &input
+  type: bind
+  source: ${INPUT_DIR:-.}
+  target: /input
+  read_only: true
+
+x-compute: &compute
   <<: *process
+  entrypoint: [python, -P, -m, isles.ops.cli.container, isles]
+  shm_size: 2g # data loader processes pass batches through shared memory
+
+x-worker: &worker
+  <<: *compute
   command: [worker] # replicas share their service's key; the broker gives each an id, kept with its checkpoint
-  mem_limit: 2g
-  restart: on-failure # a worker whose run is complete exits with 0 and is not wanted again
+  mem_limit: ${WORKER_MEMORY:-0} # 0 = no limit: the need depends on the model
+  restart: on-failure # exits with 0 when the run is complete or a restart cannot help
 
 services:
   keys:
@@ -122,7 +162,7 @@ services:
       ISLES_OUTER__KEY: /keys/outer.key
       ISLES_OPERATOR__KEY: /keys/operator.key # for `docker compose exec outer isles check`
     volumes: ["keys-outer:/keys:ro"]
-    mem_limit: 2g
+    mem_limit: ${OUTER_MEMORY:-8g} # must exceed its caches (4.5 GiB), beyond which it spills to disk
     restart: unless-stopped
 
   relay-us:
@@ -144,33 +184,44 @@ services:
   worker-us:
     <<: *worker
     depends_on: [relay-us] # which waits for all the others
+    deploy:
+      replicas: ${US:-1}
     environment:
+      <<: *worker-environment
       ISLES_WORKER__RELAY: tcp://relay-us:7700
       ISLES_WORKER__BROKER: tcp://broker:7700 # while the relay is silent
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-us.key
       ISLES_WORKER__REGION: us
-    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro"]
+    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *input]
 
   worker-eu:
     <<: *worker
     depends_on: [relay-eu] # which waits for all the others
+    deploy:
+      replicas: ${EU:-1}
     environment:
+      <<: *worker-environment
       ISLES_WORKER__RELAY: tcp://relay-eu:7700
       ISLES_WORKER__BROKER: tcp://broker:7700 # while the relay is silent
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-eu.key
       ISLES_WORKER__REGION: eu
-    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro"]
+    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *input]
 
   evaluator:
-    <<: *process
+    <<: *compute
     command: [evaluate]
     environment:
+      <<: *task-environment
       ISLES_EVALUATOR__BROKER: tcp://broker:7700
       ISLES_EVALUATOR__KEY: /keys/evaluator.key
-    volumes: ["keys-evaluator:/keys:ro"]
-    mem_limit: 2g
+      ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
+      ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
+      ISLES_EVALUATOR__SAVE_DIR: /data/models
+      ISLES_OPERATOR__KEY: /keys/evaluator.key # for `docker compose run evaluator export`
+    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *input]
+    mem_limit: ${WORKER_MEMORY:-0}
     restart: on-failure
 
 networks:
@@ -179,6 +230,8 @@ networks:
 volumes:
   store:
   checkpoints:
+  cache:
+  results:
   relay-us:
   relay-eu:
   keys-broker:

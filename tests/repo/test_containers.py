@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
+from isles.proto.config import resolve
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 
 
@@ -66,7 +68,7 @@ def test_a_container_gets_more_time_to_end_than_its_process_takes(compose: str) 
     assert graces[0] >= max(times) + 10
 
 
-def test_every_service_has_a_memory_limit_and_a_restart_policy(compose: str) -> None:
+def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
     assert compose.count("mem_limit:") == compose.count("restart:") == 6  # the two regions share theirs
 
 
@@ -89,3 +91,14 @@ def test_a_worker_dials_the_relay_of_its_region_and_the_broker_while_that_is_sil
         assert "ISLES_BROKER__UPSTREAM: tcp://broker:7700\n" in relay
         assert f"ISLES_BROKER__REGION: {region}\n" in relay
         assert f"- worker-{region}=worker@relay-{region}:/keys/worker-{region}\n" in compose
+
+
+def test_the_memory_limit_of_the_outer_exceeds_its_caches(compose):
+    limit = int(re.search(r"OUTER_MEMORY:-(\d+)g", compose)[1]) << 30
+    assert limit > OuterSettings().state_cache_bytes + OuterSettings().payload_cache_bytes
+
+
+def test_without_variables_the_shared_settings_are_unset(compose):
+    names = re.findall(r"(ISLES_\w+): \$\{\w+:-\}", compose)
+    assert "ISLES_TASK__MODEL" in names
+    assert resolve(section_models(), environment=dict.fromkeys(names, "")).stated == {}

@@ -24,6 +24,7 @@ def settings_files(text_files: list[Path]) -> list[Path]:
 def compose_variables(root: Path) -> dict[str, dict[str, str]]:
     """Service -> its ISLES_* variables, read without a YAML library from the file's two-space indentation."""
     text = (root / "docker-compose.yml").read_text(encoding="utf-8")
+    text = re.sub(r"\$\{\w+:-([^}]*)\}", r'"\1"', text)  # as compose reads it with no variable set
     services = re.split(r"^  ([a-z-]+):$", text.split("\nservices:\n")[1].split("\nnetworks:\n")[0], flags=re.MULTILINE)
     bodies = dict(zip(services[1::2], services[2::2], strict=True))
     return {name: {key: value.strip("\"'") for key, value in VARIABLE.findall(body)} for name, body in bodies.items()}

@@ -1,0 +1,135 @@
+"""Entry point of the worker and evaluator containers: `python -m isles.ops.cli.container isles COMMAND ...`.
+
+It does what a compose file cannot express: number the replicas, divide the cores between them, and prevent restarts
+that cannot succeed. The command runs in this process, so it stays PID 1 and receives signals directly.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import importlib
+import itertools
+import os
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+import click
+
+from isles.ops.children import threads_per_process
+from isles.ops.main import EXIT_USAGE, run
+from isles.proto.config import variable_name
+from isles.workers.settings import RANK_VARIABLE
+
+INPUT_DIR: Final = Path("/input")
+"""Mount point of the host folder with local models, data and tasks."""
+SLOTS_DIR: Final = Path("/data/_slots")
+"""In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
+PERMANENT_FAILURES: Final = frozenset({2, 3, 10})
+"""Exit codes for bad input, refusal by the broker and lack of memory."""
+
+
+class Slots:
+    """Numbers the running workers from 0 with file locks, which the kernel releases when a worker dies."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self._folder = folder
+
+    @contextmanager
+    def hold(self) -> Iterator[int]:
+        """Hold the lowest free slot and yield its number."""
+        with ExitStack() as stack:
+            with self._mutex():
+                files = (stack.enter_context((self._folder / f"{n}.slot").open("a")) for n in itertools.count())
+                number = next(n for n, file in enumerate(files) if _try_lock(file))
+            yield number
+
+    def count(self) -> int:
+        """Count the slots that are held."""
+        with self._mutex(), ExitStack() as stack:
+            return sum(not _try_lock(stack.enter_context(path.open("a"))) for path in self._folder.glob("*.slot"))
+
+    @contextmanager
+    def _mutex(self) -> Iterator[None]:
+        """Keep `hold` from skipping a free slot that `count` is probing."""
+        with (self._folder / "mutex").open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the isles command in `arguments` and return the container's exit code."""
+    with suppress(OSError):  # the demo and Hub names need no readable input folder
+        os.chdir(INPUT_DIR)
+    command = arguments[0] if arguments else ""
+    if command not in ("worker", "evaluate"):
+        return run(arguments)
+    if (path := _unmounted_input()) is not None:
+        click.echo(
+            f"isles: {path} is not visible in the container. Give a path relative to INPUT_DIR (default: the folder "
+            f"of docker-compose.yml), inside that folder and readable by user {os.getuid()}.",
+            err=True,
+        )
+        code = EXIT_USAGE
+    elif command == "worker":
+        code = _run_worker(arguments)
+    else:
+        _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
+        code = run(arguments)
+    if code not in PERMANENT_FAILURES:
+        return code
+    click.echo(
+        f"isles: failed with exit code {code}; exiting with 0 so that Docker does not restart this container. Fix the "
+        "error above and run `docker compose up` again.",
+        err=True,
+    )
+    return 0
+
+
+def _run_worker(arguments: Sequence[str]) -> int:
+    slots = Slots(SLOTS_DIR)
+    with slots.hold() as rank:
+        # `--scale` is invisible in a container. While torch loads, replicas started with this one take their slots.
+        importlib.import_module("torch._dynamo")
+        num_workers = max(_declared_workers(), slots.count())
+        _set_default(RANK_VARIABLE, rank)
+        _set_default(variable_name("run.learners"), num_workers)
+        _set_default(variable_name("worker.threads"), threads_per_process(num_workers))
+        return run(arguments)
+
+
+def _declared_workers() -> int:
+    """Add up the replica counts that the compose file lists in REPLICAS."""
+    return sum(int(count) for count in os.environ.get("REPLICAS", "").split())
+
+
+def _unmounted_input() -> str | None:
+    """Find a model or data setting that is clearly a local path, but does not exist in the container."""
+    for key in ("task.model", "task.data", "task.eval_data"):
+        path = os.environ.get(variable_name(key), "")
+        is_glob = any(character in path for character in "*?[")
+        if path.startswith(("/", ".", "~")) and not is_glob and not os.access(path, os.R_OK):
+            return path
+    return None
+
+
+def _set_default(variable: str, value: int) -> None:
+    os.environ[variable] = os.environ.get(variable) or str(value)
+
+
+def _try_lock(file: IO[str]) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+if __name__ == "__main__":
+    # PID 1 ignores a signal without a handler, and the command installs its own only later.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

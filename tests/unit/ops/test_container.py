@@ -1,0 +1,72 @@
+"""The entry point of worker and evaluator containers."""
+
+import os
+
+import pytest
+
+from isles.ops.cli import container
+from isles.ops.cli.container import Slots, main
+
+
+@pytest.fixture(autouse=True)
+def twelve_core_container(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", {"REPLICAS": "1 1", "ISLES_WORKER__THREADS": ""})
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(12)), raising=False)
+    monkeypatch.setattr(container, "INPUT_DIR", tmp_path)
+    monkeypatch.setattr(container, "SLOTS_DIR", tmp_path)
+    monkeypatch.setattr(container, "run", lambda _: 0)
+
+
+def test_a_restarted_worker_takes_the_freed_slot(tmp_path):
+    slots = Slots(tmp_path)
+    first = slots.hold()
+    assert first.__enter__() == 0
+    with slots.hold() as second:
+        first.__exit__(None, None, None)
+        assert slots.count() == 1
+        with slots.hold() as restarted:
+            assert (second, restarted, slots.count()) == (1, 0, 2)
+
+
+def test_the_first_worker_leaves_cores_for_the_declared_replicas():
+    main(["worker"])
+    assert (os.environ["LOCAL_RANK"], os.environ["ISLES_WORKER__THREADS"]) == ("0", "6")
+
+
+def test_a_scaled_worker_counts_the_running_ones(tmp_path):
+    with Slots(tmp_path).hold(), Slots(tmp_path).hold():
+        main(["worker"])
+    assert (os.environ["LOCAL_RANK"], os.environ["ISLES_WORKER__THREADS"]) == ("2", "4")
+    assert os.environ["ISLES_RUN__LEARNERS"] == "3"
+
+
+def test_an_explicit_thread_count_is_kept():
+    os.environ["ISLES_WORKER__THREADS"] = "9"
+    main(["worker"])
+    assert os.environ["ISLES_WORKER__THREADS"] == "9"
+
+
+def test_the_evaluator_is_ranked_after_the_workers():
+    main(["evaluate"])
+    assert os.environ["LOCAL_RANK"] == "2"
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "result"),
+    [("worker", 2, 0), ("worker", 3, 0), ("worker", 10, 0), ("evaluate", 10, 0), ("worker", 5, 5), ("export", 2, 2)],
+)
+def test_only_permanent_failures_of_services_prevent_a_restart(command, code, result, monkeypatch, capsys):
+    monkeypatch.setattr(container, "run", lambda _: code)
+    assert main([command]) == result
+    assert (f"failed with exit code {code}" in capsys.readouterr().err) == (result == 0)
+
+
+@pytest.mark.parametrize(
+    ("data", "is_rejected"), [("./absent", True), ("./present", False), ("./*.txt", False), ("owner/name", False)]
+)
+def test_a_path_outside_the_mount_names_input_dir(data, is_rejected, tmp_path, capsys):
+    (tmp_path / "present").touch()
+    os.environ["ISLES_TASK__DATA"] = data
+    main(["evaluate"])
+    assert ("INPUT_DIR" in capsys.readouterr().err) == is_rejected
