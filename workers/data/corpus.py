@@ -12,7 +12,7 @@ import hashlib
 import os
 import sysconfig
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +21,8 @@ from torch import Tensor
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import UsageError
+from isles.workers.data.formats import COMPRESSION_SUFFIXES, format_of
+from isles.workers.data.notes import Notes
 
 HELD_OUT_SHARE: Final = 0.05
 """Share of the files, and roughly of the bytes, kept for validation."""
@@ -59,6 +61,8 @@ class Corpus:
     digest: str
     """Lower-case hexadecimal digest of every path, its bytes, and where the split is."""
     num_files: int
+    warnings: tuple[str, ...] = ()
+    """Sentences that name skipped files, and structured files that are trained on as raw bytes."""
 
 
 def load_corpus(folder: Path | None = None) -> Corpus:
@@ -68,10 +72,12 @@ def load_corpus(folder: Path | None = None) -> Corpus:
         UsageError: the folder is missing, unreadable, empty, or larger than `CORPUS_BYTES_MAX`.
     """
     if folder is None:
-        return _read(standard_library(), library_paths(standard_library()))
+        return _read(standard_library(), library_paths(standard_library()), Notes())
     if not folder.is_dir():
-        raise UsageError(f"task.corpus = {folder} is no folder: name a folder of text files, or leave it out")
-    return _read(folder, text_paths(folder))
+        raise UsageError(f"task.corpus = {folder} is no folder: name a folder of text files, or use --data")
+    notes = Notes()
+    corpus = _read(folder, text_paths(folder, notes), notes)
+    return replace(corpus, warnings=notes.sentences())
 
 
 def standard_library() -> Path:
@@ -83,16 +89,16 @@ def library_paths(root: Path) -> list[str]:
     """Relative paths of the library's own source files, sorted, with `/` between the parts."""
     return sorted(
         path
-        for path in _walk(root, LEFT_OUT_FOLDERS)
+        for path in _walk(root, LEFT_OUT_FOLDERS, None)
         if path.endswith(".py")
         and not path.startswith(LEFT_OUT_PREFIXES)
         and path.rpartition("/")[2] not in LEFT_OUT_FILES
     )
 
 
-def text_paths(root: Path) -> list[str]:
+def text_paths(root: Path, notes: Notes | None = None) -> list[str]:
     """Relative paths of all files below `root` that are not hidden, sorted, with `/` between the parts."""
-    return sorted(_walk(root, frozenset()))
+    return sorted(_walk(root, frozenset(), notes))
 
 
 def is_held_out(path: str) -> bool:
@@ -100,9 +106,15 @@ def is_held_out(path: str) -> bool:
     return int.from_bytes(hashlib.sha256(path.encode("utf-8", "surrogateescape")).digest()[:8]) < HELD_OUT_SHARE * 2**64
 
 
-def _walk(root: Path, left_out: frozenset[str]) -> Iterator[str]:
+def _walk(root: Path, left_out: frozenset[str], notes: Notes | None) -> Iterator[str]:
     """Relative paths of the files below `root`, in no particular order; hidden files and folders are passed over."""
     for folder, folders, files in os.walk(root, onerror=_refuse):
+        if notes is not None:
+            for name in sorted(folders + files):
+                if name.startswith("."):
+                    notes.skip("file", "hidden", Path(folder, name).relative_to(root))
+                elif name in folders and Path(folder, name).is_symlink():
+                    notes.skip("linked folder", "--data follows links", Path(folder, name).relative_to(root))
         folders[:] = [name for name in folders if not name.startswith(".") and name not in left_out]
         relative = Path(folder).relative_to(root).as_posix()
         prefix = "" if relative == "." else f"{relative}/"
@@ -118,7 +130,7 @@ def _unreadable(error: OSError) -> UsageError:
     return UsageError(f"{error.filename} could not be read ({error.strerror}): mend it or move it out of the corpus")
 
 
-def _read(root: Path, paths: list[str]) -> Corpus:
+def _read(root: Path, paths: list[str], notes: Notes) -> Corpus:
     """Read the files, decide the split, and digest all of it."""
     if len(paths) > CORPUS_FILES_MAX:
         raise UsageError(f"{root} holds {len(paths)} files, more than {CORPUS_FILES_MAX}: name a smaller folder")
@@ -129,8 +141,15 @@ def _read(root: Path, paths: list[str]) -> Corpus:
         room -= len(text)
         if text and b"\0" not in text[:SNIFFED_BYTES]:
             texts.append((path, text))
+            if format_of(Path(path)) not in ("text", "other") or Path(path).suffix in COMPRESSION_SUFFIXES:
+                notes.add("Training on the raw bytes of", "structured file", "use --data to read records", path)
+        elif text:
+            notes.skip("file", "binary; use --data for parquet, compressed and UTF-16 files", path)
+        else:
+            notes.skip("file", "empty or not a regular file", path)
     if not texts:
-        raise UsageError(f"no text was found below {root}: name a folder of text files with task.corpus")
+        failure = f"no text was found below {root}: name a folder of text files with task.corpus."
+        raise UsageError(" ".join([failure, *notes.sentences()]))
     held_out = sum(len(text) for path, text in texts if is_held_out(path))
     has_whole_files = HELD_OUT_SHARE_MIN <= held_out / sum(len(text) for _, text in texts) <= HELD_OUT_SHARE_MAX
     return _split(texts, has_whole_files=has_whole_files)

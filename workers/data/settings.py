@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -20,3 +20,13 @@ class DataSettings(BaseModel):
     )
     data_revision: Text = Field(default="", description="branch, tag or commit of a Hub dataset")
     eval_data_revision: Text = Field(default="", description="the same for validation data on the Hub")
+    layout: Literal["auto", "text", "prompt_completion", "instruction", "messages", "sharegpt", "tokens"] = Field(
+        default="auto", description="how records become examples; auto decides by the column names"
+    )
+    text_column: Text = Field(
+        default="", description="column that holds the text or, with --layout, the messages or token IDs"
+    )
+    prompt_column: Text = Field(default="", description="column that holds the prompt or instruction")
+    completion_column: Text = Field(default="", description="column that holds the completion or response")
+    label_column: Text = Field(default="", description="column that holds the class of an image")
+    token_dtype: Literal["uint16", "uint32"] = Field(default="uint16", description="integer type of .bin token files")

@@ -1,0 +1,89 @@
+"""Cache of prepared data under `HF_HOME/isles`, safe for processes that start together or are killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from filelock import FileLock, Timeout
+
+from isles.proto.digests import begin_digest, digest_of
+from isles.proto.errors import UsageError
+
+FORMAT_VERSION: Final = 1
+"""Increase this when the same input would produce a different entry."""
+
+
+def cache_root() -> Path:
+    """Return the cache folder. The default of `HF_HOME` is that of huggingface_hub, which is optional here."""
+    default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface")
+    return Path(os.environ.get("HF_HOME") or default).expanduser() / "isles"
+
+
+def fingerprint(files: Iterable[Path]) -> str:
+    """Return a key that changes when a file changes, without reading the files."""
+    digest = begin_digest()
+    for path in files:
+        stat = path.stat()
+        digest.update(ascii((str(path.absolute()), stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)).encode())
+    return digest.hexdigest()
+
+
+def cached(key: object, build: Callable[[Path], dict[str, Any]]) -> tuple[Path, dict[str, Any]]:
+    """Return the folder and metadata of an entry, building it if it is missing or incomplete.
+
+    Args:
+        key: Everything that the entry depends on, as JSON values.
+        build: Writes the entry's files into the given folder and returns its metadata, as JSON values.
+    """
+    folder = cache_root() / digest_of(json.dumps([FORMAT_VERSION, key]).encode())[:32]
+    if (metadata := _read(folder)) is not None:
+        return folder, metadata
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        lock = FileLock(folder.with_suffix(".lock"))
+        try:
+            held = lock.acquire(timeout=1)
+        except Timeout:
+            sys.stderr.write("Waiting for another process that is preparing the same data.\n")
+            held = lock.acquire()
+        with held:
+            return folder, _read(folder) or _write(folder, build)
+    except OSError as error:
+        raise UsageError(
+            f"Cannot write the data cache in {folder.parent}: {error}. Set HF_HOME to a writable folder with free space."
+        ) from error
+
+
+def _sizes(folder: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_size for path in folder.iterdir() if path.name != "entry.json"}
+
+
+def _read(folder: Path) -> dict[str, Any] | None:
+    try:
+        entry = json.loads((folder / "entry.json").read_bytes())
+        return dict(entry["metadata"]) if entry["sizes"] == _sizes(folder) else None
+    except (OSError, ValueError, KeyError):
+        return None
+
+
+def _write(folder: Path, build: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:
+    partial = folder.with_suffix(".partial")
+    for stale in (folder, partial):
+        shutil.rmtree(stale, ignore_errors=True)
+    partial.mkdir()
+    try:
+        metadata = build(partial)
+        (partial / "entry.json").write_text(json.dumps({"metadata": metadata, "sizes": _sizes(partial)}))
+        for path in partial.iterdir():
+            with path.open("r+b") as file:
+                os.fsync(file.fileno())
+        partial.rename(folder)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    return metadata

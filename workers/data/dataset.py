@@ -1,0 +1,172 @@
+"""Load training data as memory-mapped datasets. The first call prepares the data; later calls open the cache.
+
+Example:
+    data = load_text(DataSettings(data="chats.jsonl"), tokenizer, context=1024)
+    input_ids, labels = data.train[0]
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+from isles.proto.digests import digest_of
+from isles.proto.errors import UsageError
+from isles.workers.data import text
+from isles.workers.data.cache import cached, fingerprint
+from isles.workers.data.encoder import tokenizer_fingerprint
+from isles.workers.data.notes import Notes, counted
+from isles.workers.data.progress import ReadProgress
+from isles.workers.data.settings import DataSettings
+from isles.workers.data.sources import Sources, find_sources
+from isles.workers.data.store import Examples, hold_out, write_examples
+
+
+@dataclass(frozen=True)
+class PreparedData:
+    """Training and validation examples, and a description of how they were made.
+
+    Attributes:
+        train: At least one example. A text item is `(input_ids, labels)`: int64 arrays of equal length, with labels
+            unshifted and -100 where not trained. An image item is `(RGB image, class index)`.
+        validation: At least one example of the same kind.
+        num_tokens: Total length of the training examples, or the number of training images.
+        digest: Content digest of both splits. It does not depend on paths, encodings or modification times.
+        layout: Layout of the records; the most frequent one if they differ.
+        labels: Class names by index. Empty for text.
+        warnings: What was skipped, truncated or changed. Show these to the user.
+        summary: One line that describes the data.
+        pinned: Settings that reproduce the sources on the Hub. Empty for local data.
+        counts: Numbers of records that were used, skipped and truncated, and of skipped files.
+        previews: The first records, each with its `text` and its trained and untrained `parts`.
+    """
+
+    train: Examples
+    validation: Examples
+    num_tokens: int
+    digest: str
+    layout: str
+    labels: tuple[str, ...]
+    warnings: tuple[str, ...]
+    summary: str
+    pinned: dict[str, str]
+    counts: dict[str, int]
+    previews: list[dict[str, Any]]
+
+
+class _Builder(Protocol):
+    def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]: ...
+
+    def describe(self) -> dict[str, Any]: ...
+
+
+def load_text(settings: DataSettings, tokenizer: Any, context: int, *, vocab_size: int | None = None) -> PreparedData:
+    """Load examples for a causal language model.
+
+    Args:
+        settings: Where the data is and how to read it.
+        tokenizer: A transformers tokenizer, which is not modified, or None for UTF-8 bytes.
+        context: Most tokens in an example. Text is packed into windows of this size; other records are truncated.
+        vocab_size: Token IDs must be below this. Defaults to the size of the tokenizer.
+
+    Raises:
+        UsageError: If the data is missing, malformed or ambiguous, or has nothing to train on.
+    """
+    if context < 2:
+        raise UsageError(f"A context of {context} leaves no token to predict. Pass --context 2 or more.")
+    vocab_size = vocab_size or (256 if tokenizer is None else len(tokenizer))
+    key = [tokenizer_fingerprint(tokenizer), context, vocab_size]
+    builder = partial(text.TextBuilder, settings, tokenizer, context, vocab_size)
+    return _load(settings, key, builder, lambda _: text.decode_example, images=False)
+
+
+def load_images(settings: DataSettings) -> PreparedData:
+    """Load examples for an image classifier, from class folders or from tables with an image and a label column.
+
+    Raises:
+        UsageError: If the data is missing or malformed, or has fewer than two classes.
+    """
+    from isles.workers.data.images import ImageBuilder, decode_example
+
+    def decoder(labels: list[str]) -> Callable[[bytes], Any]:
+        return partial(decode_example, {label: index for index, label in enumerate(labels)})
+
+    return _load(settings, "images", partial(ImageBuilder, settings.label_column), decoder, images=True)
+
+
+def _load(
+    settings: DataSettings,
+    key: object,
+    make_builder: Callable[[Notes], _Builder],
+    make_decoder: Callable[[list[str]], Callable[[bytes], Any]],
+    *,
+    images: bool,
+) -> PreparedData:
+    notes = Notes()
+    sources = find_sources(settings, notes, images=images)
+    # `settings` may be a subclass with training options, and the files already stand for the names and revisions.
+    names = set(DataSettings.model_fields) - {"data", "data_revision", "eval_data", "eval_data_revision"}
+    folder, metadata = cached(
+        [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
+        partial(_build, settings, sources, make_builder),
+    )
+    decode = make_decoder(metadata["labels"])
+    warnings = [*notes.sentences(), *metadata["warnings"]]
+    train = Examples(folder / "train", decode)
+    if sources.validation:
+        validation = Examples(folder / "validation", decode)
+        origin = f"from {settings.eval_data or 'the validation split'}"
+    elif len(train) == 1:
+        validation, origin = train, "reused"
+        warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")
+    else:
+        rows, origin = hold_out(len(train)), "held out"
+        train = Examples(folder / "train", decode, without=rows)
+        validation = Examples(folder / "train", decode, only=rows)
+    num_tokens = len(train) if images else train.num_bytes // text.TOKEN_TYPE.itemsize
+    size = f"{len(metadata['labels']):,} classes" if images else counted(num_tokens, "token")
+    totals = notes.totals.copy()
+    totals.update(metadata["totals"])
+    return PreparedData(
+        train=train,
+        validation=validation,
+        num_tokens=num_tokens,
+        digest=metadata["digest"],
+        layout=metadata["layout"],
+        labels=tuple(metadata["labels"]),
+        warnings=tuple(warnings),
+        summary=f"{counted(metadata['num_records'], 'record')} ({metadata['layout']}): "
+        f"{counted(len(train), 'training example')} with {size}, {len(validation):,} {origin} for validation",
+        pinned=sources.pinned,
+        counts={
+            "num_examples": metadata["num_records"],
+            "num_skipped_files": totals["Skipped file"],
+            "num_skipped_rows": totals["Skipped row"] + totals["Skipped image"],
+            "num_truncated": totals["Truncated row"],
+        },
+        previews=metadata["previews"],
+    )
+
+
+def _build(
+    settings: DataSettings, sources: Sources, make_builder: Callable[[Notes], _Builder], folder: Path
+) -> dict[str, Any]:
+    notes, digests = Notes(), []
+    builder = make_builder(notes)
+    splits = [("train", sources.train, settings.data)]
+    if sources.validation:
+        splits.append(("validation", sources.validation, settings.eval_data or settings.data))
+    with ReadProgress("Preparing data", sources.train + sources.validation) as progress:
+        for split, files, name in splits:
+            count, digest = write_examples(folder / split, builder.examples(files, progress))
+            if not count:
+                failure = f"{name} has no usable {split} examples."
+                raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
+            digests.append(digest)
+    metadata = builder.describe()
+    digest = digest_of(json.dumps([digests, metadata["labels"]]).encode())
+    return {**metadata, "digest": digest, "warnings": notes.sentences(), "totals": dict(notes.totals)}

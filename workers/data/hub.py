@@ -1,0 +1,92 @@
+"""Find and download the files of a Hub dataset, and read the splits that a dataset card declares."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from isles.proto.errors import UsageError
+from isles.workers.data.cache import cached, fingerprint
+
+HUB_PREFIX: Final = "hf://datasets/"
+HUB_NAME: Final = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::(\w[\w.+-]*))?", re.ASCII)
+"""`owner/name` or `owner/name:config`."""
+
+LOOKUP_SECONDS: Final = 10
+"""A mistyped relative path can look like a Hub name, so the first request must not wait long."""
+
+DOWNLOAD_THREADS: Final = 8
+
+
+class HubDataset:
+    """A dataset on the Hub at one commit. Once it is cached, a commit hash as `revision` needs no network."""
+
+    def __init__(self, name: str, revision: str) -> None:
+        match = HUB_NAME.fullmatch(name.removeprefix(HUB_PREFIX))
+        if match is None:
+            raise UsageError(f"Invalid Hub dataset name {name!r}. Use {HUB_PREFIX}OWNER/NAME or OWNER/NAME:CONFIG.")
+        self.name = HUB_PREFIX + match[0]
+        self._repo, self._config = match[1], match[2] or ""
+        self.commit = revision
+        if not re.fullmatch("[0-9a-f]{40}", revision):
+            from huggingface_hub import HfApi
+
+            local = "" if name.startswith(HUB_PREFIX) else "does not exist as a local path and "
+            with _explained(
+                f"{name} {local}could not be found on the Hub",
+                "Check the name and --data-revision, and set HF_TOKEN for a private or gated dataset.",
+            ):
+                info = HfApi().dataset_info(self._repo, revision=revision or None, timeout=LOOKUP_SECONDS)
+            self.commit = str(info.sha)
+
+    def splits(self) -> dict[str, list[str]]:
+        """Return the files of each split, relative to the repository."""
+        name = HUB_PREFIX + self._repo
+        return cached(
+            [self.name, self.commit], lambda _: _splits(name, self._config, self.commit, f"{name}@{self.commit}/")
+        )[1]
+
+    def download(self, files: list[str]) -> list[Path]:
+        """Download the files that are not in the Hub cache yet, and return all local paths."""
+        from huggingface_hub import hf_hub_download
+
+        def fetch(file: str) -> Path:
+            with _explained(f"Cannot download {file} of {self.name}", "Check the connection and HF_TOKEN."):
+                return Path(hf_hub_download(self._repo, file, repo_type="dataset", revision=self.commit))
+
+        with ThreadPoolExecutor(DOWNLOAD_THREADS) as pool:
+            return list(pool.map(fetch, files))
+
+
+def card_splits(folder: Path, config: str, files: list[Path]) -> dict[str, list[str]] | None:
+    """Return the relative paths of each split that the folder's README declares, or None if it has no configs."""
+    card = folder / "README.md"
+    header = re.match(rb"\s*---(.*?)\n---", card.read_bytes(), re.DOTALL) if card.is_file() else None
+    if not config and not (header and b"\nconfigs:" in header[1]):
+        return None
+    root = folder.resolve().as_posix()
+    return cached([root, config, fingerprint(files)], lambda _: _splits(root, config, None, f"{root}/"))[1]
+
+
+def _splits(name: str, config: str, revision: str | None, root: str) -> dict[str, list[str]]:
+    from datasets import load_dataset_builder
+
+    with _explained(f"Cannot list the files of {name}", f"If it has several configs, choose one with {name}:CONFIG."):
+        splits = dict(load_dataset_builder(name, config or None, revision=revision).config.data_files)
+    for file in (file for files in splits.values() for file in files):
+        if not file.startswith(root) or ".." in PurePosixPath(file).parts:
+            raise UsageError(f"The card of {name} names {file}, which is outside the dataset. Pass the files directly.")
+    return {str(split): [file.removeprefix(root) for file in files] for split, files in splits.items()}
+
+
+@contextmanager
+def _explained(failure: str, remedy: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # HTTP, YAML and dataset errors have no common base class
+        cause = " ".join(str(error).partition("Example of usage")[0].split())
+        raise UsageError(f"{failure} ({cause:.600}). {remedy}") from error

@@ -1,0 +1,145 @@
+"""Build image-classification examples from class folders and tables.
+
+An example is stored as its class name, a zero byte and the unchanged image file.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import numpy as np
+from PIL import Image, ImageOps
+
+from isles.proto.errors import UsageError
+from isles.workers.data.formats import format_of
+from isles.workers.data.layouts import column_key
+from isles.workers.data.notes import Notes
+from isles.workers.data.progress import ReadProgress
+from isles.workers.data.readers import reading, table_batches
+from isles.workers.data.text import PREVIEW_RECORDS
+
+IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
+"""The decoders that may be used. Others, such as EPS, start external programs."""
+
+IMAGE_BYTES_MAX: Final = 256 << 20
+
+
+def decode_example(classes: dict[str, int], stored: bytes) -> tuple[Image.Image, int]:
+    """Return the image and class index of a stored example."""
+    label, _, data = stored.partition(b"\0")
+    return _decode(data), classes[label.decode()]
+
+
+def _decode(data: bytes) -> Image.Image:
+    """Decode an image as a viewer shows it: upright, 8-bit RGB, and white where it is transparent."""
+    image = ImageOps.exif_transpose(Image.open(io.BytesIO(data), formats=IMAGE_FORMATS))
+    if image.mode == "F":
+        raise ValueError("floating-point pixels have no defined range")
+    if image.mode.startswith("I"):  # Pillow would clip 16-bit values at 255
+        image = Image.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
+    if image.has_transparency_data:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    return image.convert("RGB")
+
+
+class ImageBuilder:
+    """Converts files to stored examples. Every image is decoded once, so a broken one cannot stop training later."""
+
+    def __init__(self, label_column: str, notes: Notes) -> None:
+        self._label_names = [column_key(label_column)] if label_column else ["label", "labels", "class"]
+        self._notes = notes
+        self._declared: dict[str, None] = {}
+        self._found: list[set[str]] = []
+        self._count = 0
+        self._previews: list[dict[str, Any]] = []
+
+    def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
+        """Yield the examples of one split. The training split must come first."""
+        self._found.append(set())
+        folders = {Path(os.path.abspath(path)).parent for path in files if format_of(path) == "image"}
+        outer = {parent for folder in folders for parent in folder.parents}
+        for path in files:
+            folder = Path(os.path.abspath(path)).parent
+            with reading(path), progress.open(path) as file:
+                if format_of(path) in ("parquet", "arrow"):
+                    rows = self._table(path, file)
+                elif format_of(path) != "image" or folder in outer:
+                    self._notes.skip("file", "not an image in a class folder without subfolders", path)
+                    continue
+                else:
+                    rows = iter([(str(path), folder.name, file.read(min(path.stat().st_size, IMAGE_BYTES_MAX + 1)))])
+                for place, label, data in rows:
+                    progress.update(file)
+                    if self._accept(place, label, data):
+                        yield label.encode() + b"\0" + data
+
+    def describe(self) -> dict[str, Any]:
+        """Return the metadata of all splits, once they have been read."""
+        names = self._found[0].difference(self._declared)
+        labels = [*self._declared, *sorted(sorted(names), key=int if all(map(str.isdecimal, names)) else str)]
+        if len(labels) < 2:
+            raise UsageError(f"The images have only one class, {labels[0]!r}. Put them in one subfolder per class.")
+        if unknown := sorted(self._found[-1].difference(labels)):
+            raise UsageError(
+                f"The validation classes {unknown[:10]} are not in the training data. Use the same class names in both."
+            )
+        return {"layout": "images", "labels": labels, "num_records": self._count, "previews": self._previews}
+
+    def _accept(self, place: str, label: str, data: bytes) -> bool:
+        if len(data) > IMAGE_BYTES_MAX:
+            raise UsageError(f"{place}: the image is larger than the limit of {IMAGE_BYTES_MAX >> 20} MiB. Resize it.")
+        try:
+            with warnings.catch_warnings(action="error", category=Image.DecompressionBombWarning):
+                image = _decode(data)
+        except Exception:  # noqa: BLE001 - Pillow's decoders raise many unrelated types
+            self._notes.skip("image", "broken, too many pixels or an unsupported format", place)
+            return False
+        self._count += 1
+        self._found[-1].add(label)
+        if len(self._previews) < PREVIEW_RECORDS:
+            parts = [{"text": f"{place} ({image.width}x{image.height}): ", "trained": False}]
+            self._previews.append({"text": label, "parts": [*parts, {"text": label, "trained": True}]})
+        return True
+
+    def _table(self, path: Path, file: BinaryIO) -> Iterator[tuple[str, str, bytes]]:
+        number, columns = 0, None
+        for batch in table_batches(path, file):
+            image_column, label_column, names = columns = columns or self._columns(path, batch.schema)
+            for image, label in zip(batch[image_column].to_pylist(), batch[label_column].to_pylist(), strict=True):
+                number += 1
+                place = f"{path}, row {number}"
+                data = image.get("bytes") if isinstance(image, dict) else image
+                if not data:  # a path in a downloaded table must not select a local file
+                    self._notes.skip("row", "the image is not embedded in the table", place)
+                elif not isinstance(label, int | str) or label in ("", -1) or "\0" in str(label):
+                    self._notes.skip("row", "no class label", place)
+                elif names and label not in range(len(names)):
+                    self._notes.skip("row", "the label is not one of the declared classes", place)
+                else:
+                    yield place, names[int(label)] if names else str(label), data
+
+    def _columns(self, path: Path, schema: Any) -> tuple[str, str, list[str]]:
+        """Return the image column, the label column and the class names that the table declares."""
+        from datasets import Features
+
+        images = image_columns(schema)
+        labels = [name for name in schema.names if column_key(name) in self._label_names]
+        if len(images) != 1 or len(labels) != 1:
+            raise UsageError(
+                f"{path} needs one column of embedded images and one of labels, but has the columns {schema.names}. "
+                "Choose the labels with --label-column."
+            )
+        names = getattr(Features.from_arrow_schema(schema)[labels[0]], "names", [])
+        self._declared.update(dict.fromkeys(names))
+        return images[0], labels[0], names
+
+
+def image_columns(schema: Any) -> list[str]:
+    """Return the columns of an Arrow schema that can hold image files."""
+    columns = [field.name for field in schema if "binary" in str(field.type) and "list" not in str(field.type)]
+    return [name for name in columns if column_key(name) in ("image", "img")] or columns

@@ -1,0 +1,302 @@
+"""Stream the records of data files, each with the place it came from.
+
+JSON and CSV are parsed with the standard library: `datasets` reports no line numbers and needs one schema, format and
+encoding for all files.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import lzma
+import re
+import shutil
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TextIO
+
+import numpy as np
+import zstandard
+
+from isles.proto.errors import UsageError
+from isles.workers.data.formats import HEAD_BYTES, decompressed, encoding_of, format_of
+from isles.workers.data.layouts import Document, Layouts, Tokens, column_key
+from isles.workers.data.notes import Notes
+
+RECORD_CHARS_MAX: Final = 16_000_000
+"""Largest record. A record is held in memory whole; plain text and token files are streamed and have no limit."""
+
+BLOCK_SIZE: Final = 1 << 16
+TITLE_ROWS_MAX: Final = 50
+"""Lines of a CSV file that are searched for its header."""
+
+TABLE_BATCH_ROWS: Final = 64
+LLMC_TYPES: Final = {20240520: "<u2", 20240801: "<u4"}
+"""Token type by magic number, for the files of llm.c, which have a header of 1,024 bytes."""
+
+SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_SPACE: Final = re.compile(r"[\s\ufeff]*")
+
+Records = Iterator[tuple[str, Any]]
+
+
+@contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Turn the errors of an unreadable or damaged file into a UsageError that names it."""
+    try:
+        yield
+    except UsageError:
+        raise
+    except (OSError, EOFError, ValueError, RecursionError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
+        raise UsageError(f"Cannot read {path}: {error}. Repair the file or remove it from the data.") from error
+
+
+def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    """Yield `(place, record)`. A text or token file is one lazy record: consume it before asking for the next."""
+    kind = format_of(path)
+    if kind in ("parquet", "arrow"):
+        yield from _table_records(path, file)
+        return
+    with decompressed(file) as stream:
+        head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
+        encoding = encoding_of(head) or ("utf-8-sig" if kind in ("json", "csv") else None)
+        if not head:
+            notes.skip("file", "empty", path)
+        elif kind in ("npy", "bin"):
+            yield str(path), Tokens(_token_blocks(path, stream, layouts.settings.token_dtype))
+        elif encoding is None or kind in ("image", "unsupported"):
+            notes.skip("file", "not a text file", path)
+        else:
+            with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
+                if kind == "csv":
+                    yield from _csv_records(path, text, layouts, notes)
+                elif kind == "json" or _is_json(head.decode(encoding, "ignore"), layouts):
+                    yield from _json_records(path, text, layouts)
+                else:
+                    yield str(path), Document(_text_blocks(path, text))
+
+
+def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
+    """Yield the rows of a parquet or Arrow file as small record batches."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    with ExitStack() as stack:
+        stream = stack.enter_context(decompressed(file))
+        if format_of(path) == "arrow":
+            for batch in pa.ipc.open_stream(stream):
+                yield from (batch.slice(row, TABLE_BATCH_ROWS) for row in range(0, len(batch), TABLE_BATCH_ROWS))
+            return
+        if stream is not file:  # parquet needs random access
+            file = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(stream, file)
+        table = pq.ParquetFile(file, buffer_size=BLOCK_SIZE, pre_buffer=False)
+        yield from table.iter_batches(TABLE_BATCH_ROWS, use_threads=False)
+
+
+def _table_records(path: Path, file: BinaryIO) -> Records:
+    number = 0
+    for batch in table_batches(path, file):
+        is_large = batch.nbytes > RECORD_CHARS_MAX
+        for index, row in enumerate(batch.to_pylist()):
+            number += 1
+            if is_large:
+                _check_size(batch.slice(index, 1).nbytes, f"{path}, row {number}")
+            yield f"{path}, row {number}", {name: _without_nulls(value) for name, value in row.items()}
+
+
+def _without_nulls(value: Any) -> Any:
+    """Remove the fields that Arrow adds to a struct because other rows have them."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    if isinstance(value, list) and value and isinstance(value[0], dict):
+        return [_without_nulls(item) for item in value]
+    return value
+
+
+def _check_size(size: int, place: str) -> None:
+    if size > RECORD_CHARS_MAX:
+        raise UsageError(
+            f"{place}: the record is larger than the limit of {RECORD_CHARS_MAX:,} characters. "
+            "Split it into several records, or store long text as a .txt file."
+        )
+
+
+def _check_encoding(text: str, path: Path, line: int) -> None:
+    if not text.isascii() and (match := SURROGATE.search(text)):
+        line += text.count("\n", 0, match.start())
+        raise UsageError(f"{path}, line {line}: byte {ord(match[0]) & 255:#x} is not UTF-8. Save the file as UTF-8.")
+
+
+def _text_blocks(path: Path, text: TextIO) -> Iterator[str]:
+    line = 1
+    while block := text.read(BLOCK_SIZE):
+        _check_encoding(block, path, line)
+        line += block.count("\n")
+        yield block
+
+
+def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
+    dtype, head, expected = np.dtype(token_dtype).newbyteorder("<"), stream.peek(HEAD_BYTES), None
+    if format_of(path) == "npy":
+        npy = np.lib.format
+        read_header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
+        shape, is_fortran, dtype = read_header(stream)
+        if dtype.kind not in "iu" or is_fortran:
+            raise UsageError(f"{path} is not an integer array in C order (its type is {dtype}). Save token IDs as one.")
+        expected = int(np.prod(shape))
+    elif (magic := int.from_bytes(head[:4], "little")) in LLMC_TYPES:
+        dtype, expected = np.dtype(LLMC_TYPES[magic]), int.from_bytes(stream.read(1024)[8:12], "little")
+    elif dtype.itemsize == 2 and len(head) >= 64 and not any(head[3::4]) and max(head[2::4]) < 4 < max(head[::4]):
+        raise UsageError(f"{path} looks like 32-bit token IDs. Pass --token-dtype uint32, or save it as .npy.")
+    count = 0
+    while block := stream.read(BLOCK_SIZE):
+        count += len(block) // dtype.itemsize
+        yield np.frombuffer(block, dtype)
+    if expected not in (None, count):
+        raise EOFError(f"it holds {count:,} tokens, but its header says {expected:,}")
+
+
+def _is_json(head: str, layouts: Layouts) -> bool:
+    """Recognise JSON records in a file that has another extension."""
+    return bool(re.match(r'[\s\[]*\{\s*"', head) and layouts.matching(re.findall(r'"([^"]+)"\s*:', head)))
+
+
+class _JsonScanner:
+    """Reads one JSON value at a time, so that a large array never has to fit in memory."""
+
+    def __init__(self, path: Path, text: TextIO) -> None:
+        self._path, self._blocks = path, _text_blocks(path, text)
+        self._buffer, self._position, self._line = "", 0, 1
+        self._decoder = json.JSONDecoder()
+
+    @property
+    def place(self) -> str:
+        return f"{self._path}, line {self._line}"
+
+    def peek(self) -> str:
+        """Skip white space and return the next character, or "" at the end of the file."""
+        while True:
+            space = _SPACE.match(self._buffer, self._position)
+            assert space is not None
+            self._advance(space.end())
+            if self._position < len(self._buffer) or not self._read_more():
+                return self._buffer[self._position : self._position + 1]
+
+    def take(self, character: str) -> bool:
+        is_next = self.peek() == character
+        self._position += is_next
+        return is_next
+
+    def record(self) -> tuple[str, Any]:
+        place = self.place
+        while True:
+            try:
+                value, end = self._decoder.raw_decode(self._buffer, self._position)
+            except json.JSONDecodeError as error:
+                if self._buffer.find("\n", error.pos) < 0:  # the record may continue in the next block
+                    _check_size(len(self._buffer) - self._position, place)
+                    if self._read_more():
+                        continue
+                line = self._line + error.doc.count("\n", self._position, error.pos)
+                cause = error.msg.removesuffix(" at") + (f" in line {line}" if line > self._line + 1 else "")
+                raise UsageError(f"{place}: invalid JSON ({cause}). Fix or remove the record.") from error
+            except (RecursionError, ValueError) as error:
+                raise UsageError(f"{place}: invalid JSON ({error}). Fix or remove the record.") from error
+            _check_size(end - self._position, place)
+            self._advance(end)
+            return place, value
+
+    def _advance(self, end: int) -> None:
+        self._line += self._buffer.count("\n", self._position, end)
+        self._position = end
+
+    def _read_more(self) -> bool:
+        rest = self._buffer[self._position :]
+        more = "".join(islice(self._blocks, 1 + len(rest) // BLOCK_SIZE))  # doubling keeps the parsing time linear
+        if more:
+            self._buffer, self._position = rest + more, 0
+        return bool(more)
+
+
+def _json_records(path: Path, text: TextIO, layouts: Layouts) -> Records:
+    scanner = _JsonScanner(path, text)
+    while scanner.peek():
+        if scanner.take("["):
+            while not scanner.take("]"):
+                yield scanner.record()
+                if not scanner.take(",") and scanner.peek() != "]":
+                    raise UsageError(f"{scanner.place}: invalid JSON (expected ',' or ']'). Fix the array.")
+            continue
+        place, record = scanner.record()
+        values = record.values() if isinstance(record, dict) and not layouts.matching(record) else ()
+        lists = [value for value in values if isinstance(value, list) and value and isinstance(value[0], dict)]
+        if len(lists) == 1 and layouts.matching(lists[0][0]) and path.suffix != ".jsonl":  # {"data": [records]}
+            yield from ((f"{place}, record {number}", item) for number, item in enumerate(lists[0], 1))
+        else:
+            yield place, record
+
+
+def _lines(path: Path, text: TextIO) -> Iterator[str]:
+    for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARS_MAX + 1), ""), 1):
+        _check_size(len(line), f"{path}, line {number}")
+        _check_encoding(line, path, number)
+        yield line
+
+
+def _csv_header(lines: list[str], layouts: Layouts) -> tuple[int, str, list[str]]:
+    """Return the line index, delimiter and cells of the first row that names a layout, else of the likeliest header."""
+    rows: list[tuple[int, str, list[str]]] = []
+    for index, line in enumerate(lines):
+        cells = {mark: next(csv.reader([line], delimiter=mark, skipinitialspace=True), []) for mark in ",\t;|"}
+        for delimiter in sorted(cells, key=lambda mark: -len(cells[mark])):
+            if layouts.matching(cells[delimiter]):
+                # An earlier row of the same width is the real header, and this one is data such as "7,text".
+                width = sum(map(bool, cells[delimiter]))
+                earlier = (
+                    row for row in rows if row[1] == delimiter and 1 < width == sum(map(str.isidentifier, row[2]))
+                )
+                return next(earlier, (index, delimiter, cells[delimiter]))
+            rows.append((index, delimiter, cells[delimiter]))
+    return next((row for row in rows if sum(map(bool, row[2])) > 1), rows[0])
+
+
+def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Records:
+    csv.field_size_limit(RECORD_CHARS_MAX)
+    lines = _lines(path, text)
+    head = list(islice(lines, TITLE_ROWS_MAX)) or [""]
+    start, delimiter, header = _csv_header(head, layouts)
+    if len(header) == 1 and ".tsv" in path.name.lower():
+        delimiter = "\t"
+    for number, line in enumerate(head[:start], 1):
+        if line.strip(f'{delimiter}" \n'):
+            notes.skip("title row", "above the header", f"{path}, line {number}")
+    while header and not header[-1].strip():
+        header.pop()
+    names = [column_key(name) for name in header if name.strip()]
+    if len(set(names)) < len(names):
+        raise UsageError(f"{path}, line {start + 1}: the header repeats a name: {header}. Rename one of the columns.")
+    is_spaced = f"{delimiter} " in head[start]
+    rows = csv.reader(chain(head[start + 1 :], lines), delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
+    remedy = "Put cells that contain a delimiter, line break or quote in quotes, and double the quotes inside."
+    while True:
+        place = f"{path}, line {start + rows.line_num + 2}"
+        try:
+            row = next(rows, None)
+        except csv.Error as error:
+            raise UsageError(f"{place}: invalid CSV ({error}). {remedy}") from error
+        if row is None:
+            return
+        if not "".join(row).strip():
+            continue
+        if len(row) < len(header) or "".join(row[len(header) :]).strip():
+            raise UsageError(f"{place}: expected {len(header)} cells but found {len(row)}. {remedy}")
+        if row == header:
+            notes.skip("row", "repeats the header", place)
+        else:
+            yield place, dict(zip(header, row, strict=False))

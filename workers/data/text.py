@@ -1,0 +1,164 @@
+"""Build language-model examples from data files: tokenise, mask, then pack or truncate.
+
+An example is stored as int32 token IDs, with the bits inverted where a token is not trained on.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from isles.proto.errors import UsageError
+from isles.workers.data.chat import ChatRenderer
+from isles.workers.data.encoder import PIECE_CHARS, Encoder, Ids, Mask
+from isles.workers.data.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
+from isles.workers.data.notes import Notes, RecordError
+from isles.workers.data.progress import ReadProgress
+from isles.workers.data.readers import read_records, reading
+from isles.workers.data.settings import DataSettings
+
+TOKEN_TYPE: Final = np.dtype("<i4")
+PREVIEW_RECORDS: Final = 20
+PREVIEW_DOCUMENT_TOKENS: Final = 1 << 14
+TOKEN_CHARS_MAX: Final = 32
+"""Text beyond this many characters per token of context is truncated without being tokenised."""
+
+
+def decode_example(stored: bytes) -> tuple[Ids, Ids]:
+    """Return `(input_ids, labels)` of a stored example."""
+    values = np.frombuffer(stored, TOKEN_TYPE).astype(np.int64)
+    return np.where(values < 0, ~values, values), np.where(values < 0, IGNORED_LABEL, values)
+
+
+class TextBuilder:
+    """Converts files to stored examples, and keeps counts and previews. The arguments are those of `load_text`."""
+
+    def __init__(self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, notes: Notes) -> None:
+        self._layouts = Layouts(settings)
+        self._tokenizer, self._encoder = tokenizer, Encoder(tokenizer)
+        self._context, self._vocab_size, self._notes = context, vocab_size, notes
+        self._pending: list[Ids] = []
+        self._num_pending = 0
+        self._counts: Counter[str] = Counter()
+        self._first_places: dict[str, str] = {}
+        self._previews: list[dict[str, Any]] = []
+
+    def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
+        """Yield the examples of one split."""
+        for path in files:
+            before = self._counts.total(), self._notes.totals.total()
+            with reading(path), progress.open(path) as file:
+                for place, record in read_records(path, file, self._layouts, self._notes):
+                    for example in self._record(record, place):
+                        progress.update(file)
+                        yield example.astype(TOKEN_TYPE).tobytes()
+            if before == (self._counts.total(), self._notes.totals.total()):
+                self._notes.skip("file", "no records", path)
+        yield from (window.astype(TOKEN_TYPE).tobytes() for window in self._last_windows())
+
+    def describe(self) -> dict[str, Any]:
+        """Return the metadata of all splits, once they have been read."""
+        (layout, _), *others = self._counts.most_common()
+        for other, count in others:
+            place = f"{other} in {count:,} of the records, first at {self._first_places[other]}"
+            self._notes.add("Included", "more layout", f"besides {layout}", place)
+        return {"layout": layout, "labels": [], "num_records": self._counts.total(), "previews": self._previews}
+
+    @cached_property
+    def _chats(self) -> ChatRenderer:
+        return ChatRenderer(self._tokenizer, self._notes)
+
+    def _record(self, record: Any, place: str) -> Iterator[Ids]:
+        try:
+            layout, content = self._layouts.convert(record, place)
+            yield from self._encode(content, place)
+        except RecordError as error:
+            self._notes.skip("file" if isinstance(record, Document) else "row", str(error), place)
+        except UnicodeEncodeError as error:
+            value = error.object[error.start]
+            raise UsageError(f"{place}: {value!a} is not a Unicode character. Fix or remove the record.") from error
+        else:
+            self._counts[layout] += 1
+            self._first_places.setdefault(layout, place)
+
+    def _encode(self, content: Content, place: str) -> Iterable[Ids]:
+        if isinstance(content, Document):
+            return self._pack(self._encoder.document(content.blocks), place)
+        if isinstance(content, Chat):
+            text, spans = self._chats.render(content, place)
+        elif isinstance(content, Completion):
+            if not content.completion.strip():
+                raise RecordError("empty completion")
+            text = content.prompt + self._encoder.with_eos(content.completion)
+            spans = [(len(content.prompt), len(text))]
+        elif content.mask is None:
+            return self._pack(content.blocks, place)
+        else:
+            return [self._truncate(next(iter(content.blocks)), content.mask, place)]
+        limit = PIECE_CHARS + self._context * TOKEN_CHARS_MAX
+        ids, mask = self._encoder.masked(text[:limit], spans, add_bos=isinstance(content, Completion))
+        return [self._truncate(ids, mask, place, is_cut=len(text) > limit)]
+
+    def _truncate(self, ids: Ids, mask: Mask, place: str, *, is_cut: bool = False) -> Ids:
+        self._check_ids(ids, place)
+        is_cut = is_cut or len(ids) > self._context
+        ids, mask = ids[: self._context], mask[: self._context]
+        if not mask[1:].any():  # the first token is never a target
+            remedy = f" in the first {self._context:,}; raise --context" if is_cut else ""
+            raise RecordError(f"no trained token{remedy}")
+        if is_cut:
+            self._notes.add("Truncated", "row", f"longer than {self._context:,} tokens; raise --context", place)
+        self._preview(ids, mask)
+        return np.where(mask, ids, ~ids)
+
+    def _pack(self, blocks: Iterable[Ids], place: str) -> Iterator[Ids]:
+        """Yield full windows, keeping at least two tokens back so that the last window has a target."""
+        is_empty = True
+        for ids in filter(len, blocks):
+            self._check_ids(ids, place)
+            if is_empty:
+                shown = ids[:PREVIEW_DOCUMENT_TOKENS]
+                self._preview(shown, np.ones(len(shown), bool))
+                is_empty = False
+            self._pending.append(ids.astype(np.int64, copy=False))
+            self._num_pending += len(ids)
+            if (size := (self._num_pending - 2) // self._context * self._context) > 0:
+                tokens = np.concatenate(self._pending)
+                self._pending, self._num_pending = [tokens[size:]], len(tokens) - size
+                yield from tokens[:size].reshape(-1, self._context)
+        if is_empty:
+            raise RecordError("empty text")
+
+    def _last_windows(self) -> list[Ids]:
+        tokens = np.concatenate([np.empty(0, np.int64), *self._pending])
+        self._pending, self._num_pending = [], 0
+        if len(tokens) > self._context:
+            return [tokens[: max(2, self._context - 1)], tokens[-2:]]
+        if len(tokens) == 1:
+            self._notes.skip("token", "an example needs at least two", tokens[0])
+        return [tokens] if len(tokens) > 1 else []
+
+    def _check_ids(self, ids: Ids, place: str) -> None:
+        if len(outside := ids[(ids < 0) | (ids >= self._vocab_size)]):
+            raise UsageError(
+                f"{place}: token ID {outside[0]} is outside the model's vocabulary of {self._vocab_size:,}. "
+                "Use the --model that the data was tokenised for and, for a .bin file, check --token-dtype."
+            )
+
+    def _preview(self, ids: Ids, mask: Mask) -> None:
+        if len(self._previews) < PREVIEW_RECORDS:
+            cuts = [0, *(np.flatnonzero(np.diff(mask)) + 1), len(ids)]
+            text = self._encoder.decode(ids)
+            # Prefixes are decoded because some tokenizers drop the leading space of a part that is decoded alone.
+            ranges = pairwise(len(self._encoder.decode(ids[:cut])) for cut in cuts)
+            parts = [
+                {"text": text[start:end], "trained": bool(mask[cut])}
+                for cut, (start, end) in zip(cuts, ranges, strict=False)
+            ]
+            self._previews.append({"text": text, "parts": parts})
