@@ -56,7 +56,7 @@ def cached(key: object, build: Callable[[Path], dict[str, Any]]) -> tuple[Path, 
             return folder, _read(folder) or _write(folder, build)
     except OSError as error:
         raise UsageError(
-            f"Cannot write the data cache in {folder.parent}: {error}. Set HF_HOME to a writable folder with free space."
+            f"Cannot write to the cache {folder.parent}: {error}. Set HF_HOME to a writable folder with free space."
         ) from error
 
 

@@ -166,7 +166,7 @@ class ChatRenderer:
 
     def _turn_end(self, after: str) -> int:
         """Return how many characters of the text after a reply belong to its end of turn."""
-        shared = commonprefix([after, self._ending])
+        shared = commonprefix([after, self._ending])  # noqa: RUF071 - these are not paths
         end = 0
         for token in self._special.finditer(shared):
             end = token.end()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,10 +20,13 @@ from isles.proto.errors import UsageError
 from isles.workers.data import text
 from isles.workers.data.cache import cached, fingerprint
 from isles.workers.data.encoder import tokenizer_fingerprint
+from isles.workers.data.formats import format_of
+from isles.workers.data.layouts import Layouts
 from isles.workers.data.notes import Notes, counted
 from isles.workers.data.progress import ReadProgress
+from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.sources import Sources, find_sources
+from isles.workers.data.sources import NoFilesError, Sources, find_sources
 from isles.workers.data.store import Examples, hold_out, write_examples
 
 
@@ -64,7 +68,9 @@ class _Builder(Protocol):
     def describe(self) -> dict[str, Any]: ...
 
 
-def load_text(settings: DataSettings, tokenizer: Any, context: int, *, vocab_size: int | None = None) -> PreparedData:
+def load_text(
+    settings: DataSettings, tokenizer: Any, context: int, *, vocab_size: int | None = None, truncate: bool = True
+) -> PreparedData:
     """Load examples for a causal language model.
 
     Args:
@@ -72,6 +78,7 @@ def load_text(settings: DataSettings, tokenizer: Any, context: int, *, vocab_siz
         tokenizer: A transformers tokenizer, which is not modified, or None for UTF-8 bytes.
         context: Most tokens in an example. Text is packed into windows of this size; other records are truncated.
         vocab_size: Token IDs must be below this. Defaults to the size of the tokenizer.
+        truncate: With False, records are kept whole even if they exceed the context. For inspection only.
 
     Raises:
         UsageError: If the data is missing, malformed or ambiguous, or has nothing to train on.
@@ -79,8 +86,8 @@ def load_text(settings: DataSettings, tokenizer: Any, context: int, *, vocab_siz
     if context < 2:
         raise UsageError(f"A context of {context} leaves no token to predict. Pass --context 2 or more.")
     vocab_size = vocab_size or (256 if tokenizer is None else len(tokenizer))
-    key = [tokenizer_fingerprint(tokenizer), context, vocab_size]
-    builder = partial(text.TextBuilder, settings, tokenizer, context, vocab_size)
+    key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate]
+    builder = partial(text.TextBuilder, settings, tokenizer, context, vocab_size, truncate)
     return _load(settings, key, builder, lambda _: text.decode_example, images=False)
 
 
@@ -96,6 +103,19 @@ def load_images(settings: DataSettings) -> PreparedData:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
 
     return _load(settings, "images", partial(ImageBuilder, settings.label_column), decoder, images=True)
+
+
+def holds_images(settings: DataSettings) -> bool:
+    """Guess whether the data is for an image classifier, when there is no model to decide it."""
+    files: set[Path] = set()
+    for images in (True, False):
+        with suppress(NoFilesError):
+            files.update(find_sources(settings, Notes(), images=images).train)
+    if tables := [path for path in files if format_of(path) in ("parquet", "arrow")]:
+        with reading(min(tables)), min(tables).open("rb") as file:
+            for batch in table_batches(min(tables), file):
+                return bool(image_columns(batch.schema)) and not Layouts(settings).matching(batch.schema.names)
+    return 2 * sum(format_of(path) == "image" for path in files) > len(files)
 
 
 def _load(
@@ -119,7 +139,7 @@ def _load(
     train = Examples(folder / "train", decode)
     if sources.validation:
         validation = Examples(folder / "validation", decode)
-        origin = f"from {settings.eval_data or 'the validation split'}"
+        origin = "from --eval-data" if settings.eval_data else "supplied"
     elif len(train) == 1:
         validation, origin = train, "reused"
         warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")

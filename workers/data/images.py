@@ -20,7 +20,7 @@ from isles.workers.data.formats import format_of
 from isles.workers.data.layouts import column_key
 from isles.workers.data.notes import Notes
 from isles.workers.data.progress import ReadProgress
-from isles.workers.data.readers import reading, table_batches
+from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.text import PREVIEW_RECORDS
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
@@ -137,9 +137,3 @@ class ImageBuilder:
         names = getattr(Features.from_arrow_schema(schema)[labels[0]], "names", [])
         self._declared.update(dict.fromkeys(names))
         return images[0], labels[0], names
-
-
-def image_columns(schema: Any) -> list[str]:
-    """Return the columns of an Arrow schema that can hold image files."""
-    columns = [field.name for field in schema if "binary" in str(field.type) and "list" not in str(field.type)]
-    return [name for name in columns if column_key(name) in ("image", "img")] or columns

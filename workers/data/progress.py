@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, Self
 
 from rich.console import Console
 from rich.progress import Progress
@@ -29,7 +29,7 @@ class ReadProgress:
         self._task = self._bar.add_task(title, total=self._total)
         self._is_terminal = sys.stderr.isatty()
 
-    def __enter__(self) -> ReadProgress:
+    def __enter__(self) -> Self:
         if self._is_terminal:
             self._bar.start()
         return self

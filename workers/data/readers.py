@@ -99,6 +99,12 @@ def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
         yield from table.iter_batches(TABLE_BATCH_ROWS, use_threads=False)
 
 
+def image_columns(schema: Any) -> list[str]:
+    """Return the columns of an Arrow schema that can hold image files."""
+    columns = [field.name for field in schema if "binary" in str(field.type) and "list" not in str(field.type)]
+    return [name for name in columns if column_key(name) in ("image", "img")] or columns
+
+
 def _table_records(path: Path, file: BinaryIO) -> Records:
     number = 0
     for batch in table_batches(path, file):

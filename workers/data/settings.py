@@ -1,4 +1,4 @@
-"""Settings that select and interpret training data. They are part of the `task` section; no tensor library is loaded."""
+"""Settings that select and interpret training data. Part of the `task` section; imports no tensor library."""
 
 from __future__ import annotations
 

@@ -30,6 +30,10 @@ METADATA_NAME: Final = re.compile(
 File = TypeVar("File", str, Path)
 
 
+class NoFilesError(UsageError):
+    """A source exists but has no files of the wanted kind."""
+
+
 @dataclass
 class Sources:
     """The files to read, in order, and the settings that pin those from the Hub."""
@@ -58,7 +62,7 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
             train, validation = _choose(splits, setting, settings, notes)
         if not train and not validation:
             wanted = "images in one subfolder per class" if images else "text, JSON, CSV, parquet or token files"
-            raise UsageError(" ".join([f"{flag} {name} has no usable files.", *notes.sentences(), f"Pass {wanted}."]))
+            raise NoFilesError(" ".join([f"{flag} {name} has no usable files.", *notes.sentences(), f"Pass {wanted}."]))
         sources.train += train
         sources.validation += validation
     if settings.eval_data:

@@ -5,6 +5,7 @@ An example is stored as int32 token IDs, with the bits inverted where a token is
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import cached_property
@@ -39,10 +40,13 @@ def decode_example(stored: bytes) -> tuple[Ids, Ids]:
 class TextBuilder:
     """Converts files to stored examples, and keeps counts and previews. The arguments are those of `load_text`."""
 
-    def __init__(self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, notes: Notes) -> None:
+    def __init__(
+        self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, truncate: bool, notes: Notes
+    ) -> None:
         self._layouts = Layouts(settings)
         self._tokenizer, self._encoder = tokenizer, Encoder(tokenizer)
         self._context, self._vocab_size, self._notes = context, vocab_size, notes
+        self._limit = context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
         self._counts: Counter[str] = Counter()
@@ -101,14 +105,14 @@ class TextBuilder:
             return self._pack(content.blocks, place)
         else:
             return [self._truncate(next(iter(content.blocks)), content.mask, place)]
-        limit = PIECE_CHARS + self._context * TOKEN_CHARS_MAX
+        limit = PIECE_CHARS + self._limit * TOKEN_CHARS_MAX
         ids, mask = self._encoder.masked(text[:limit], spans, add_bos=isinstance(content, Completion))
         return [self._truncate(ids, mask, place, is_cut=len(text) > limit)]
 
     def _truncate(self, ids: Ids, mask: Mask, place: str, *, is_cut: bool = False) -> Ids:
         self._check_ids(ids, place)
-        is_cut = is_cut or len(ids) > self._context
-        ids, mask = ids[: self._context], mask[: self._context]
+        is_cut = is_cut or len(ids) > self._limit
+        ids, mask = ids[: self._limit], mask[: self._limit]
         if not mask[1:].any():  # the first token is never a target
             remedy = f" in the first {self._context:,}; raise --context" if is_cut else ""
             raise RecordError(f"no trained token{remedy}")

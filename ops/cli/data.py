@@ -1,0 +1,127 @@
+"""`isles data`: show how a dataset will be read and which parts of it will be trained on."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+import click
+from pydantic import ValidationError
+
+from isles.ops.options import Number
+from isles.proto.errors import UsageError
+from isles.workers.data.settings import DataSettings
+
+if TYPE_CHECKING:
+    from isles.workers.data.dataset import PreparedData
+
+BYTE_WINDOW: Final = 128
+"""Window size for packed text when neither a model nor a context is given."""
+
+SHOWN_PART_CHARS: Final = 1000
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def build(name: str) -> click.Command:
+    """Return the command."""
+
+    @click.command(name)
+    @click.argument("data", metavar="PATH")
+    @click.option("--model", metavar="NAME", help="Hub name or folder of the model. Without it, tokens are bytes.")
+    @click.option("--revision", default="", help="Branch, tag or commit of the model.")
+    @click.option("--trust-remote-code", is_flag=True, help="Allow Python code that comes with the model to run.")
+    @click.option("--context", type=Number(2), metavar="N", help="Most tokens in an example.")
+    @click.option(
+        "--examples", type=click.IntRange(0, 20), default=5, show_default=True, metavar="N", help="Records to show."
+    )
+    @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+    def command(
+        model: str | None,
+        revision: str,
+        trust_remote_code: bool,
+        context: int | None,
+        examples: int,
+        as_json: bool,
+        **values: Any,
+    ) -> None:
+        """Show the layout, counts, warnings and first records of a dataset, with the trained parts marked.
+
+        PATH is a file, folder, quoted glob or Hub dataset name, as for --data. A run with the same model and context
+        reuses the prepared data.
+        """
+        try:
+            settings = DataSettings(**values)
+        except ValidationError as error:
+            first = error.errors()[0]
+            raise UsageError(f"Invalid value for {first['loc'][0]}: {first['msg']}.") from error
+        data = _load(settings, model, revision, trust_remote_code, context)
+        click.echo(_as_json(data, examples) if as_json else _as_text(data, examples))
+
+    for setting, field in DataSettings.model_fields.items():
+        if setting != "data":
+            choices, description = get_args(field.annotation), str(field.description)
+            option = click.Option(
+                [f"--{setting.replace('_', '-')}"],
+                type=click.Choice(choices, case_sensitive=False) if choices else str,
+                default=field.default,
+                show_default=bool(choices),
+                help=f"{description[0].upper()}{description[1:]}.",
+            )
+            command.params.append(option)
+    return command
+
+
+def _load(
+    settings: DataSettings, model: str | None, revision: str, trust_remote_code: bool, context: int | None
+) -> PreparedData:
+    from isles.workers.data.dataset import holds_images, load_images, load_text
+
+    if not model:
+        if holds_images(settings):
+            return load_images(settings)
+        # Token files are shown for any vocabulary, and records are shown whole unless a context was asked for.
+        return load_text(settings, None, context or BYTE_WINDOW, vocab_size=1 << 31, truncate=context is not None)
+    from isles.workers.models.pretrained import ModelSource
+
+    source = ModelSource(model, revision, trust_remote_code)
+    if source.is_image_classifier:
+        return load_images(settings)
+    return load_text(settings, source.tokenizer, source.context(context), vocab_size=source.vocab_size)
+
+
+def _as_json(data: PreparedData, examples: int) -> str:
+    report = {
+        "layout": data.layout,
+        **data.counts,
+        "num_train": len(data.train),
+        "num_validation": len(data.validation),
+        "num_tokens": data.num_tokens,
+        "labels": data.labels,
+        "digest": data.digest,
+        "pinned": data.pinned,
+        "warnings": data.warnings,
+        "examples": data.previews[:examples],
+    }
+    return json.dumps(report, indent=2)
+
+
+def _as_text(data: PreparedData, examples: int) -> str:
+    lines = [data.summary, f"Digest: {data.digest}"]
+    if data.labels:
+        lines.append(f"Classes: {_shortened(', '.join(data.labels))}")
+    lines += [f"Warning: {_printable(warning)}" for warning in data.warnings]
+    for number, preview in enumerate(data.previews[:examples], 1):
+        parts = [(_shortened(part["text"]), part["trained"]) for part in preview["parts"]]
+        lines.append(click.style(f"\nRecord {number} (trained text is in [[ ]])", bold=True))
+        lines.append("".join(click.style(f"[[{text}]]", fg="green") if trained else text for text, trained in parts))
+    return "\n".join(lines)
+
+
+def _shortened(text: str) -> str:
+    return _printable(text if len(text) <= SHOWN_PART_CHARS else f"{text[:SHOWN_PART_CHARS]} [...]")
+
+
+def _printable(text: str) -> str:
+    """Escape control characters, so that data cannot send commands to the terminal."""
+    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text)
