@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -53,6 +54,7 @@ def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: 
     record = read_record(store)
     if record is None:
         raise UsageError(f"{store} is no store with a run: name the --store of its broker")
+    asked = replace(asked, stated={key: one for key, one in asked.stated.items() if key != "run.epochs"})
     check_budget(record, asked)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
     own = [one for key, one in asked.stated.items() if _is_changeable(key)]

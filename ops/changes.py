@@ -41,7 +41,7 @@ def stated_by(record: RunRecord, asked: Config) -> list[Stated]:
     if PRESET in asked.stated and new["preset"] != sync["preset"]:
         sync = {"num_fragments": sync["num_fragments"]}
     kept = {f"sync.{name}": value for name, value in sync.items()}
-    if not {"run.tokens", "run.rounds"} & asked.stated.keys():
+    if not {"run.tokens", "run.rounds", "run.epochs"} & asked.stated.keys():
         kept |= {f"run.{kind}": value for kind, value in record.budget.model_dump().items() if value is not None}
     return [Stated(key, value, SOURCE, is_text=False) for key, value in kept.items()]
 

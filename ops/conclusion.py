@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from isles.ops.children import ChildProcess
@@ -32,7 +32,9 @@ class Conclusion:
         now: float,
         *,
         is_hurried: bool,
+        export_flags: Sequence[str] = (),
     ) -> None:
+        self._export_flags = export_flags
         self._folder = folder
         self._watch = watch
         self._reach = reach
@@ -56,7 +58,7 @@ class Conclusion:
             return Concluded("the results could not be fetched: the broker does not answer any more")
         if not status.run:
             return Concluded("the run never began: no worker brought its parameters")
-        arguments = ["export", *self._reach.flags, "--output", str(self._folder.model)]
+        arguments = ["export", *self._reach.flags, "--output", str(self._folder.model), *self._export_flags]
         self._exporter = ChildProcess(
             [*arguments, "--timeout", f"{EXPORT_SECONDS:g}"],
             output=self._folder.errors(EXPORTER),

@@ -13,6 +13,7 @@ from isles.proto.messages import ReportInfo
 
 LOSS_NAME: Final = "validation_loss"
 """As the evaluator reports it."""
+ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
 """Twice as many as a summary has, so that half of them are enough for it."""
 
@@ -32,6 +33,8 @@ class Curve:
         """That of version 0 of every fragment."""
         self.last: float | None = None
         """That of the newest parameters; of several about the same ones, the last."""
+        self.accuracy: float | None = None
+        """The last one that was reported, by a task that classifies."""
         self._newest = -1
         """The versions of the newest parameters, added up."""
         self._kept: list[Point] = []
@@ -52,6 +55,8 @@ class Curve:
         for report in sorted(reports, key=lambda one: one.seq):
             if report.name == LOSS_NAME:
                 self._add(report)
+            elif report.name == ACCURACY_NAME:
+                self.accuracy = report.value
 
     @property
     def points(self) -> list[Point]:

@@ -1,12 +1,11 @@
-"""`isles export`: the global parameters as a safetensors file, by the model's own tensor names."""
+"""`isles export`: the global parameters as a model folder or a safetensors file."""
 
 from __future__ import annotations
 
 import json
-import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,19 +13,16 @@ import click
 
 from isles.ops.options import Patience
 from isles.ops.reach import Reach, key_in, key_option
+from isles.ops.settings import section_models
+from isles.proto.agreement import Scalar
+from isles.proto.config import resolve, variable_name
 from isles.proto.errors import StoreError, UnreachableError, UsageError
-from isles.proto.whole_files import replacing
+from isles.workers.task import METADATA_KEY, PRETRAINED, load_task
+from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:
     from isles.ops.run_folder import RunFolder
-    from isles.proto.agreement import RunRecord
     from isles.workers.parameters import GlobalParameters
-
-METADATA_KEY: Final = "isles"
-"""Key of the file's metadata under which a JSON object says what the parameters are of."""
-
-LAYOUT: Final = {"format": "pt"}
-"""By this metadata libraries of pretrained models know tensors of torch; some refuse a file without it."""
 
 HEADER_BYTES_MAX: Final = 100 << 20
 """The limit of the format's own library."""
@@ -50,28 +46,58 @@ def build(name: str) -> click.Command:
     @click.option(
         "--output",
         required=True,
-        type=click.Path(dir_okay=False, path_type=Path),
-        metavar="FILE",
-        help="The file to write; one that exists is replaced.",
+        type=click.Path(path_type=Path),
+        metavar="PATH",
+        help="The folder or file to write; an earlier export there is replaced.",
     )
     @click.option(
         "--timeout", default=120.0, type=Patience(), show_default=True, metavar="SECONDS", help="How long it may take."
     )
-    def export(broker: str | None, key: Path | None, run_dir: Path | None, output: Path, timeout: float) -> int:
-        """Write the newest global parameters as a safetensors file.
+    @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model.")
+    @click.option(
+        "--model",
+        default="",
+        envvar=variable_name("task.model"),
+        metavar="DIR",
+        help="Local copy of the base model, if the run was started from a folder on another machine.",
+    )
+    @click.option(
+        "--trust-remote-code",
+        is_flag=True,
+        envvar=variable_name("task.trust_remote_code"),
+        help="Run Python code that comes with the base model.",
+    )
+    @click.option("--model-output", type=click.Path(path_type=Path), hidden=True)  # `isles up` writes both forms
+    def export(
+        *,
+        broker: str | None,
+        key: Path | None,
+        run_dir: Path | None,
+        output: Path,
+        timeout: float,
+        merge: bool,
+        model: str,
+        trust_remote_code: bool,
+        model_output: Path | None,
+    ) -> int:
+        """Write the newest global parameters, while the run trains or after it.
 
-        The tensors have the model's own names, so `load_state_dict` takes them; the file's metadata says which run,
-        task and versions they are.
+        A run of --model is written as a folder for `from_pretrained`, with its tokenizer. Any other run, or an output
+        that ends in .safetensors, gives one file with the trained tensors for `load_state_dict`.
         """
         if (broker is None) == (run_dir is None):
             raise click.UsageError("give either --broker or --run-dir")
-        if broker is not None:
-            text = write_parameters(Reach(broker, key), output, timeout)
+        with nullcontext(Reach(str(broker), key)) if run_dir is None else broker_of(run_dir, timeout) as reach:
+            parameters = fetch_parameters(reach, timeout)
+        if parameters.record.task == PRETRAINED and output.suffix != ".safetensors":
+            model_output = output
+        elif merge:
+            raise click.UsageError("--merge needs a run of --model, and a folder as --output")
         else:
-            assert run_dir is not None
-            with broker_of(run_dir, timeout) as reach:
-                text = write_parameters(reach, output, timeout)
-        click.echo(text)
+            click.echo(write_parameters(parameters, output))
+        if model_output is not None:
+            own: dict[str, Scalar] = {"model": model or base_model_of(run_dir), "trust_remote_code": trust_remote_code}
+            click.echo(write_model(parameters, model_output, own, merge=merge))
         return 0
 
     export.params.insert(1, key_option())
@@ -157,12 +183,8 @@ def _answers(reach: Reach, is_there: Callable[[], bool], timeout: float) -> bool
     return False
 
 
-def write_parameters(reach: Reach, output: Path, timeout: float) -> str:
-    """Fetches the newest version of every fragment and writes the file; returns one sentence about it."""
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
-
-    from isles.ops.wording import amount
+def fetch_parameters(reach: Reach, timeout: float) -> GlobalParameters:
+    """Fetch the newest version of every fragment."""
     from isles.workers.parameters import ParameterFetcher
 
     address, connection = reach.address, reach.connect()
@@ -173,48 +195,36 @@ def write_parameters(reach: Reach, output: Path, timeout: float) -> str:
         parameters = ParameterFetcher(connection, record, address=address, timeout_seconds=timeout).newest()
     finally:
         connection.close()
-    tensors = {name: values.contiguous().clone() for name, values in parameters.tensors().items()}
-    metadata = {**LAYOUT, METADATA_KEY: json.dumps(describe(record, parameters), sort_keys=True)}
-    try:
-        output.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(output, has_rivals=True) as partial:
-            save_file(tensors, partial, metadata=metadata)
-            _sort_metadata(partial)
-            partial.chmod(0o666 & ~_umask())  # the library makes files that nobody else may read
-    except (OSError, SafetensorError) as error:
-        raise UsageError(f"{output} cannot be written: {getattr(error, 'strerror', None) or error}") from error
+    return parameters
+
+
+def write_parameters(parameters: GlobalParameters, output: Path) -> str:
+    """Write a safetensors file; return one sentence about it."""
+    from isles.ops.wording import amount
+    from isles.workers.training.saving import save_tensors
+
+    if output.is_dir():
+        raise UsageError(f"--output {output} is a directory. Pass a file name such as {output / 'model.safetensors'}.")
+    save_tensors(parameters, output)
     num_values = sum(held.values.numel() for held in parameters.fragments.values())  # tied ones are written twice
     return f"wrote {amount(num_values)} parameters to {output}"
 
 
-def _sort_metadata(path: Path) -> None:
-    """Makes equal parameters equal bytes: the library writes metadata in an order that it draws anew each time."""
-    with path.open("r+b") as file:
-        length = int.from_bytes(file.read(8), "little")
-        header = json.loads(file.read(length))
-        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
-        text = json.dumps(header, ensure_ascii=False, separators=(",", ":")).encode().ljust(length)
-        assert len(text) == length, "nothing but the order has changed"
-        file.seek(8)
-        file.write(text)
+def write_model(parameters: GlobalParameters, output: Path, own: Mapping[str, Scalar], *, merge: bool) -> str:
+    """Write a folder for `from_pretrained`; `own` are this machine's task settings. Return one sentence about it."""
+    from isles.workers.training.saving import save_folder
+
+    record = parameters.record
+    task = load_task(PRETRAINED, adopt(record.task_settings, own))
+    model = task.build_model(record.seed)
+    parameters.load_into(model)
+    save_folder(task, model, parameters, output, merge=merge)
+    return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
 
 
-def _umask() -> int:
-    """What this process leaves out when it makes a file; can only be read by setting it."""
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask
-
-
-def describe(record: RunRecord, parameters: GlobalParameters) -> dict[str, object]:
-    """What a reader of the file wants to know; task and settings are enough to build the model again."""
-    return {
-        "run": record.run,
-        "seed": record.seed,
-        "task": record.task,
-        "task_settings": dict(record.task_settings),
-        "corpus_digest": record.corpus_digest,
-        "manifest_digest": record.manifest_digest,
-        "tokens": parameters.tokens,
-        "versions": [version for _, version in sorted(parameters.versions.items())],
-    }
+def base_model_of(run_dir: Path | None) -> str:
+    """Return the `--model` with which `isles up` was started in this folder, or an empty text."""
+    if run_dir is None or not (run_dir / "config.toml").is_file():
+        return ""
+    config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
+    return str(getattr(config.sections["task"], "model", ""))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from isles.ops.launcher.prepare import derived_keys
 from isles.ops.options import (
     HeadedOption,
     Patience,
@@ -21,6 +22,8 @@ from isles.ops.reach import Reach, key_option
 from isles.ops.settings import section_models
 from isles.proto.config import Config, RunSettings, Stated, resolve
 from isles.proto.errors import UsageError
+from isles.workers.record import task_name
+from isles.workers.task import PRETRAINED
 
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest
@@ -37,7 +40,7 @@ TIMEOUT_SECONDS: Final = 300.0
 
 def build(name: str) -> click.Command:
     """The command."""
-    run = ("task", "seed", "tokens", "rounds", "id")
+    run = ("task", "seed", "tokens", "rounds", "epochs", "id")
     parameters: list[click.Parameter] = [
         HeadedOption(
             ["--from", "weights"],
@@ -95,6 +98,8 @@ def _init(
     if run_dir is not None:
         stated = [*stated, Stated("up.run_dir", str(run_dir), "the flag --run-dir")]
     asked = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
+    if task_name(asked) == PRETRAINED:
+        raise click.UsageError("--model already names the initial weights: pass it to `isles up` or `isles worker`")
     config = _with_settings_of(weights, asked)
     if run_dir is not None:
         _init_folder(run_dir, config, weights, timeout, has_port="broker.port" in asked.stated)
@@ -120,7 +125,7 @@ def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *
         state = State()
         settled = settle(folder, state, config, has_port=has_port)
         folder.write_state(state)
-        write_whole(folder.config, settled.to_toml())
+        write_whole(folder.config, settled.to_toml(derived_keys(settled)))
     click.echo(_sentence(config, weights, manifest))
     click.echo(f"train it: isles up --run-dir {run_dir}")
 
@@ -138,8 +143,8 @@ def _start(reach: Reach, config: Config, weights: Path, timeout: float) -> Manif
 def _with_settings_of(weights: Path, asked: Config) -> Config:
     """Settings of the task gpt that nobody stated, as the file says that it needs them, if isles wrote it."""
     from isles.ops.export import read_description
-    from isles.workers.record import LOCAL_TASK_SETTINGS
-    from isles.workers.task import BUILT_IN, TaskSettings
+    from isles.workers.task import BUILT_IN
+    from isles.workers.tasks.sharing import ALWAYS_RECORDED
 
     try:
         description = read_description(weights)
@@ -148,11 +153,12 @@ def _with_settings_of(weights: Path, asked: Config) -> Config:
     needed = description["task_settings"]
     if asked.section("run", RunSettings).task != BUILT_IN or description["task"] != BUILT_IN:
         return asked
-    known = TaskSettings.model_fields.keys() - LOCAL_TASK_SETTINGS
     if not isinstance(needed, dict):
         return asked
     earlier = [
-        Stated(f"task.{name}", value, str(weights), is_text=False) for name, value in needed.items() if name in known
+        Stated(f"task.{name}", value, str(weights), is_text=False)
+        for name, value in needed.items()
+        if name in ALWAYS_RECORDED
     ]
     return resolve(section_models(), earlier=earlier, flags=asked.stated.values())
 

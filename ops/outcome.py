@@ -23,7 +23,7 @@ from isles.ops.wording import make_console
 from isles.proto.agreement import Budget
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
-from isles.workers.task import BUILT_IN
+from isles.workers.task import BUILT_IN, PRETRAINED
 
 
 class RunFailedError(UsageError):
@@ -99,15 +99,20 @@ def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> lis
     longer = f"--tokens {2 * budget.tokens}" if budget.tokens else f"--rounds {2 * (budget.rounds or 1)}"
     another = quote(f"{folder.path}-2")
     return [
-        ("parameters", str(folder.model)),
+        ("model", str(folder.model_dir)) if task == PRETRAINED else ("parameters", str(folder.model)),
         ("try them", f"{isles} sample --run-dir {run_dir} {_prompt(task)}"),
         ("train longer", f"{isles} up --run-dir {run_dir} {longer}"),
-        ("start over", f"{isles} up --run-dir {another}, or delete {folder.path} first"),
+        (
+            "start over",
+            f"{isles} up --run-dir {another}{' ...' if task == PRETRAINED else ''}, or delete {folder.path} first",
+        ),
     ]
 
 
 def _prompt(task: str) -> str:
     """Code of one's own is named anew each time, and what it can continue is known to its author alone."""
+    if task == PRETRAINED:
+        return '--prompt "..."'
     return '--prompt "def "' if task == BUILT_IN else f'--task {quote(task)} --prompt "..."'
 
 

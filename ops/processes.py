@@ -108,7 +108,7 @@ PROCESSES: Final[dict[str, _Process]] = {
     "worker": _Process(
         "worker",
         "worker",
-        (("run", RUN_HEADING), ("sync", "Synchronisation"), ("task", "The task gpt")),
+        (("run", RUN_HEADING), ("sync", "Synchronisation"), ("task", "Model and data")),
         "Train: one learner, which waits for nobody.\n\n"
         "The address of the broker is enough: everything else is taken over from the run. The first worker of a run "
         "starts it with the settings below.",
@@ -117,7 +117,7 @@ PROCESSES: Final[dict[str, _Process]] = {
     "evaluate": _Process(
         "evaluator",
         "evaluator",
-        (("run", RUN_HEADING), ("task", "The task gpt")),
+        (("run", RUN_HEADING), ("task", "Model and data")),
         "Validate the global parameters while they change, and report the loss to the broker.",
         _serve_evaluator,
     ),

@@ -7,6 +7,7 @@ state.json          address, time, restarts        logs/<process>.err     what i
 store/              the broker's                   model.safetensors      the global parameters at the end
 workers/<id>/       each learner's checkpoint      summary.json           what came of it
 keys/               one for each process           relays/                each relay's store and settings
+model/              the result of --model          models/tokens-<N>/     those kept by --save-every
 """
 
 from __future__ import annotations
@@ -97,6 +98,14 @@ class RunFolder:
     @property
     def model(self) -> Path:
         return self.path / "model.safetensors"
+
+    @property
+    def model_dir(self) -> Path:
+        return self.path / "model"
+
+    @property
+    def intermediate_models(self) -> Path:
+        return self.path / "models"
 
     @property
     def summary(self) -> Path:

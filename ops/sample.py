@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from isles.ops.export import base_model_of
 from isles.ops.options import Number
+from isles.proto.agreement import Scalar
 from isles.proto.errors import UsageError
+from isles.workers.task import BUILT_IN_TASKS, PRETRAINED
+from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from isles.workers.settings import DeviceName
 
 DEFAULT_RUN_DIR: Final = Path("runs/demo")
 MODEL_FILE: Final = "model.safetensors"
@@ -38,7 +41,14 @@ def build(name: str) -> click.Command:
         metavar="FILE",
         help="Use this file of `isles export`.",
     )
-    @click.option("--prompt", default="def ", show_default=True, metavar="TEXT", help="The beginning of the text.")
+    @click.option(
+        "--prompt",
+        default="def ",
+        show_default=True,
+        metavar="TEXT",
+        help="The beginning of the text, the user's message after training on chats, or an image file to classify.",
+    )
+    @click.option("--trust-remote-code", is_flag=True, help="Run Python code that comes with the base model.")
     @click.option(
         "--num-tokens",
         type=Number(1),
@@ -57,7 +67,7 @@ def build(name: str) -> click.Command:
         help="Of the choice between likely tokens.",
     )
     @click.option(
-        "--device", default="auto", show_default=True, type=click.Choice(["auto", "cpu", "cuda", "mps"]), help="Where."
+        "--device", default="auto", show_default=True, metavar="DEVICE", help="auto, cpu, cuda, cuda:N or mps."
     )
     @click.option(
         "--task",
@@ -77,6 +87,8 @@ def build(name: str) -> click.Command:
         except UnicodeEncodeError:
             raise click.UsageError("--prompt must be text in UTF-8") from None
         path = options["model"] or (options["run_dir"] or DEFAULT_RUN_DIR) / MODEL_FILE
+        if path.is_dir():
+            raise click.UsageError(f"--model {path} is a folder: use `isles sample RUN`, or load it with transformers")
         try:
             for piece in continuation(path, **{key: options[key] for key in SAMPLING}):
                 click.echo(piece, nl=False)
@@ -89,11 +101,19 @@ def build(name: str) -> click.Command:
     return sample
 
 
-SAMPLING: Final = ("prompt", "num_tokens", "temperature", "seed", "device", "task")
+SAMPLING: Final = ("prompt", "num_tokens", "temperature", "seed", "device", "task", "trust_remote_code")
 
 
 def continuation(
-    path: Path, *, prompt: str, num_tokens: int, temperature: float, seed: int, device: DeviceName, task: str
+    path: Path,
+    *,
+    prompt: str,
+    num_tokens: int,
+    temperature: float,
+    seed: int,
+    device: str,
+    task: str,
+    trust_remote_code: bool = False,
 ) -> Iterator[str]:
     """The prompt and its continuation by the parameters in `path`, in pieces as they are made.
 
@@ -101,6 +121,12 @@ def continuation(
     """
     description, tensors = read_parameters(path)
     trained_on = description.get("task")
+    settings = description["task_settings"]
+    if task in BUILT_IN_TASKS and trained_on == PRETRAINED:
+        own: dict[str, Scalar] = {"model": base_model_of(path.parent), "trust_remote_code": trust_remote_code}
+        task, settings = PRETRAINED, adopt(settings, own)
+        if not settings["model"]:
+            raise UsageError(f"{path} was trained from a local model. Use `isles sample RUN`, which knows its path.")
     if trained_on != task:
         raise UsageError(
             f"{path} was trained on the task {trained_on!r}: say --task {trained_on} if you trust that code"
@@ -109,7 +135,7 @@ def continuation(
     from isles.workers.device import choose_device
     from isles.workers.task import load_task
 
-    made = load_task(task, description["task_settings"])
+    made = load_task(task, settings)
     model = made.build_model(int(description["seed"]))
     load_parameters(model, tensors, path)
     model = model.to(choose_device(device)).eval()

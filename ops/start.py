@@ -13,6 +13,7 @@ import click
 from isles.ops.changes import Changes, words
 from isles.ops.children import child_environment
 from isles.ops.display import View, make_display
+from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.outcome import RunFailedError, tell, write_summary
 from isles.ops.reach import Reach
 from isles.ops.run_folder import RunFolder, State, write_whole
@@ -31,6 +32,7 @@ from isles.proto.key_files import client_file
 from isles.proto.logs import Logger, make_logger
 from isles.proto.timeouts import check_times
 from isles.proto.transport.address import Address
+from isles.workers.task import PRETRAINED
 
 if TYPE_CHECKING:
     from isles.ops.chaos.plan import Plan
@@ -52,6 +54,7 @@ class Start:
     changes: Changes
     plan: Plan | None
     """Of faults."""
+    budget: Budget
     is_json: bool
 
     def run(self) -> int:
@@ -74,18 +77,20 @@ class Start:
         return end.exit_code if is_kept else EXIT_BROKEN
 
     @property
-    def _budget(self) -> Budget:
-        return self.config.section("run", RunSettings).budget
-
-    @property
     def _task(self) -> str:
         return self.config.section("run", RunSettings).task
+
+    @property
+    def _export_flags(self) -> list[str]:
+        if self._task != PRETRAINED:
+            return []
+        return ["--model-output", str(self.folder.model_dir), *model_flags(self.config)]
 
     def _begin(self) -> Logger:
         """Writes down what the run is now, and says so in its log."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
-        write_whole(folder.config, config.to_toml())
+        write_whole(folder.config, config.to_toml(derived_keys(config)))
         write_relay_settings(folder, self.state, config)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
@@ -120,6 +125,7 @@ class Start:
             clock=clock,
             signals=signals,
             faults=disturbance,
+            export_flags=self._export_flags,
         )
         with disturbance or nullcontext():
             end = supervisor.run()
@@ -128,7 +134,7 @@ class Start:
     def _view(self, supervision: Supervision, now: float) -> View:
         view = View(
             run_dir=self.folder.path,
-            budget=self._budget,
+            budget=self.budget,
             children=supervision.children,
             regions=self.config.section("up", UpSettings).regions,
             started_at=now,
@@ -174,7 +180,7 @@ class Start:
         if self.is_json:
             click.echo(summary.model_dump_json(indent=2))
         else:
-            tell(self.folder, summary, self._budget)
+            tell(self.folder, summary, self.budget)
         return summary.text
 
 

@@ -67,6 +67,8 @@ class Summary(BaseModel):
     """Of version 0."""
     val_loss_last: float | None = None
     """Of the newest parameters that have one: those at the end have not if it was NaN or infinite."""
+    val_accuracy_last: float | None = None
+    """Of the same parameters, if the task classifies."""
     participation_mean: float = 0.0
     staleness_mean: float = 0.0
     fraction_mean: float = 0.0
@@ -148,7 +150,7 @@ def summarise(
     }
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
-    own |= {"val_loss_first": curve.first, "val_loss_last": curve.last}
+    own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
     return Summary(**own, **({} if status is None else _figures(status, num_fragments)))
 
 

@@ -36,7 +36,11 @@ def _summary_grid(summary: Summary) -> Table:
     grid.add_column()
     if summary.val_loss_last is not None:
         first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
-        loss = Text.assemble(f"{first} → ", (f"{summary.val_loss_last:.3f}", "bold"), f"{loss_unit(summary.task)}  ")
+        loss = Text.assemble(
+            f"{first} → ",
+            (f"{summary.val_loss_last:.3f}", "bold"),
+            f"{loss_unit(summary.task, summary.val_accuracy_last)}  ",
+        )
         loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
         grid.add_row("  validation loss", loss)
         measured = summary.losses[-1].tokens if summary.losses else 0.0

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.proto.errors import QuarantinedError, StoreFullError
+from isles.proto.errors import OutOfMemoryError, QuarantinedError, StoreFullError
 
 HEALTHY_SECONDS: Final = 10.0
 """A child that lived this long starts again without delay."""
@@ -269,7 +269,10 @@ class Supervision:
 
     def _plan_restart(self, child: Child, code: int, now: float) -> None:
         self._count_death(child, code, child.ended_at - child.started_at)
-        if child.num_refusals >= REFUSALS_MAX:
+        if code == OutOfMemoryError.exit_code:
+            self.culprit = self.culprit or child.name
+            self._close("failed", f"{child.name} ran out of memory", now)
+        elif child.num_refusals >= REFUSALS_MAX:
             self.culprit = self.culprit or child.name
             self._close("failed", f"{child.name} cannot run (exit code {code}, {REFUSALS_MAX} times)", now)
         elif child.num_crashes >= CRASHES_MAX:
@@ -380,6 +383,8 @@ class Supervision:
         seconds = FAILED_DRAIN_SECONDS if self.status == "failed" else self.drain_seconds
         for child in members:
             child.killed_at = now + seconds
+            if child.role == "evaluator" and self.status == "finished":  # validating a large model takes minutes
+                child.killed_at = now + max(seconds, self.stall_seconds)
         return [Terminate(child.name) for child in members]
 
     def _take_conclusion(self, concluded: Concluded) -> None:

@@ -15,6 +15,7 @@ from isles.ops.changes import Changes, changed, check_budget, differences, read_
 from isles.ops.chaos.options import chaos_option, random_options, read_plan
 from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS
 from isles.ops.chaos.roster import roster_of
+from isles.ops.launcher.prepare import absolute, prepare, with_absolute_paths
 from isles.ops.options import load_config, set_option, setting_options, settings_command, shared_options
 from isles.ops.reach import OPERATOR_NAME
 from isles.ops.run_folder import RunFolder, State, choose_address
@@ -28,21 +29,28 @@ from isles.proto.key_files import client_file
 from isles.proto.timeouts import check_times, times_of
 from isles.proto.transport.address import Address
 from isles.workers.finding import check_task
-from isles.workers.settings import WorkerSettings
-from isles.workers.task import BUILT_IN
+from isles.workers.record import task_name
+from isles.workers.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.task import BUILT_IN_TASKS, PRETRAINED, TaskSettings
+from isles.workers.tasks.sharing import PER_WORKER
 
 TEXT: Final = """Train on this machine: one broker, one outer, workers and an evaluator, supervised.
 
 A process that dies is started again. Ctrl-C lets the workers hand in what they have and stops everything in order; a
 second Ctrl-C stops at once. The same run folder given again resumes the run: with other workers, regions or devices, a
-larger budget, or other settings of the synchronisation, if you say so.
+larger budget, or other settings of the synchronisation, if you say so. With --model the default folder is named after
+the model.
 """
 AGREED_SECTIONS: Final = ("run", "task")
 """What is settled for good when a run begins."""
 SECTIONS_WITH_TIMES: Final = frozenset({"broker", "evaluator", "outer", "sync", "up", "worker"})
 """Those whose settings wait for one another; a task of one's own may name anything as it likes."""
-BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds"})
+BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds", "run.epochs"})
 """The exception: a run may become longer."""
+MEMORY_KEYS: Final = frozenset({"task.batch_size", "task.gradient_checkpointing"})
+"""Settings of the built-in tasks that may change at any start, such as after running out of memory."""
+SINGLE_TASK_SETTINGS: Final = frozenset({"batch_size", "data"})
+"""Task settings that `--set worker.NAME.KEY=VALUE` gives to one worker."""
 VERSIONS_KEPT_MAX: Final = 100_000
 """As many as `broker.versions_kept` may be: no run on one machine has more."""
 CHAOS_STATED: Final = (
@@ -57,16 +65,21 @@ WORKER_KEY: Final = re.compile(r"^worker\.(?P<worker>[a-z0-9][a-z0-9._-]*)\.(?P<
 
 def build(name: str) -> click.Command:
     """The command."""
-    run = ("task", "seed", "tokens", "rounds", "id")
+    run = ("task", "seed", "tokens", "rounds", "epochs", "id")
     parameters: list[click.Parameter] = [
         *setting_options("up", "The run on this machine", own="up"),
+        *setting_options("task", "Model and data", own="up"),
+        *setting_options("evaluator", "The run", own="up", only=("save_every",)),
         *setting_options("run", "The run", own="up", only=run),
         *setting_options(
-            "worker", "Every worker", own="up", only=("step_seconds", "device"), flags={"worker.device": "--device"}
+            "worker",
+            "Every worker",
+            own="up",
+            only=("step_seconds", "device", "precision", "gradient_accumulation"),
+            flags={"worker.device": "--device"},
         ),
         *setting_options("outer", "The outer", own="up", only=("require_learners",)),
         *setting_options("sync", "Synchronisation", own="up"),
-        *setting_options("task", "The task gpt", own="up"),
         *shared_options(),
         set_option(),
         click.Option(
@@ -97,6 +110,10 @@ def _up(
         stated = [*stated, Stated("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-tape")]
     asked = load_config(section_models(), file=config_file, stated=stated, assignments=own_words)
     check_task(asked.section("run", RunSettings).task)
+    if task_name(asked) == PRETRAINED and "up.run_dir" not in asked.stated:
+        name = Path(absolute(asked.section("task", TaskSettings).model)).name
+        stated = [*stated, Stated("up.run_dir", str(Path("runs", name)), "the flag --model")]
+        asked = load_config(section_models(), file=config_file, stated=stated, assignments=own_words)
     if chaos is not None:
         more = [one for one in CHAOS_STATED if one.key not in asked.stated]
         asked = load_config(section_models(), file=config_file, stated=[*stated, *more], assignments=own_words)
@@ -109,10 +126,17 @@ def _up(
         roster = roster_of(config.section("up", UpSettings))
         plan = None if chaos is None else read_plan(chaos, chaos_options, roster, RANDOM_KINDS_WITH_LINKS)
         single = {**state.worker_settings, **_single_workers(config, _read_single(assignments))}
-        new = None if record is None else changed(record, config.section("sync", SyncSettings), _budget(config))
-        changes = {} if record is None or new is None else differences(record, new)
+        _check_saving(config)
         summary = folder.read_summary()
-        if summary is not None and summary.get("status") == "finished":
+        is_finished = summary is not None and summary.get("status") == "finished"
+        is_over = is_finished and not BUDGET_KEYS & asked.stated.keys()  # then the data need not be there any more
+        budget = _budget(config) if is_over else prepare(config, record, single)
+        if record is not None and "run.epochs" in config.stated:
+            config = _with_tokens(config, budget)
+            check_budget(record, config)
+        new = None if record is None else changed(record, config.section("sync", SyncSettings), budget)
+        changes = {} if record is None or new is None else differences(record, new)
+        if summary is not None and is_finished:
             if record is None:
                 raise ConfigError(
                     f"the run of {folder.path} has finished, but {folder.store} has no run any more: put the store "
@@ -129,7 +153,7 @@ def _up(
             write_record(folder.store, new)
         from isles.ops.start import Start
 
-        return Start(folder, state, config, new, changes, plan, is_json=is_json).run()
+        return Start(folder, state, config, new, changes, plan, budget, is_json=is_json).run()
 
 
 def all_times(config: Config) -> dict[str, float]:
@@ -153,7 +177,7 @@ def _tell_finished(
     if vain:
         raise ConfigError(
             f"the run of {folder.path} has reached its budget, so nothing would come of {' and '.join(vain)}: give it "
-            "a larger budget as well, with --tokens or --rounds"
+            "a larger budget as well, with --tokens or --rounds, or more --epochs"
         )
     return tell_again(folder, summary, _budget(config), is_json=is_json)
 
@@ -169,18 +193,25 @@ def _merge(folder: RunFolder, asked: Config, record: RunRecord | None) -> Config
         raise ConfigError(
             f"{folder.path} has a store with a run but no {folder.config.name}: put it back, or name another --run-dir"
         )
-    models = section_models(has_own_task=_task_of(folder) != BUILT_IN)
+    models = section_models(has_own_task=_task_of(folder) not in BUILT_IN_TASKS)
     kept = resolve(models, file=folder.config)
     for key, one in asked.stated.items():
         section, _, name = key.partition(".")
-        if section not in AGREED_SECTIONS or key in BUDGET_KEYS:
+        if section not in AGREED_SECTIONS or key in BUDGET_KEYS or key == "run.learners":
             continue
         old = kept.sections[section].model_dump(mode="json").get(name)
+        if key in MEMORY_KEYS and isinstance(kept.sections["task"], TaskSettings):
+            continue
+        if section == "task" and record is not None and record.task in BUILT_IN_TASKS:
+            if name in PER_WORKER - {"corpus"}:
+                continue  # `prepare` compares model and data by their digests
+            old = record.task_settings.get(name, old)
         new = asked.sections[section].model_dump(mode="json").get(name)
         if old != new and record is None:
             # No worker got as far as to begin that run: a mistake in what it trains may still be mended.
-            others = [other for name, other in kept.stated.items() if name.partition(".")[0] not in AGREED_SECTIONS]
-            models = section_models(has_own_task=asked.section("run", RunSettings).task != BUILT_IN)
+            dropped = (*AGREED_SECTIONS, "sync") if "task.model" in asked.stated else AGREED_SECTIONS
+            others = [other for name, other in kept.stated.items() if name.partition(".")[0] not in dropped]
+            models = section_models(has_own_task=asked.section("run", RunSettings).task not in BUILT_IN_TASKS)
             return resolve(models, earlier=others, flags=asked.stated.values())
         if old != new:
             raise ConfigError(
@@ -188,7 +219,9 @@ def _merge(folder: RunFolder, asked: Config, record: RunRecord | None) -> Config
                 "out to resume that run, or start another one with another --run-dir"
             )
     if record is None:
-        return resolve(models, earlier=kept.stated.values(), flags=asked.stated.values())
+        replaced = BUDGET_KEYS if BUDGET_KEYS & asked.stated.keys() else frozenset()
+        earlier = [one for key, one in kept.stated.items() if key not in replaced]
+        return resolve(models, earlier=earlier, flags=asked.stated.values())
     check_budget(record, asked)
     earlier = [one for key, one in kept.stated.items() if not key.startswith("sync.") and key not in BUDGET_KEYS]
     return resolve(models, earlier=earlier, flags=[*stated_by(record, asked), *asked.stated.values()])
@@ -196,6 +229,20 @@ def _merge(folder: RunFolder, asked: Config, record: RunRecord | None) -> Config
 
 def _budget(config: Config) -> Budget:
     return config.section("run", RunSettings).budget
+
+
+def _with_tokens(config: Config, budget: Budget) -> Config:
+    """Replace a budget in epochs by the same one in tokens, which is what the run record holds."""
+    stated = dict(config.stated)
+    stated["run.tokens"] = Stated("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
+    run = config.sections["run"].model_copy(update={"tokens": budget.tokens, "epochs": None})
+    return Config({**config.sections, "run": run}, stated)
+
+
+def _check_saving(config: Config) -> None:
+    every = config.section("evaluator", EvaluatorSettings).save_every
+    if every and not config.section("up", UpSettings).has_evaluator:
+        raise ConfigError(f"--save-every {every} needs the evaluator, which writes the models. Keep it switched on.")
 
 
 def _task_of(folder: RunFolder) -> str:
@@ -212,14 +259,15 @@ def _read_single(assignments: Sequence[str]) -> dict[str, str]:
 def _single_workers(config: Config, single: Mapping[str, str]) -> dict[str, str]:
     """The settings of single workers that were given now, checked. Raises ConfigError."""
     workers = config.section("up", UpSettings).worker_ids
-    models = {"worker": section_models()["worker"]}
+    models = {name: section_models()[name] for name in ("worker", "task")}
     for key, value in single.items():
         worker, _, name = key.rpartition(".")
         source = f"--set worker.{key}={value}"
         if worker not in workers:
             raise ConfigError(f"{source}: there is no worker {worker}; this run has {', '.join(workers)}")
-        resolve(models, flags=[Stated(f"worker.{name}", value, source)])
-    return dict(single)
+        is_task = name in SINGLE_TASK_SETTINGS and isinstance(config.sections["task"], TaskSettings)
+        resolve(models, flags=[Stated(f"{'task' if is_task else 'worker'}.{name}", value, source)])
+    return {key: absolute(value) if key.endswith(".data") else value for key, value in single.items()}
 
 
 def settle(folder: RunFolder, state: State, config: Config, *, has_port: bool) -> Config:
@@ -239,7 +287,10 @@ def settle(folder: RunFolder, state: State, config: Config, *, has_port: bool) -
         "broker": {"port": address.control_port, "store": folder.store.resolve(), "keys": keys},
         "worker": {"checkpoint_dir": folder.workers.resolve()},
         "outer": {"id": config.section("outer", OuterSettings).id or "outer"},
-        "evaluator": {},
+        "evaluator": {"save_dir": folder.intermediate_models.resolve()},
+        "run": {}
+        if "run.learners" in config.stated
+        else {"learners": len(config.section("up", UpSettings).worker_ids)},
         "operator": {"key": client_file(keys, OPERATOR_NAME)},
     }
     for client in ("worker", "outer", "evaluator"):
@@ -247,4 +298,4 @@ def settle(folder: RunFolder, state: State, config: Config, *, has_port: bool) -
     if "worker.device" in config.stated and "evaluator.device" not in config.stated:
         places["evaluator"]["device"] = config.section("worker", WorkerSettings).device
     sections = {name: section.model_copy(update=places.get(name, {})) for name, section in config.sections.items()}
-    return replace(config, sections=sections)
+    return with_absolute_paths(replace(config, sections=sections))

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from isles.workers.task import BUILT_IN
+from isles.workers.task import BUILT_IN, PRETRAINED
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -73,8 +73,12 @@ def fragments_text(count: int, *, has_buffers: bool) -> str:
     return counted(count, "fragment") + (" and buffers" if has_buffers else "")
 
 
-def loss_unit(task: str) -> str:
-    """The unit of a task's validation loss, with a space before it; a task of one's own has not said any."""
+def loss_unit(task: str, accuracy: float | None = None) -> str:
+    """Return the text after a validation loss: its unit if the task is built in, and the accuracy if there is one."""
+    if accuracy is not None:
+        return f"{' nats per image' if task == PRETRAINED else ''}, accuracy {percent(accuracy)}"
+    if task == PRETRAINED:
+        return " nats per token"
     return " nats per byte" if task == BUILT_IN else ""
 
 

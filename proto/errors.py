@@ -15,6 +15,7 @@
     |-- StoreError            the broker's disk did not keep its word, or its store is damaged
     |   `-- StoreFullError    the disk under it is full: nothing is lost, and the broker can start again once it is not
     |-- UnreachableError      nobody answered in the time that was given
+    |-- OutOfMemoryError      the model and its batches do not fit the device or the host
     |-- NonFiniteError        this process computed NaN or infinity
     `-- RangeError            this process computed values that the chosen codec cannot represent
 
@@ -115,6 +116,16 @@ def unanswered(address: object, timeout_seconds: float) -> UnreachableError:
     return UnreachableError(
         f"no broker answered at {address} within {timeout_seconds:g} s: is it running there, and do its three ports "
         f"reach it from this machine? `isles doctor --broker {address}` examines the way"
+    )
+
+
+class OutOfMemoryError(IslesError):
+    """The model and its batches do not fit in memory; a restart with the same settings would fail again."""
+
+    exit_code = 10
+    remedy = (
+        "Lower --batch-size (and raise --gradient-accumulation), add --gradient-checkpointing, or run fewer workers "
+        "per device. In a new run, lower --context or use --lora-rank."
     )
 
 

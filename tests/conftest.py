@@ -1,8 +1,76 @@
-"""What every test runs under: hypothesis without a wall clock."""
+"""Settings and fixtures for all tests."""
 
 from __future__ import annotations
 
+import json
+
+import pytest
 from hypothesis import settings
 
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
+
+
+@pytest.fixture
+def tiny_model(tmp_path, monkeypatch):
+    """Save a small random transformers model of the given kind; return its folder. Nothing is downloaded."""
+    import torch
+    import transformers
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
+    size = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    text = {"vocab_size": 257, "max_position_embeddings": 128, "bos_token_id": 256, "eos_token_id": 256}
+
+    def make(kind="llama", seed=0):
+        folder = tmp_path / f"{kind}-{seed}"
+        torch.manual_seed(seed)
+        if kind == "vit":
+            config = transformers.ViTConfig(**size, image_size=16, patch_size=8, num_labels=5)
+            transformers.AutoModelForImageClassification.from_config(config).save_pretrained(folder)
+            transformers.ViTImageProcessorPil(size={"height": 16, "width": 16}).save_pretrained(folder)
+            return folder
+        experts = {"num_local_experts": 4, "num_experts_per_tok": 2} if kind == "mixtral" else {}
+        config = transformers.AutoConfig.for_model(kind, **size, **text, **experts, num_key_value_heads=2)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+        alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+        tokenizer = Tokenizer(models.BPE({letter: number for number, letter in enumerate(alphabet)}, []))
+        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+        tokenizer.decoder = decoders.ByteLevel()
+        transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>").save_pretrained(folder)
+        return folder
+
+    return make
+
+
+@pytest.fixture
+def chat_file(tmp_path):
+    """Write one short chat for each number, of unequal lengths; return the file."""
+
+    def make(numbers=range(40), name="chats.jsonl"):
+        lines = []
+        for number in numbers:
+            question = {"role": "user", "content": f"Where is crate {number}?"}
+            answer = {"role": "assistant", "content": f"Ahoy! Crate {number} is {'far ' * (number % 4)}below deck."}
+            lines.append(json.dumps({"messages": [question, answer]}) + "\n")
+        (tmp_path / name).write_text("".join(lines), encoding="utf-8")
+        return tmp_path / name
+
+    return make
+
+
+@pytest.fixture
+def image_folder(tmp_path):
+    """Write `count` plain images of each colour, one class per folder; return the top folder."""
+    from PIL import Image
+
+    def make(name="images", colours=("blue", "green", "red"), count=16):
+        for colour in colours:
+            (tmp_path / name / colour).mkdir(parents=True)
+            for number in range(count):
+                image = Image.new("RGB", (20 + number, 20), colour)
+                image.paste("white", (0, 0, 1 + number % 7, 3))
+                image.save(tmp_path / name / colour / f"{number}.png")
+        return tmp_path / name
+
+    return make

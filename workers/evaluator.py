@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from threading import Event
 from typing import Final
 
@@ -19,23 +20,28 @@ from torch import nn
 from isles.proto.agreement import RunRecord
 from isles.proto.client import Hinted
 from isles.proto.clock import Clock, SystemClock
-from isles.proto.config import Config, RunSettings
+from isles.proto.config import Config
 from isles.proto.connection import Connection, raise_if_refused
-from isles.proto.errors import PayloadError, UnreachableError
+from isles.proto.errors import PayloadError, UnreachableError, UsageError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.logs import Logger
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
 from isles.proto.timeouts import check_times, times_of, times_told
 from isles.workers.description import check_frozen
-from isles.workers.device import choose_device
+from isles.workers.device import choose_device, log_device
 from isles.workers.parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
-from isles.workers.record import connect, make_task, say_hello, statements
+from isles.workers.record import connect, make_task, own_task_settings, say_hello, statements, task_name
 from isles.workers.settings import EvaluatorSettings
-from isles.workers.task import Task
+from isles.workers.task import PRETRAINED, Task
+from isles.workers.training.memory import explain_out_of_memory
+from isles.workers.training.saving import save_folder, save_tensors
 
 FIGURE: Final = "validation_loss"
-"""Name of the figure in reports: the task's validation loss, nats per byte for a model of text."""
+"""Name of the figure in reports: the task's validation loss."""
+
+SAVE_PREFIX: Final = "tokens-"
+"""Intermediate models are named after their merged tokens."""
 
 LOOK_SECONDS: Final = 1.0
 """Time between two looks at the heads: small against a cycle, and one short message."""
@@ -125,7 +131,9 @@ class Evaluator:
         )
         self._parameters: GlobalParameters | None = None
         self._has_first = False
-        self._unreported: Report | None = None
+        self._unreported: list[Report] = []
+        self._tokens_merged = 0.0
+        self._tokens_saved = _tokens_saved(settings.save_dir) if settings.save_every else 0
         self._lost_at: float | None = None
         model.eval()
 
@@ -166,13 +174,16 @@ class Evaluator:
             self._logger.info("messages.dropped", **dropped)
 
     def _look(self) -> None:
-        if self._unreported is not None:
-            self._report(self._unreported)
+        self._report()
         if not self._has_first:
             self._begin()
         progress = self._see_heads(ASK_SECONDS)
         if self._agenda.is_due(self._clock.now(), is_finished=progress >= 1.0):
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
+        elif self._is_save_due(self._tokens_merged):
+            fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
+            self._parameters = fetcher.newest(self._parameters)
+            self._load(self._parameters)
 
     def _begin(self) -> None:
         """Goes on from the figures that are there; without one of version 0 that is the first to get."""
@@ -190,15 +201,15 @@ class Evaluator:
         reply = ask(self._connection, AskHeads(), Heads, timeout_seconds, address=self._settings.address)
         self._agenda.see({head.fragment: head.version for head in reply.heads}, self._clock.now())
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
+        self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))
         return self._record.budget.progress(
-            tokens_merged=sum(head.tokens_total for head in trained) / max(1, len(trained)),
+            tokens_merged=self._tokens_merged,
             rounds_committed=sum(head.version for head in trained),
         )
 
     def _finish(self) -> None:
         deadline = self._clock.now() + self._settings.final_timeout_seconds
-        if self._unreported is not None:
-            self._report(self._unreported)
+        self._report()
         self._see_heads(self._settings.final_timeout_seconds)
         if self._agenda.is_behind:
             self._evaluate_newest(max(1.0, deadline - self._clock.now()), lambda: False)
@@ -212,9 +223,12 @@ class Evaluator:
         self._evaluate(self._parameters, begun_at)
 
     def _evaluate(self, parameters: GlobalParameters, begun_at: float) -> None:
-        parameters.load_into(self._model)
-        loss = self._task.validation_loss(self._model)
+        self._load(parameters)
+        validate = getattr(self._task, "validation_metrics", lambda model: {"loss": self._task.validation_loss(model)})
+        metrics = dict(validate(self._model))
         self._agenda.note_evaluated(parameters.versions, begun_at)
+        if (loss := metrics.pop("loss", None)) is None:
+            return
         say = self._logger.info if math.isfinite(loss) else self._logger.error
         say(
             "loss.evaluated",
@@ -222,14 +236,40 @@ class Evaluator:
             versions=parameters.versions,
             tokens=round(parameters.tokens),
             seconds=round(self._clock.now() - begun_at, 3),
+            **({"metrics": metrics} if metrics else {}),
         )
-        if math.isfinite(loss):
-            self._report(Report(name=FIGURE, value=loss, versions=parameters.versions, tokens=parameters.tokens))
+        self._unreported = [
+            Report(name=f"validation_{name}", value=value, versions=parameters.versions, tokens=parameters.tokens)
+            for name, value in (*metrics.items(), ("loss", loss))
+            if math.isfinite(value) and math.isfinite(loss)
+        ]
+        self._report()
 
-    def _report(self, report: Report) -> None:
-        self._unreported = report
-        ask(self._connection, report, Done, ASK_SECONDS, address=self._settings.address)
-        self._unreported = None
+    def _report(self) -> None:
+        while self._unreported:
+            ask(self._connection, self._unreported[0], Done, ASK_SECONDS, address=self._settings.address)
+            del self._unreported[0]
+
+    def _is_save_due(self, tokens: float) -> bool:
+        every = self._settings.save_every
+        return every > 0 and tokens // every > self._tokens_saved // every
+
+    def _load(self, parameters: GlobalParameters) -> None:
+        """Copy the parameters into the model, and keep them as an intermediate model if one is due."""
+        parameters.load_into(self._model)
+        if not self._is_save_due(parameters.tokens):
+            return
+        self._tokens_saved = tokens = int(parameters.tokens)
+        folder = self._settings.save_dir / f"{SAVE_PREFIX}{tokens}"
+        try:
+            if self._record.task == PRETRAINED:
+                save_folder(self._task, self._model, parameters, folder)
+            else:
+                save_tensors(parameters, folder / "model.safetensors")
+        except UsageError as error:  # a full disk here is no reason to end the run
+            self._logger.warning("model.unsaved", text=str(error))
+        else:
+            self._logger.info("model.saved", path=str(folder), tokens=tokens)
 
     def _fetcher(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> ParameterFetcher:
         return ParameterFetcher(
@@ -240,6 +280,12 @@ class Evaluator:
             clock=self._clock,
             should_stop=should_stop,
         )
+
+
+def _tokens_saved(folder: Path) -> int:
+    """Return the tokens of the newest intermediate model that an earlier evaluator kept."""
+    numbers = (path.name.removeprefix(SAVE_PREFIX) for path in folder.glob(f"{SAVE_PREFIX}*"))
+    return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
 def _is_first(report: ReportInfo) -> bool:
@@ -265,9 +311,10 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         record = _await_record(connection, settings, should_stop.is_set)
         check_times(times_of("evaluator", settings) | times_told(connection.client.limits), logger)
         logger.info("broker.joined", address=settings.address, run=record.run)
-        run = config.section("run", RunSettings)
-        task = make_task(record, run.task, config.sections["task"].model_dump())
-        model = task.build_model(record.seed).to(device)
+        log_device(device, logger)
+        task = make_task(record, task_name(config), own_task_settings(config))
+        with explain_out_of_memory(device):
+            model = task.build_model(record.seed).to(device)
         os.nice(settings.niceness)
         evaluator = Evaluator(
             connection,
@@ -279,7 +326,8 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
             clock=SystemClock(),
             should_stop=should_stop.is_set,
         )
-        evaluator.run()
+        with explain_out_of_memory(device):
+            evaluator.run()
     except UnreachableError:
         if not should_stop.is_set():
             raise

@@ -8,7 +8,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.task import BUILT_IN, is_task_name
+from isles.workers.task import BUILT_IN, BUILT_IN_TASKS, is_task_name
 
 
 def check_task(name: str) -> None:
@@ -19,7 +19,7 @@ def check_task(name: str) -> None:
     """
     if not is_task_name(name):
         raise ConfigError(f"task = {name!r} names no task: write `{BUILT_IN}` or `module:function`")
-    if name == BUILT_IN:
+    if name in BUILT_IN_TASKS:
         return
     module, _, function = name.partition(":")
     spec = _find(module)

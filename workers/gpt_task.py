@@ -1,77 +1,99 @@
-"""The built-in task: trains `isles.workers.models.gpt` on bytes. The model to copy for a task of one's own."""
+"""The built-in task: trains `isles.workers.models.gpt` on bytes."""
 
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import AdamW, Optimizer
 
 from isles.proto.agreement import Scalar
 from isles.proto.errors import UsageError
 from isles.workers.data.corpus import Corpus, load_corpus
 from isles.workers.data.shards import ShardPlan, ShardReader, validation_windows
-from isles.workers.models.gpt import GPT, GPTConfig
-from isles.workers.schedule import LearningRateSchedule
+from isles.workers.models.gpt import GPT, VOCABULARY, GPTConfig
 from isles.workers.task import TaskSettings
+from isles.workers.tasks.configured import Batch, ConfiguredTask, TextTask
+from isles.workers.tasks.sharing import MODEL_ONLY, recorded
+
+if TYPE_CHECKING:
+    from isles.workers.data.dataset import PreparedData
 
 VALIDATION_BATCH: Final = 32
 """Rows per forward pass of a validation: enough for full speed, few enough for small memories."""
 
 
-class GPTTask:
-    """A byte-level GPT and its corpus; the corpus is read when first needed, so sampling needs none."""
+def make_gpt_task(settings: TaskSettings) -> GPTTask | GPTDataTask:
+    """Choose the task for `data` or for `corpus`. Raises ConfigError for settings that it would ignore."""
+    settings.refuse(MODEL_ONLY, "needs --model.")
+    settings.refuse(frozenset({"model"}), "cannot be used in a run of the built-in GPT. Leave out --model.")
+    if settings.data:
+        settings.refuse(frozenset({"corpus"}), "and --data both name the training data. Pass only --data.")
+        return GPTDataTask(settings)
+    return GPTTask(settings)
 
-    def __init__(self, settings: TaskSettings) -> None:
-        self._settings = settings
 
-    @property
-    def settings(self) -> Mapping[str, Scalar]:
-        return dict(self._settings.model_dump())
-
-    @property
-    def corpus_digest(self) -> str:
-        return self._corpus.digest
-
-    @property
-    def tokens_per_batch(self) -> int:
-        return self._settings.batch_size * self._settings.context
-
-    @property
-    def gradient_norm_max(self) -> float:
-        return self._settings.gradient_norm_max
-
-    @property
-    def schedule(self) -> LearningRateSchedule:
-        return LearningRateSchedule(
-            peak=self._settings.learning_rate,
-            warmup_fraction=self._settings.warmup_fraction,
-            floor_fraction=self._settings.floor_fraction,
-        )
+class _GPTModel(ConfiguredTask):
+    """Builds the byte-level GPT and samples from it."""
 
     def build_model(self, seed: int) -> GPT:
         settings = self._settings
         config = GPTConfig(settings.layers, settings.width, settings.heads, settings.context)
         return GPT(config, torch.Generator().manual_seed(seed))
 
-    def make_optimizer(self, model: nn.Module) -> Optimizer:
-        settings = self._settings
-        parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        groups = [
-            {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
-            {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
-        ]
-        return AdamW(
-            [group for group in groups if group["params"]],
-            lr=settings.learning_rate,
-            betas=(settings.beta1, settings.beta2),
-            fused=True,
-        )
+    def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> Iterator[str]:
+        generator = torch.Generator().manual_seed(seed)
+        decoder = getincrementaldecoder("utf-8")("replace")
+        for byte in _checked(model).generate(prompt.encode(), num_tokens, temperature=temperature, generator=generator):
+            yield decoder.decode(bytes([byte]))
+        yield decoder.decode(b"", final=True)
+
+
+class GPTDataTask(_GPTModel, TextTask):
+    """A byte-level GPT on the examples of `--data`."""
+
+    def _load_data(self) -> PreparedData:
+        from isles.workers.data.dataset import load_text
+
+        return load_text(self._settings, None, self._settings.context + 1, vocab_size=VOCABULARY)
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        model = _checked(model)
+        device = model.embedding.weight.device
+        return model.loss(batch["input_ids"][:, :-1].to(device), batch["labels"][:, 1:].to(device))
+
+
+class GPTTask(_GPTModel):
+    """A byte-level GPT and its corpus; the corpus is read when first needed, so sampling needs none."""
+
+    @property
+    def settings(self) -> Mapping[str, Scalar]:
+        return {"corpus": self._settings.corpus, **super().settings}
+
+    @property
+    def shared_settings(self) -> dict[str, Scalar]:
+        return recorded(self._settings)
+
+    @property
+    def corpus_digest(self) -> str:
+        return "" if self.private_data else self._corpus.digest
+
+    @property
+    def data_warnings(self) -> Sequence[str]:
+        return self._corpus.warnings
+
+    @property
+    def tokens_per_batch(self) -> int:
+        return self._settings.batch_size * self._settings.context
+
+    @property
+    def tokens_per_epoch(self) -> int:
+        plan = ShardPlan(num_bytes=len(self._corpus.training), context=self._settings.context)
+        return plan.num_shards * plan.windows_per_shard * plan.context
 
     def batches(self, shards: Mapping[int, int], seed: int) -> ShardReader:
         text = self._corpus.training
@@ -96,15 +118,9 @@ class GPTTask:
             total += float(self.loss(model, (inputs[rows], targets[rows]))) * len(inputs[rows])
         return total / len(inputs)
 
-    def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> Iterator[str]:
-        generator = torch.Generator().manual_seed(seed)
-        decoder = getincrementaldecoder("utf-8")("replace")
-        for byte in _checked(model).generate(prompt.encode(), num_tokens, temperature=temperature, generator=generator):
-            yield decoder.decode(bytes([byte]))
-        yield decoder.decode(b"", final=True)
-
     @cached_property
     def _corpus(self) -> Corpus:
+        self._settings.refuse(TaskSettings.data_fields(), "needs --data.")
         folder = self._settings.corpus
         return load_corpus(Path(folder) if folder else None)
 

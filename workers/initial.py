@@ -15,7 +15,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.config import Config, RunSettings
 from isles.proto.connection import Connection
 from isles.proto.errors import ManifestMismatchError, RefusedError, UsageError
@@ -23,7 +22,8 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import Message
 from isles.workers.description import ModelTensors, describe
 from isles.workers.joining import NewRun, offer_first_version
-from isles.workers.record import make_task, shared_task_settings
+from isles.workers.record import make_task, own_task_settings, shared_task_settings
+from isles.workers.training.run_plan import plan_budget, plan_sync
 
 WELCOME_SECONDS: Final = 30.0
 """Longest wait for the answer to HELLO: however long a broker may take for a model, it is not slow here."""
@@ -48,13 +48,14 @@ def start_run(
     if connection.wait_for_welcome(welcome_seconds, address=address).welcome.run_record is not None:
         raise RefusedError(f"the broker at {address} has a run already: a run is started once, give it an empty store")
     run = config.section("run", RunSettings)
-    task = make_task(None, run.task, config.sections["task"].model_dump())
+    task = make_task(None, run.task, own_task_settings(config))
+    budget = plan_budget(config, task)
     model = task.build_model(run.seed)
     load_weights(model, weights)
     new_run = NewRun(
         run.id,
-        config.section("sync", SyncSettings),
-        run.budget,
+        plan_sync(config, task, budget),
+        budget,
         run.seed,
         run.task,
         shared_task_settings(task),

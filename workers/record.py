@@ -7,20 +7,21 @@ corpus is compared by its digest instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from isles.proto.agreement import RunRecord, Scalar
 from isles.proto.client import Answered, Welcomed, as_error
 from isles.proto.clock import Clock, SystemClock
-from isles.proto.config import Config
+from isles.proto.config import Config, RunSettings
 from isles.proto.connection import Connection, News, raise_if_refused
 from isles.proto.errors import ConfigError, RefusedError, unanswered
 from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welcome
 from isles.proto.route import Route
 from isles.workers.claim import Identity, new_incarnation
-from isles.workers.task import Task, load_task
+from isles.workers.task import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task, TaskSettings, load_task
+from isles.workers.tasks.sharing import ALWAYS_RECORDED, PER_WORKER, adopt
 
 SLICE_SECONDS: Final = 0.25
 """Longest single wait for the broker: a request to stop is seen within it."""
@@ -33,6 +34,9 @@ _Answer = TypeVar("_Answer", Status, Welcome)
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
 """Settings of a task that say where something is on this machine."""
 
+COMPARED: Final = ALWAYS_RECORDED - PER_WORKER
+"""Settings of the built-in tasks that the broker compares; `adopt` compares the rest."""
+
 RECORD_KEYS: Final[Mapping[str, str]] = {
     "run.id": "run",
     "run.seed": "seed",
@@ -43,22 +47,40 @@ RECORD_KEYS: Final[Mapping[str, str]] = {
 """Settings of a process -> where they stand in the run record; `sync` has its own name there."""
 
 
+def task_name(config: Config) -> str:
+    """Return the task that this process was told to train; `--model` implies `hf`."""
+    name = config.section("run", RunSettings).task
+    return PRETRAINED if name == BUILT_IN and getattr(config.sections.get("task"), "model", "") else name
+
+
+def own_task_settings(config: Config) -> dict[str, Scalar]:
+    """Return the task settings that were given explicitly. The defaults of the others depend on the task."""
+    return dict(config.sections["task"].model_dump(exclude_unset=True))
+
+
 def statements(config: Config) -> dict[str, Scalar]:
-    """What somebody set on purpose that the run must agree with, by the keys of the run record; for HELLO."""
+    """Return the explicit settings that the broker compares with the run record, under the record's keys."""
+    is_built_in = isinstance(config.sections.get("task"), TaskSettings)
     stated: dict[str, Scalar] = {}
     for section in ("run", "sync", "task"):
         for name, value in config.stated_in(section).items() if section in config.sections else ():
-            if section == "task" and name not in LOCAL_TASK_SETTINGS:
+            key = f"{section}.{name}"
+            if section == "sync" or key in RECORD_KEYS:
+                stated[RECORD_KEYS.get(key, key)] = task_name(config) if key == "run.task" else value
+            elif section == "task" and (name in COMPARED if is_built_in else name not in LOCAL_TASK_SETTINGS):
                 stated[f"task_settings.{name}"] = value
-            elif section != "task":
-                key = f"{section}.{name}"
-                stated[RECORD_KEYS.get(key, key)] = value
     return stated
 
 
 def shared_task_settings(task: Task) -> dict[str, Scalar]:
-    """A task's settings as the run record carries them: without what is true on one machine alone."""
-    return {key: value for key, value in task.settings.items() if key not in LOCAL_TASK_SETTINGS}
+    """Return a task's settings for the run record: without those that hold on one machine only."""
+    settings = getattr(task, "shared_settings", task.settings)
+    return {key: value for key, value in settings.items() if key not in LOCAL_TASK_SETTINGS}
+
+
+def data_messages(task: Task) -> tuple[str, Sequence[str]]:
+    """Load the task's data; return a summary, which may be empty, and warnings about what was skipped or cut."""
+    return getattr(task, "data_summary", ""), getattr(task, "data_warnings", ())
 
 
 def make_task(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Task:
@@ -74,14 +96,33 @@ def make_task(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) ->
             f"the run {record.run} was begun by a training loop of its own, not by `isles worker`: only that loop can "
             "join it; for another run start a broker with another --store"
         )
-    if record.task != name:
+    if record.task != name and not {record.task, name} <= BUILT_IN_TASKS:
         raise ConfigError(
             f"the run {record.run} trains the task {record.task!r}, this process was told {name!r}: a task is code, so "
             f"it is never taken from the network; start this process with --task {record.task!r} if you trust it"
         )
+    if record.task in BUILT_IN_TASKS:
+        return _check_data(record, _adopt_built_in(record, own))
     shared = {key: value for key, value in record.task_settings.items() if key not in LOCAL_TASK_SETTINGS}
-    task = load_task(name, shared | {key: own[key] for key in LOCAL_TASK_SETTINGS & own.keys()})
+    return _check_data(record, load_task(name, shared | {key: own[key] for key in LOCAL_TASK_SETTINGS & own.keys()}))
+
+
+def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> Task:
+    settings = adopt(record.task_settings, own)
+    if "data" in record.task_settings and not settings.get("data"):
+        which = "this site's data" if settings.get("private_data") else "a copy of it"
+        raise ConfigError(f"Run {record.run} trains on local data. Pass --data with the path of {which}.")
+    return load_task(record.task, settings)
+
+
+def _check_data(record: RunRecord, task: Task) -> Task:
     if record.corpus_digest and task.corpus_digest != record.corpus_digest:
+        if record.task in BUILT_IN_TASKS and task.settings.get("data"):
+            raise ConfigError(
+                f"--data {task.settings['data']} has content digest {task.corpus_digest[:12]}, but the data of run "
+                f"{record.run} has {record.corpus_digest[:12]}. Pass copies of the run's --data and --eval-data, or "
+                "start a new run; with --private-data each site may have its own."
+            )
         raise ConfigError(
             f"the corpus here has the digest {task.corpus_digest[:12] or 'of nothing'}, that of the run {record.run} "
             f"{record.corpus_digest[:12]}: give every process the same files (task.corpus); the default, Python's own "

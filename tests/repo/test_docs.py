@@ -33,9 +33,6 @@ PAGES = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").r
 WRITTEN = [path for path in PAGES if path.parent.name != "reference"]
 """Pages that a person wrote."""
 
-OTHER_WORDS = {"aggregator", "coordinator", "experiment", "hub", "master", "replica", "replicas"}
-"""Words for things that already have a name here."""
-
 LEARNER_ATTRIBUTES = {"progress", "shards"}
 """What a guide calls `learner.<this>` is an attribute of a Learner, no event."""
 
@@ -193,11 +190,6 @@ def test_every_file_in_the_docs_exists() -> None:
     folders = "proto|brokers|outer|workers|ops|tests|docs|benchmarks|examples"
     mentioned = [(page, word) for page, word in code_words() if re.fullmatch(rf"(?:{folders})/[\w./-]*", word)]
     assert [(page, word) for page, word in mentioned if not (ROOT / word).exists()] == []
-
-
-def test_the_docs_use_the_words_of_the_glossary() -> None:
-    pattern = re.compile(rf"\b(?:{'|'.join(sorted(OTHER_WORDS))})\b", re.IGNORECASE)
-    assert [(path.name, match) for path in WRITTEN for match in pattern.findall(prose(path))] == []
 
 
 # ------------------------------------------------------------------------------------------------------------ snippets

@@ -14,18 +14,31 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.agreement import RunRecord, SyncSettings
+from isles.proto.agreement import Budget, RunRecord, SyncSettings
 from isles.proto.clock import SystemClock
 from isles.proto.config import Config, RunSettings
-from isles.proto.errors import FencedError, ManifestMismatchError, RefusedError, UnreachableError
+from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.logs import Logger
 from isles.workers.claim import Claim, Identity, claim_given, claim_learner
-from isles.workers.device import choose_device
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.device import choose_device, log_device
 from isles.workers.learner import Learner
-from isles.workers.record import asking_for_id, make_task, read_run_record, shared_task_settings, statements
+from isles.workers.record import (
+    asking_for_id,
+    data_messages,
+    make_task,
+    own_task_settings,
+    read_run_record,
+    shared_task_settings,
+    statements,
+    task_name,
+)
 from isles.workers.settings import WorkerSettings
-from isles.workers.task import Task
+from isles.workers.task import Batches, Task
 from isles.workers.trainer import Trainer
+from isles.workers.training.memory import explain_out_of_memory
+from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.step import choose_precision
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
@@ -43,7 +56,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     if settings.threads:
         torch.set_num_threads(settings.threads)
     try:
-        with _claim(settings, should_stop) as claim:
+        with _claim(settings, should_stop) as claim, explain_out_of_memory(device):
             _Worker(config, settings, logger, should_stop, claim, device).work()
     except UnreachableError:
         if not should_stop.is_set():
@@ -115,16 +128,23 @@ class _Worker:
         seed = run.seed if record is None else record.seed
         if sync.is_deterministic:
             make_deterministic()
-        task = make_task(record, run.task, self.config.sections["task"].model_dump())
+        task = self._prepare_task(record)
+        if record is None and self._read_record() is not None:  # started while this worker prepared its data
+            return "another run"
+        budget = plan_budget(self.config, task) if record is None else record.budget
+        sync = plan_sync(self.config, task, budget) if record is None else sync
+        is_private = getattr(task, "private_data", False)
+        batches = task.batches({}, learner_seed(seed, self.claim.name, 0) if is_private else seed)
         model = task.build_model(seed).to(self.device)
         optimizer = task.make_optimizer(model)
         shares = rate_shares(optimizer)  # a checkpoint puts other rates into it
-        with self._make_learner(record, task, model, optimizer) as learner:
+        with self._make_learner(record, task, model, optimizer, sync, budget) as learner:
             found = learner.record
-            if record is None and (found.seed, found.sync, found.task_settings) != (
+            if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
                 seed,
                 sync,
                 shared_task_settings(task),
+                task.corpus_digest,
             ):
                 return "another run"
             torch.manual_seed(learner_seed(seed, self.claim.name, learner.num_steps))
@@ -133,7 +153,7 @@ class _Worker:
                 task,
                 model,
                 optimizer,
-                task.batches({}, seed),
+                batches,
                 self.settings,
                 name=self.claim.name,
                 logger=self.logger,
@@ -141,6 +161,8 @@ class _Worker:
                 clock=SystemClock(),
                 is_deterministic=sync.is_deterministic,
                 rate_shares=shares,
+                epochs=None if is_private else _epochs(task, batches, found.budget),
+                is_private=is_private,
             )
             has_enough = trainer.train()
             if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and has_enough:
@@ -152,7 +174,31 @@ class _Worker:
                 )
             return "unfinished" if has_enough and not learner.is_finished else "done"
 
-    def _make_learner(self, record: RunRecord | None, task: Task, model: nn.Module, optimizer: Optimizer) -> Learner:
+    def _prepare_task(self, record: RunRecord | None) -> Task:
+        """Download and tokenise. This worker has no session yet, so no timeout is running."""
+        task = make_task(record, task_name(self.config), own_task_settings(self.config))
+        log_device(self.device, self.logger, precision=choose_precision(self.settings.precision, self.device, task))
+        summary, warnings = data_messages(task)
+        if summary:
+            self.logger.info("data.prepared", text=summary)
+        for text in warnings:
+            self.logger.warning("data.warning", text=text)
+        epochs = self.config.section("run", RunSettings).epochs
+        if record is not None and epochs is not None and not getattr(task, "private_data", False):
+            tokens = plan_budget(self.config, task).tokens
+            if difference := record.first_difference({"budget.tokens": tokens}):
+                raise ConfigError(f"--epochs {epochs:g} is not the budget of run {record.run}: {difference}")
+        return task
+
+    def _make_learner(
+        self,
+        record: RunRecord | None,
+        task: Task,
+        model: nn.Module,
+        optimizer: Optimizer,
+        sync: SyncSettings,
+        budget: Budget,
+    ) -> Learner:
         run = self.config.section("run", RunSettings)
         return Learner(
             model,
@@ -162,10 +208,10 @@ class _Worker:
             rejoin=self.claim.rejoin,
             region=self.settings.region,
             run=run.id if record is None else record.run,
-            sync=self.config.section("sync", SyncSettings),
-            budget=run.budget,
+            sync=sync,
+            budget=budget,
             seed=run.seed,
-            task=run.task,
+            task=task_name(self.config) if record is None else record.task,
             task_settings=shared_task_settings(task),
             corpus_digest=task.corpus_digest,
             stated=statements(self.config),
@@ -176,6 +222,12 @@ class _Worker:
             should_stop=self.should_stop.is_set,
             log=self.logger,
         )
+
+
+def _epochs(task: Task, batches: Batches, budget: Budget) -> float | None:
+    """Return the budget in passes over the data, if the stream can count them."""
+    tokens_per_epoch = getattr(task, "tokens_per_epoch", None) if isinstance(batches, ExampleSampler) else None
+    return budget.tokens / tokens_per_epoch if budget.tokens and tokens_per_epoch else None
 
 
 def rate_shares(optimizer: Optimizer) -> list[float]:

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles.ops import export
-from isles.ops.export import broker_of, read_description, write_parameters
+from isles.ops.export import broker_of, fetch_parameters, read_description, write_parameters
 from isles.ops.reach import Reach
 from isles.ops.run_folder import RunFolder
 from isles.ops.watch import operator_hello
@@ -45,7 +45,7 @@ def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
     toy.learner.close()
 
     path = tmp_path / "all.safetensors"
-    assert write_parameters(reach, path, 30.0) == f"wrote {8 * 6 + 2 * 6} parameters to {path}"
+    assert write_parameters(fetch_parameters(reach, 30.0), path) == f"wrote {8 * 6 + 2 * 6} parameters to {path}"
     with safe_open(path, framework="pt") as file:
         assert file.metadata()["format"] == "pt", "without it some libraries refuse the file"
     assert read_description(path)["run"] == "toy"
@@ -60,7 +60,7 @@ def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: Re
     toy.learner.close()
     path, found = tmp_path / "all.safetensors", set()
     for _ in range(10):
-        write_parameters(reach, path, 30.0)
+        write_parameters(fetch_parameters(reach, 30.0), path)
         found.add(path.read_bytes())
     assert len(found) == 1
 
@@ -72,7 +72,7 @@ def test_an_export_does_not_take_the_place_of_a_device_or_a_pipe(world: Any, rea
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(UsageError, match="pipe cannot be written: what is there is no ordinary file"):
-        write_parameters(reach, pipe, 30.0)
+        write_parameters(fetch_parameters(reach, 30.0), pipe)
     assert pipe.is_fifo()
 
 

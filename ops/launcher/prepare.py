@@ -1,0 +1,76 @@
+"""Download the model and tokenise the data before `isles up` starts any process, and so before any timeout runs."""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+
+import click
+
+from isles.proto.agreement import Budget, RunRecord
+from isles.proto.config import Config, RunSettings
+from isles.workers.record import data_messages, make_task, own_task_settings, shared_task_settings, task_name
+from isles.workers.task import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, TaskSettings
+from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
+from isles.workers.training.run_plan import plan_budget
+
+
+def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[str, str]) -> Budget:
+    """Check the model and the data, fill the caches, report skipped data, and return the budget.
+
+    `worker_settings` are those of single workers, such as `us-1.data`.
+
+    Raises:
+        UsageError: If the model or the data cannot be used, or is not the run's.
+    """
+    run, name, own = config.section("run", RunSettings), task_name(config), own_task_settings(config)
+    has_files = name in BUILT_IN_TASKS and any(own.get(key) for key in ("corpus", *SOURCES))
+    if name == BUILT_IN:
+        config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
+    if not has_files and name != PRETRAINED and run.epochs is None:
+        return run.budget  # without loading torch
+    if name == PRETRAINED:
+        click.echo(f"model: {own.get('model', '')}", err=True)
+    task = make_task(record, name, own)
+    paths = sorted({path for key, path in worker_settings.items() if key.endswith(".data")})
+    for one in (task, *(make_task(record, name, {**own, "data": path}) for path in paths)):
+        summary, warnings = data_messages(one)
+        for line in (*([f"data: {summary}"] if summary else []), *(f"warning: {text}" for text in warnings)):
+            click.echo(line, err=True)
+    shared_task_settings(task)  # downloads the weights, after the data turned out to be usable
+    return plan_budget(config, task)
+
+
+def absolute(source: str) -> str:
+    """Make a local path or glob absolute, so that the run resumes from any folder. Hub names stay as they are."""
+    path = os.path.expanduser(source)
+    is_local = source and (os.path.exists(path) or next(glob.iglob(path, recursive=True), None))
+    return os.path.abspath(path) if is_local else source
+
+
+def with_absolute_paths(config: Config) -> Config:
+    """Return `config` with the task that it implies, and with absolute paths of the model and the data."""
+    task = config.sections["task"]
+    if not isinstance(task, TaskSettings):
+        return config
+    paths = {name: absolute(getattr(task, name)) for name in SOURCES if getattr(task, name)}
+    run = config.sections["run"].model_copy(update={"task": task_name(config)})
+    return replace(config, sections={**config.sections, "run": run, "task": task.model_copy(update=paths)})
+
+
+def derived_keys(config: Config) -> set[str]:
+    """Return the settings that workers derive or take from the run record, which config.toml must leave unset."""
+    name, keys = task_name(config), {"sync.interval_steps"}
+    if name in BUILT_IN_TASKS:
+        keys |= {f"task.{key}" for key in TaskSettings.model_fields if name == PRETRAINED or key not in ALWAYS_RECORDED}
+    if name == PRETRAINED:
+        keys |= {f"sync.{key}" for key in type(config.sections["sync"]).model_fields}
+    return keys - config.stated.keys()
+
+
+def model_flags(config: Config) -> list[str]:
+    """Return the flags with which `isles export` finds the run's base model on this machine."""
+    settings = config.section("task", TaskSettings)
+    return ["--model", settings.model, *(["--trust-remote-code"] if settings.trust_remote_code else [])]

@@ -1,0 +1,240 @@
+"""Find, download, identify and load a transformers model from the Hugging Face Hub or a local folder."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fnmatch import fnmatch
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+import huggingface_hub
+import torch
+import transformers
+from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError, RevisionNotFoundError
+from transformers.models.auto import modeling_auto
+
+from isles.proto.digests import begin_digest
+from isles.proto.errors import IslesError, UnreachableError, UsageError
+from isles.workers.tasks.sharing import HUB_PREFIX
+from isles.workers.training.memory import is_out_of_memory
+
+CONFIG_FILES: Final = (
+    "config.json",
+    "generation_config.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "tokenizer*",
+    "tokenization*.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.*",
+    "vocab.*",
+    "merges.txt",
+    "tekken.json",
+    "*.model",
+    "*.tiktoken",
+)
+WEIGHT_FILES: Final = ("model*.safetensors", "model.safetensors.index.json")
+"""Pickled weights are never downloaded or loaded."""
+
+DEFAULT_CONTEXT: Final = 1024
+"""Tokens per example unless the model allows fewer. A model's own limit is often too large to train with."""
+READ_BYTES: Final = 8 << 20
+
+
+class ModelSource:
+    """The files of one model. Each part is downloaded and read on first use.
+
+    Args:
+        name: A local folder or a Hub name. With the prefix `hf://` it is always a Hub name.
+        revision: Branch, tag or commit on the Hub; empty for the default branch.
+        trust_remote_code: Whether Python files that come with the model may run.
+    """
+
+    def __init__(self, name: str, revision: str = "", trust_remote_code: bool = False) -> None:
+        self.is_local = not name.startswith(HUB_PREFIX) and Path(name).expanduser().exists()
+        self.name = name.removeprefix(HUB_PREFIX)
+        self._revision = revision
+        self._options = {"trust_remote_code": trust_remote_code}
+        transformers.logging.set_verbosity_error()
+        transformers.logging.disable_progress_bar()
+
+    @cached_property
+    def folder(self) -> Path:
+        """The folder with the config and the tokenizer."""
+        if self.is_local:
+            folder = Path(self.name).expanduser().resolve()
+        else:
+            code = ("*.py",) if self._options["trust_remote_code"] else ()
+            folder = self._download(CONFIG_FILES + code, self._revision)
+        if (folder / "adapter_config.json").exists():
+            raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first with `isles export --merge`.")
+        if not (folder / "config.json").is_file():
+            raise UsageError(f"--model {self.name} has no config.json. Pass a folder written by save_pretrained().")
+        return folder
+
+    @property
+    def revision(self) -> str:
+        """The commit on the Hub; empty for a local folder."""
+        return "" if self.is_local else self.folder.name
+
+    @cached_property
+    def config(self) -> Any:
+        """The transformers config. Raises UsageError for a kind of model that cannot be trained."""
+        with self._loading("config"):
+            config = transformers.AutoConfig.from_pretrained(self.folder, **self._options)
+        if getattr(config, "quantization_config", None):
+            raise UsageError(f"--model {self.name} is quantised, which is not supported. Use the unquantised model.")
+        if not _is_causal(config) and not _is_image_classifier(config):
+            raise UsageError(
+                f"--model {self.name} has type {config.model_type!r}, which is neither a causal language model nor "
+                "an image classifier. Train it with a custom task (--task module:function)."
+            )
+        return config
+
+    @property
+    def is_image_classifier(self) -> bool:
+        return not _is_causal(self.config)
+
+    @property
+    def vocab_size(self) -> int:
+        return int(self.config.get_text_config().vocab_size)
+
+    @cached_property
+    def tokenizer(self) -> Any:
+        with self._loading("tokenizer"):
+            tokenizer = transformers.AutoTokenizer.from_pretrained(self.folder, **self._options)
+        # Without tokenizer files, transformers builds an empty tokenizer instead of failing.
+        if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:
+            raise UsageError(f"--model {self.name} has no tokenizer files. Add them with tokenizer.save_pretrained().")
+        return tokenizer
+
+    @cached_property
+    def image_processor(self) -> Any:
+        """The Pillow implementation, so that results do not depend on whether torchvision is installed."""
+        with self._loading("image processor"):
+            return transformers.AutoImageProcessor.from_pretrained(self.folder, backend="pil", **self._options)
+
+    def context(self, requested: int | None) -> int:
+        """Return the tokens per example. Raises UsageError if the model cannot take the requested number."""
+        limit = getattr(self.config.get_text_config(), "max_position_embeddings", None) or sys.maxsize
+        if requested is not None and requested > limit:
+            raise UsageError(f"--context {requested} exceeds the {limit} positions of {self.name}. Lower --context.")
+        return requested or min(limit, DEFAULT_CONTEXT)
+
+    def digest(self, *, with_weights: bool) -> str:
+        """Hash the model's files. A copy has the same digest wherever it is, and whatever else is in its folder."""
+        digest = begin_digest()
+        with self._loading("files"):
+            for path in self._files(CONFIG_FILES) + (self._weight_files if with_weights else []):
+                digest.update(f"{path.name} {path.stat().st_size}\n".encode())
+                with path.open("rb") as file:
+                    while block := file.read(READ_BYTES):
+                        digest.update(block)
+        return digest.hexdigest()
+
+    def load(self, config: Any, dtype: torch.dtype, *, from_scratch: bool) -> Any:
+        """Build the model on the CPU. New weights are drawn from torch's global generator."""
+        is_image = self.is_image_classifier
+        auto = transformers.AutoModelForImageClassification if is_image else transformers.AutoModelForCausalLM
+        # An explicit None overrides a config that names an attention kernel on the Hub, which is remote code.
+        options = {"dtype": dtype, "attn_implementation": None, **self._options}
+        with self._loading("weights"):
+            if from_scratch:
+                return auto.from_config(config, **options)
+            model, info = auto.from_pretrained(
+                self._weight_files[0].parent,
+                config=config,
+                use_safetensors=True,
+                ignore_mismatched_sizes=is_image,
+                output_loading_info=True,
+                **options,
+            )
+        new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
+        if missing := sorted(name for name in new if not is_image or name.startswith(f"{model.base_model_prefix}.")):
+            raise UsageError(
+                f"--model {self.name} has no weights for {len(missing)} tensors, such as {missing[0]!r}. Use a "
+                "complete checkpoint, or --from-scratch."
+            )
+        return model
+
+    @cached_property
+    def _weight_files(self) -> list[Path]:
+        if not self.is_local:
+            self._download((*WEIGHT_FILES, "config.json"), self.revision, show_progress=sys.stderr.isatty())
+        if not (files := self._files(WEIGHT_FILES)):
+            raise UsageError(
+                f"--model {self.name} has no safetensors weights. Convert them with save_pretrained(), or use "
+                "--from-scratch."
+            )
+        return files
+
+    def _files(self, patterns: tuple[str, ...]) -> list[Path]:
+        files = (path for path in self.folder.iterdir() if path.is_file() and path.suffix != ".py")
+        return sorted(path for path in files if any(fnmatch(path.name, pattern) for pattern in patterns))
+
+    def _download(self, patterns: tuple[str, ...], revision: str, *, show_progress: bool = False) -> Path:
+        if show_progress:
+            transformers.logging.enable_progress_bar()
+        try:
+            return Path(
+                huggingface_hub.snapshot_download(
+                    self.name, revision=revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]
+                )
+            )
+        except GatedRepoError as error:
+            raise UsageError(
+                f"--model {self.name} is gated. Accept its licence on the Hub and set HF_TOKEN on this machine."
+            ) from error
+        except RevisionNotFoundError as error:
+            raise UsageError(f"--model {self.name} has no revision {revision!r}. Check --revision.") from error
+        except (HFValidationError, RepositoryNotFoundError) as error:
+            raise UsageError(
+                f"--model {self.name} is neither a local folder nor a model on the Hub. Check the name; for a "
+                "private model set HF_TOKEN."
+            ) from error
+        except Exception as error:
+            raise UnreachableError(
+                f"--model {self.name} is not a local folder and could not be downloaded ({_first_line(error)}). "
+                "Check the name, the network and HF_TOKEN."
+            ) from error
+        finally:
+            transformers.logging.disable_progress_bar()
+
+    @contextmanager
+    def _loading(self, part: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, IslesError) or is_out_of_memory(error):
+                raise
+            if "trust_remote_code" in str(error):
+                raise UsageError(
+                    f"--model {self.name} needs to run its own Python code. If you trust it, pass "
+                    "--trust-remote-code on every machine."
+                ) from error
+            raise UsageError(f"Cannot load the {part} of --model {self.name}: {_first_line(error)}") from error
+
+
+def _is_causal(config: Any) -> bool:
+    """Encoders such as BERT also have a causal head, but would see the token that they are to predict."""
+    if "AutoModelForCausalLM" in getattr(config, "auto_map", {}):
+        return True
+    is_encoder = config.model_type in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
+    return (
+        config.model_type in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+        and not getattr(config, "is_encoder_decoder", False)
+        and (not is_encoder or getattr(config, "is_decoder", False))
+    )
+
+
+def _is_image_classifier(config: Any) -> bool:
+    is_built_in = config.model_type in modeling_auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES
+    return is_built_in or "AutoModelForImageClassification" in getattr(config, "auto_map", {})
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__

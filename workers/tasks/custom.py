@@ -1,0 +1,146 @@
+"""Defaults for a custom task that supplies only a model, data and a loss."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Subset, default_collate
+
+from isles.proto.agreement import Scalar
+from isles.proto.errors import UsageError
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.schedule import LearningRateSchedule
+from isles.workers.task import Batches, defines, parse_settings
+from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
+from isles.workers.tasks.sharing import ALWAYS_RECORDED, GPT_ONLY
+
+HELD_OUT_FRACTION: Final = 0.05
+TRAINING_SETTINGS: Final = (ALWAYS_RECORDED - GPT_ONLY - {"context"}) | {"private_data"}
+"""The settings of the built-in tasks that the defaults obey."""
+
+
+class CustomTask:
+    """Looks each member up in the user's object first, then in the defaults."""
+
+    def __init__(self, own: Any, settings: Mapping[str, Scalar]) -> None:
+        self._own = own
+        self._defaults = _Defaults(self, own, settings)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._own if defines(self._own, name) else self._defaults, name)
+
+
+class _Defaults(ConfiguredTask):
+    corpus_digest = ""
+
+    def __init__(self, task: CustomTask, own: Any, settings: Mapping[str, Scalar]) -> None:
+        super().__init__(parse_settings({name: settings[name] for name in TRAINING_SETTINGS & settings.keys()}))
+        self._task = task
+        self._own = own
+        self._given = dict(settings)
+
+    @property
+    def settings(self) -> Mapping[str, Scalar]:
+        return self._given
+
+    @property
+    def shared_settings(self) -> dict[str, Scalar]:
+        """Also the settings that only the defaults read, which the user's `settings` need not list."""
+        read_here = {name: self._given[name] for name in TRAINING_SETTINGS & self._given.keys()}
+        return read_here | {name: value for name, value in self._task.settings.items() if name != "corpus"}
+
+    @cached_property
+    def schedule(self) -> LearningRateSchedule:
+        """Peaks at the rate of the user's own optimizer, unless `--learning-rate` is given."""
+        settings = self._settings
+        peak = settings.learning_rate
+        if defines(self._own, "make_optimizer") and "learning_rate" not in self._given:
+            with torch.random.fork_rng(devices=[]):
+                groups = self._own.make_optimizer(self._own.build_model(0)).param_groups
+            peak = max(float(group["lr"]) for group in groups)
+        return LearningRateSchedule(peak, settings.warmup_fraction, settings.floor_fraction)
+
+    @cached_property
+    def _splits(self) -> tuple[Any, Any]:
+        """The training and validation sets. The held-out examples are the same on every machine."""
+        dataset = self._member("dataset")
+        if defines(self._own, "validation_dataset") or defines(self._own, "validation_loss"):
+            return dataset, None
+        if len(dataset) < 2:
+            raise UsageError(f"The task's dataset has {len(dataset)} examples. Supply at least two.")
+        order: Any = torch.randperm(len(dataset), generator=torch.Generator().manual_seed(0)).numpy()
+        count = min(self._settings.validation_windows, max(1, int(len(dataset) * HELD_OUT_FRACTION)))
+        return Subset(dataset, order[count:]), Subset(dataset, order[:count])
+
+    @cached_property
+    def _validation_set(self) -> Any:
+        if defines(self._own, "validation_dataset"):
+            return self._member("validation_dataset")
+        return self._splits[1] if defines(self._own, "dataset") else None
+
+    def _member(self, name: str) -> Any:
+        member = getattr(self._own, name)
+        return member() if callable(member) else member
+
+    def collate(self, examples: list[Any]) -> Any:
+        return default_collate(examples)
+
+    def batches(self, shards: Mapping[int, int], seed: int) -> Batches:
+        examples = self._splits[0]
+
+        def collate(indices: list[int]) -> Any:
+            return self._task.collate([examples[index] for index in indices])
+
+        return ExampleSampler(len(examples), self._settings.batch_size, collate, seed=seed, shards=shards)
+
+    @cached_property
+    def tokens_per_batch(self) -> int:
+        if defines(self._own, "batches"):
+            return int(self._task.count_tokens(self._own.batches({0: 0}, 0).next_batch()))
+        examples = self._splits[0]
+        first = [examples[index] for index in range(min(len(examples), self._settings.batch_size))]
+        return int(self._task.count_tokens(self._task.collate(first)))
+
+    @property
+    def tokens_per_epoch(self) -> int | None:
+        """Known only while one example counts as one token."""
+        has_own_unit = any(defines(self._own, name) for name in ("batches", "count_tokens", "tokens_per_batch"))
+        return None if has_own_unit else len(self._splits[0])
+
+    def count_tokens(self, batch: Any) -> int:
+        """Return the user's `tokens_per_batch`, or the length of the batch's first tensor."""
+        if defines(self._own, "tokens_per_batch"):
+            return int(self._own.tokens_per_batch)
+        if (length := _first_length(batch)) is None:
+            raise UsageError(f"Cannot count the examples in a {type(batch).__name__}. Define count_tokens(batch).")
+        return length
+
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module) -> float:
+        examples = self._validation_set
+        if examples is None:
+            raise UsageError("The task has no validation data. Define validation_dataset or validation_loss(model).")
+        count = getattr(self._task, "count_targets", self._task.count_tokens)
+        groups = validation_indices(len(examples), self._settings)
+        batches = (self._task.collate([examples[index] for index in indices]) for indices in groups)
+        return weighted_mean([(float(self._task.loss(model, batch)), int(count(batch))) for batch in batches])
+
+    def validation_metrics(self, model: nn.Module) -> dict[str, float]:
+        """Return nothing for a task that has only `batches`: no part of that stream is held out."""
+        if not defines(self._own, "validation_loss") and self._validation_set is None:
+            return {}
+        return {"loss": self._task.validation_loss(model)}
+
+    def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
+        raise UsageError("This task cannot generate output. Define its sample() method to use `isles sample`.")
+
+
+def _first_length(batch: Any) -> int | None:
+    if isinstance(batch, Tensor):
+        return len(batch) if batch.dim() else None
+    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
+    return next((length for part in parts if (length := _first_length(part)) is not None), None)

@@ -1,0 +1,80 @@
+"""Which settings of the built-in tasks go into the run record, and which each machine supplies itself.
+
+The record carries Hub names with pinned revisions and content digests. It never carries a local path or the permission
+to run remote code, and a process ignores both if it finds them there.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from isles.proto.agreement import Scalar
+from isles.proto.errors import ConfigError
+from isles.workers.task import TaskSettings
+
+HUB_PREFIX: Final = "hf://"
+SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}
+"""Settings that name a local path or a Hub repository, each with the setting for its revision."""
+HUB_PREFIXES: Final = {"model": HUB_PREFIX, "data": f"{HUB_PREFIX}datasets/", "eval_data": f"{HUB_PREFIX}datasets/"}
+
+LOCAL: Final = frozenset({"corpus", "gradient_checkpointing", "trust_remote_code", *SOURCES, *SOURCES.values()})
+"""Settings that a process does not copy from the record, except for pinned Hub repositories."""
+PER_WORKER: Final = LOCAL | {"batch_size"}
+"""Settings that may differ between workers, and between two starts of a run."""
+GPT_ONLY: Final = frozenset({"corpus", "layers", "width", "heads"})
+MODEL_ONLY: Final = frozenset({"revision", "lora_rank", "dtype", "gradient_checkpointing"})
+ALWAYS_RECORDED: Final = frozenset(
+    {
+        "layers", "width", "heads", "context", "batch_size", "learning_rate", "warmup_fraction", "floor_fraction",
+        "weight_decay", "beta1", "beta2", "gradient_norm_max", "validation_windows",
+    }
+)  # fmt: skip
+"""The settings that wire 3.0 workers know. Others are recorded only if set, so their defaults must never change."""
+
+COMMIT: Final = re.compile(r"[0-9a-f]{40}")
+
+
+def recorded(settings: TaskSettings) -> dict[str, Scalar]:
+    """Select the settings for the run record. The task adds its pinned sources."""
+    names = (ALWAYS_RECORDED | settings.model_dump(exclude_defaults=True).keys()) - LOCAL
+    return dict(settings.model_dump(include=set(names)))
+
+
+def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Combine a run's task settings with the ones given to this process.
+
+    Raises:
+        ConfigError: If a setting given here contradicts the run.
+    """
+    merged = {name: value for name, value in record.items() if name not in LOCAL}
+    is_private = bool(record.get("private_data"))
+    free = PER_WORKER | (TaskSettings.data_fields() if is_private else frozenset())
+    if is_private:
+        merged = {name: value for name, value in merged.items() if name not in TaskSettings.data_fields()}
+    for name, value in own.items():
+        default = TaskSettings.model_fields[name].default
+        if name in free:
+            merged[name] = value
+        elif name not in ALWAYS_RECORDED and value != record.get(name, default):  # the broker compares the others
+            raise ConfigError(
+                f"task.{name} is {record.get(name, default)!r} in this run and {value!r} here. Leave it out, or "
+                "start another run."
+            )
+    for source, revision in SOURCES.items():
+        if _uses_pinned(source, record, own):
+            merged |= {source: record[source], revision: record[revision]}
+    return merged
+
+
+def _uses_pinned(source: str, record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> bool:
+    """Whether the record pins a Hub repository, and this process names no other source or commit."""
+    prefix, pinned, given = HUB_PREFIXES[source], str(record.get(source, "")), str(own.get(source, ""))
+    if not pinned.startswith(prefix) or not COMMIT.fullmatch(str(record.get(SOURCES[source]))):
+        return False
+    if not given:
+        return True
+    is_same = pinned in (given, prefix + given) and not Path(given).exists()
+    return is_same and not COMMIT.fullmatch(str(own.get(SOURCES[source])))

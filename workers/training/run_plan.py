@@ -1,0 +1,49 @@
+"""Derive the budget and the sync settings of a new run from its task. Explicit settings always win."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from isles.proto.agreement import Budget, SyncSettings
+from isles.proto.config import Config, RunSettings
+from isles.proto.errors import ConfigError
+from isles.workers.record import task_name
+from isles.workers.settings import WorkerSettings
+from isles.workers.task import PRETRAINED, Task
+
+ROUNDS_MIN: Final = 10
+"""Rounds per fragment that a short run should get, so that learners build on each other's work."""
+
+FINE_TUNING_SYNC: Final = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge_rule": "mean"}
+"""Plain averaging. Outer momentum pays off only over many rounds, and overshoots in a short fine-tuning run."""
+
+
+def plan_budget(config: Config, task: Task) -> Budget:
+    """Return the budget, with epochs converted to tokens. Raises ConfigError if the task has no epochs."""
+    run = config.section("run", RunSettings)
+    is_default = run.tokens is None and run.rounds is None
+    epochs = run.epochs or (1.0 if is_default and task_name(config) == PRETRAINED else None)
+    if epochs is None:
+        return run.budget
+    tokens_per_epoch = getattr(task, "tokens_per_epoch", None)
+    if not tokens_per_epoch:
+        raise ConfigError(
+            f"--epochs {epochs:g} needs the size of the training set, which task {run.task} does not report. Define "
+            "tokens_per_epoch in the task, or use --tokens."
+        )
+    return Budget(tokens=max(1, round(epochs * tokens_per_epoch)))
+
+
+def plan_sync(config: Config, task: Task, budget: Budget) -> SyncSettings:
+    """Return the sync settings, with the interval H shortened to fit the budget and the outer step set for the task."""
+    sync, given = config.section("sync", SyncSettings), config.stated_in("sync")
+    derived: dict[str, object] = {}
+    if budget.tokens is not None:
+        tokens_per_step = task.tokens_per_batch * config.section("worker", WorkerSettings).gradient_accumulation
+        steps_per_learner = budget.tokens // max(1, tokens_per_step * config.section("run", RunSettings).learners)
+        shortest = max(1, math.ceil(sync.overlap_steps) if sync.is_deterministic else 1)
+        derived["interval_steps"] = min(sync.interval_steps, max(shortest, steps_per_learner // ROUNDS_MIN))
+    if getattr(task, "is_fine_tuning", False) and "preset" not in given:
+        derived |= FINE_TUNING_SYNC
+    return SyncSettings.model_validate(derived | given)
