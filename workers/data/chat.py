@@ -55,8 +55,10 @@ class ChatRenderer:
         self._special = re.compile("|".join(map(re.escape, special)) or "(?!)")
         try:
             history, prompt = self._apply([_USER], []), self._apply([_USER], [], is_prompt=True)
-            _, ending = self._apply([_USER, _PLACEHOLDER], []).split(_MARK)
-        except (RecordError, ValueError) as error:
+            _, reply, ending = self._apply([_USER, _PLACEHOLDER], []).partition(_MARK)
+            if not reply:
+                raise RecordError("it leaves out the reply")
+        except RecordError as error:
             raise UsageError(
                 f"The model's chat template cannot render a user message and a reply ({error}). "
                 "Use a local copy of the model, and fix or remove its template."
@@ -156,13 +158,22 @@ class ChatRenderer:
                 before = prompt
             elif not text.startswith(before):
                 before = before.rstrip()
-            if text.startswith(before) and text.endswith(rest) and len(before) < len(text) - len(rest):
-                return len(before), len(text) - len(rest)
-        # The placeholder changed other turns, as it does when a tool result quotes the name of its call.
+            start, end = len(before), len(text) - len(rest)
+            limit = self._result_start(messages, tools, index + 1) or end
+            if text.startswith(before) and text.endswith(rest) and start < end <= limit:
+                return start, end
+        # The placeholder changed other turns, as it does when a tool result is rendered as part of its call.
         through = self._apply(messages[: index + 1], tools).rstrip()
         if follows_prompt and text.startswith(through) and len(prompt) < len(through):
             return len(prompt), len(through)
         raise RecordError("cannot locate the assistant's reply in the output of the chat template")
+
+    def _result_start(self, messages: list[Message], tools: list[Any], index: int) -> int | None:
+        """Return where a message's content is rendered, if that message is a tool result."""
+        if index == len(messages) or messages[index]["role"] != "tool":
+            return None
+        result = {**messages[index], "content": _MARK}
+        return self._apply([*messages[:index], result, *messages[index + 1 :]], tools).index(_MARK)
 
     def _turn_end(self, after: str) -> int:
         """Return how many characters of the text after a reply belong to its end of turn."""
@@ -170,7 +181,7 @@ class ChatRenderer:
         end = 0
         for token in self._special.finditer(shared):
             end = token.end()
-            if token[0] == self._eos:
+            if token[0] == self._eos or not self._has_header:  # some templates always append the next header
                 break
         if not end and self._special.search(self._ending) and (other := self._special.match(after)):
             return other.end()  # the last turn ends with a different token than earlier turns

@@ -47,6 +47,26 @@ def _decode(data: bytes) -> Image.Image:
     return image.convert("RGB")
 
 
+def _folder_classes(files: list[Path], known: set[str]) -> dict[Path, str]:
+    """Return the class of each image file: its folder at the first level where the folders differ.
+
+    Images above that level have no class. If all are in one folder, a class in `known` is preferred to its name.
+    """
+    folders = {path: Path(os.path.abspath(path)).parent.parts for path in files if format_of(path) == "image"}
+    distinct = set(folders.values())
+    deepest = max(distinct, key=len, default=())
+    level = len(deepest) - 1
+    for depth, name in enumerate(deepest):
+        names = {parts[depth] for parts in distinct if len(parts) > depth}
+        if len(names) > 1:
+            if names & known or level == len(deepest) - 1:
+                level = depth
+            break
+        if name in known:  # a validation split with a single class
+            level = depth
+    return {path: parts[level] for path, parts in folders.items() if len(parts) > level}
+
+
 class ImageBuilder:
     """Converts files to stored examples. Every image is decoded once, so a broken one cannot stop training later."""
 
@@ -61,18 +81,16 @@ class ImageBuilder:
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
         self._found.append(set())
-        folders = {Path(os.path.abspath(path)).parent for path in files if format_of(path) == "image"}
-        outer = {parent for folder in folders for parent in folder.parents}
+        classes = _folder_classes(files, self._found[0])
         for path in files:
-            folder = Path(os.path.abspath(path)).parent
             with reading(path), progress.open(path) as file:
                 if format_of(path) in ("parquet", "arrow"):
                     rows = self._table(path, file)
-                elif format_of(path) != "image" or folder in outer:
-                    self._notes.skip("file", "not an image in a class folder without subfolders", path)
+                elif path not in classes:
+                    self._notes.skip("file", "not an image in a class folder", path)
                     continue
                 else:
-                    rows = iter([(str(path), folder.name, file.read(min(path.stat().st_size, IMAGE_BYTES_MAX + 1)))])
+                    rows = iter([(str(path), classes[path], file.read(min(path.stat().st_size, IMAGE_BYTES_MAX + 1)))])
                 for place, label, data in rows:
                     progress.update(file)
                     if self._accept(place, label, data):

@@ -34,6 +34,8 @@ ROLES: Final = {
     for alias in aliases.split()
 }
 IGNORED_LABEL: Final = -100
+MESSAGES_MAX: Final = 1000
+"""Longest chat. It is rendered again for each reply, so the time is quadratic in its length."""
 
 Message = dict[str, Any]
 
@@ -216,6 +218,8 @@ def _tokens(value: Any, row: dict[str, Any]) -> Tokens:
 
 
 def _chat(turns: list[Any], row: dict[str, Any]) -> Chat:
+    if len(turns) > MESSAGES_MAX:
+        raise RecordError(f"more than {MESSAGES_MAX:,} messages")
     messages = [_message(_object(turn, "message")) for turn in turns]
     if not any(map(is_trained, messages)):
         raise RecordError("no assistant reply")

@@ -70,7 +70,7 @@ def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> 
         elif kind in ("npy", "bin"):
             yield str(path), Tokens(_token_blocks(path, stream, layouts.settings.token_dtype))
         elif encoding is None or kind in ("image", "unsupported"):
-            notes.skip("file", "not a text file", path)
+            notes.skip("file", "an unsupported format, or binary data with zero bytes", path)
         else:
             with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
                 if kind == "csv":

@@ -6,6 +6,7 @@ import glob
 import json
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -47,15 +48,15 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
     """Find the data's files, downloading those on the Hub. Files that are left out are added to `notes`."""
     if not settings.data:
         raise UsageError("No training data was given. Pass --data with a file, folder, glob or Hub dataset name.")
-    sources = Sources()
+    sources, values = Sources(), settings.model_dump()
     for setting in ("data", "eval_data") if settings.eval_data else ("data",):
-        name, flag = getattr(settings, setting), "--" + setting.replace("_", "-")
+        name, flag = values[setting], "--" + setting.replace("_", "-")
         try:
             splits = None if name.startswith("hf://") else _local_splits(name, flag, notes, images)
         except OSError as error:
             raise UsageError(f"Cannot read {flag} {name}: {error}. Check the path and its permissions.") from error
         if splits is None:
-            hub = HubDataset(name, getattr(settings, f"{setting}_revision"))
+            hub = HubDataset(name, values[f"{setting}_revision"])
             sources.pinned |= {setting: hub.name, f"{setting}_revision": hub.commit}
             train, validation = map(hub.download, _choose(hub.splits(), setting, settings, notes))
         else:
@@ -199,7 +200,7 @@ def _usable(files: list[Path], notes: Notes, images: bool) -> list[Path]:
 
 
 def _splits_by_name(root: Path, files: list[Path], images: bool) -> dict[str, list[Path]]:
-    """Group files by the split words in their paths. A file without one is training data."""
+    """Group files by the split words in their paths."""
     names = {}
     for path in files:
         parts = path.relative_to(root).parts
@@ -207,10 +208,15 @@ def _splits_by_name(root: Path, files: list[Path], images: bool) -> dict[str, li
             parts = parts[:-2]  # "train" is also a class of vehicles
         names[path] = parts
     found = {path: next(filter(None, map(_split_word, parts)), None) for path, parts in names.items()}
-    # A document called "dev-notes.txt" is not a split, unless other names follow the same convention.
+    counts = Counter(found.values())
+    # A document called "dev-notes.txt" is not a split, unless most names follow the same convention.
     exact = {parts[0].partition(".")[0].lower() for parts in names.values() if parts}
-    has_splits = "train" in found.values() or (None in found.values() and bool(exact & SPLIT_WORDS["validation"]))
+    is_convention = counts["train"] > 0 and ("train" in exact or 2 * counts[None] <= len(files))
+    if not is_convention and not (counts[None] and exact & SPLIT_WORDS["validation"]):
+        return {"train": files}
+    # Next to train/CLASS/, another folder of images is not a class.
+    default = "unlabelled" if images and is_convention else "train"
     splits: dict[str, list[Path]] = {}
     for path, split in found.items():
-        splits.setdefault(split if split and has_splits else "train", []).append(path)
+        splits.setdefault(split or default, []).append(path)
     return splits

@@ -132,3 +132,19 @@ def test_the_standard_library_is_a_corpus_of_some_megabytes() -> None:
     assert len(corpus.training) > 5_000_000
     assert 0.01 < len(corpus.validation) / (len(corpus.training) + len(corpus.validation)) < 0.2
     assert len(corpus.digest) == 64
+
+
+def test_skipped_and_structured_files_are_named(tmp_path):
+    write(tmp_path, "chats.jsonl", '{"text": "hello"}\n' * 10)
+    digest = load_corpus(tmp_path).digest
+    write(tmp_path, ".hidden", "text")
+    write(tmp_path, "empty.txt", "")
+    write(tmp_path, "wide.txt", "text".encode("utf-16"))
+    corpus = load_corpus(tmp_path)
+    assert corpus.digest == digest
+    assert corpus.warnings == (
+        "Skipped 1 file (hidden): .hidden.",
+        "Training on the raw bytes of 1 structured file (use --data to read records): chats.jsonl.",
+        "Skipped 1 file (empty or not a regular file): empty.txt.",
+        "Skipped 1 file (binary; use --data for parquet, compressed and UTF-16 files): wide.txt.",
+    )

@@ -1,0 +1,78 @@
+import io
+import shutil
+
+import pytest
+from PIL import Image
+
+from isles.proto.errors import UsageError
+from isles.workers.data.dataset import holds_images, load_images
+from isles.workers.data.settings import DataSettings
+
+
+def png(mode="L", colour=0, **options):
+    file = io.BytesIO()
+    Image.new(mode, (4, 2), colour).save(file, "PNG", **options)
+    return file.getvalue()
+
+
+def load(name, **settings):
+    assert holds_images(DataSettings(data=name))
+    return load_images(DataSettings(data=name, **settings))
+
+
+def items(*splits):
+    return [(image.getpixel((0, 0))[0], label) for split in splits for image, label in split]
+
+
+def test_class_folders(write):
+    for shade in range(40):
+        write(f"d/{'car' if shade < 20 else 'train'}/test_{shade}.png", png(colour=shade))
+    skipped = [write("d/car/cut.png", png()[:45]), write("d/overview.png", png()), write("d/car/notes.txt", "a")]
+    data = load("d")
+    assert (data.labels, data.num_tokens) == (("car", "train"), 38)
+    assert sorted(items(data.train, data.validation)) == [(shade, shade // 20) for shade in range(40)]
+    assert [label for _, label in data.validation] == [0, 1]
+    assert all(name in " ".join(data.warnings) for name in skipped)
+    assert load(shutil.copytree("d", "copy")).digest == data.digest
+
+
+def test_split_folders_and_pixel_formats(write):
+    exif = Image.Exif()
+    exif[0x0112] = 6  # rotated by 90 degrees
+    write("d/train/a/0.png", png("I;16", 0x8000))
+    write("d/train/b/0.png", png("RGBA", (0, 0, 0, 0)))
+    write("d/val/b/0.png", png(colour=7, exif=exif))
+    write("d/test/0.png", png())
+    data = load("d")
+    assert data.labels == ("a", "b")
+    assert "d/test/0.png" in data.warnings[0]
+    assert (items(data.train), items(data.validation)) == ([(128, 0), (255, 1)], [(7, 1)])
+    assert (data.validation[0][0].mode, data.validation[0][0].size) == ("RGB", (2, 4))
+    write("d/val/c/0.png", png())
+    with pytest.raises(UsageError, match=r"\['c'\] are not in the training data"):
+        load("d")
+    with pytest.raises(UsageError, match="only one class"):
+        load("d/train/a")
+
+
+def test_subfolders_of_classes_are_not_taken_for_classes(write):
+    for shade, name in enumerate(["cat/0", "cat/2024/0", "dog/2024/0", "dog/2025/0"]):
+        write(f"d/pets/{name}.png", png(colour=shade))
+    data = load("d")
+    assert data.labels == ("cat", "dog")
+    assert sorted(items(data.train, data.validation)) == [(0, 0), (1, 0), (2, 1), (3, 1)]
+
+
+def test_tables_keep_the_declared_class_order(datasets):
+    features = datasets.Features({"img": datasets.Image(), "kind": datasets.ClassLabel(names=["dog", "cat"])})
+    images = [{"bytes": png(colour=shade), "path": None} for shade in range(3)]
+    table = datasets.Dataset.from_dict({"img": images, "kind": [1, 0, -1]}, features)
+    table.save_to_disk("saved")
+    table.to_parquet("a.parquet")
+    for name in ("saved", "a.parquet"):
+        with pytest.raises(UsageError, match=r"'img', 'kind'.*--label-column"):
+            load(name)
+        data = load(name, label_column="kind")
+        assert data.labels == ("dog", "cat")
+        assert sorted(items(data.train, data.validation)) == [(0, 1), (1, 0)]
+        assert "row 3" in data.warnings[0]
