@@ -197,12 +197,16 @@ def take_init(state: State, session: Session, arrival: MessageArrived, message: 
 
 def take_progress(state: State, session: Session, arrival: MessageArrived, message: Progress) -> list[Instruction]:
     """PROGRESS: a learner's counters; whoever sends it shows that it lives."""
-    membership, has_lost_shards = state.membership, False
+    membership, has_lost_shards, workload = state.membership, False, None
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
         has_lost_shards = membership.has_lost_shards(session.id)
+        if message.unmerged and state.record is not None and len(message.unmerged) == state.record.sync.num_fragments:
+            membership.work.report(session.id, message)
+            num_shards = session.last_shards.num_shards if session.last_shards else 0
+            workload = membership.workload(session.id, len(message.unmerged), num_shards)
     typical = membership.typical_step_seconds
-    return reply(arrival, Alive(typical_step_seconds=typical, has_lost_shards=has_lost_shards))
+    return reply(arrival, Alive(typical_step_seconds=typical, has_lost_shards=has_lost_shards, workload=workload))
 
 
 def take_leave(state: State, session: Session, arrival: MessageArrived, _: Leave) -> list[Instruction]:
@@ -223,8 +227,12 @@ def take_shards(state: State, session: Session, arrival: MessageArrived, message
     """SHARDS: takes data shards back and lends others; nothing to who has left, since nobody would ever free it."""
     if session.has_left:
         return reply(arrival, ShardsLeased(shards={}))
-    held = state.membership.lease_shards(session.id, message.num_wanted, message.returned, message.num_shards)
-    said = log("info", "shards.leased", learner=session.id, num_shards=len(held))
+    # A returned shard may have been leased straight back. A retransmitted request must not take it away again.
+    returned = {} if message == session.last_shards else message.returned
+    session.last_shards = message if message.num_shards else None
+    held = state.membership.lease_shards(session.id, message.num_wanted, returned, message.num_shards)
+    # Shards of examples may be exchanged at every step.
+    said = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
     return [*reply(arrival, ShardsLeased(shards=held)), said]
 
 

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from isles.brokers.store.index import Index, StoredLearner
-from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress
+from isles.brokers.unmerged import UnmergedWork
+from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, Workload
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of a learner's rate: a few heartbeats, a few rounds."""
@@ -79,6 +80,7 @@ class Membership:
     """All learners that were ever seen; most questions are about those that are awake."""
 
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
+        self.work = UnmergedWork(index)
         self._index = index
         self._lease_seconds = lease_seconds
         self._num_shards = self._num_shards_created = num_shards
@@ -109,6 +111,7 @@ class Membership:
         if known is None or known.incarnation != incarnation:
             if known is not None:
                 self._put(learner, known)
+            self.work.forget(learner)
             known = _Learner(region, incarnation, True, now, unix)
             known.tokens_before, known.steps_before = self._index.work_before(learner, incarnation)
             known.tokens, known.steps = self._index.work(learner, incarnation)
@@ -142,6 +145,20 @@ class Membership:
         share = 1.0 if is_first else 1 - math.exp(-elapsed / RATE_SECONDS)
         known.tokens_per_second += share * (rate - known.tokens_per_second)
         known.measured_at, known.measured_tokens = now, known.tokens
+
+    def workload(self, learner: str, num_fragments: int, num_shards: int) -> Workload:
+        """Count the run's merged and unmerged work for a learner whose data set has `num_shards` shards."""
+        peers = self.live - {learner}
+        num_training = sum(not self._learners[name].is_draining for name in peers)
+        is_idle = not num_training and self._wake(learner).is_draining
+        return Workload(
+            tokens_merged=min(COUNT_MAX, self.work.merged(num_fragments)),
+            tokens_own=min(COUNT_MAX, self.work.unmerged([learner])),
+            tokens_peers=min(COUNT_MAX, self.work.unmerged(peers)),
+            num_peers=len(peers),
+            num_training=num_training,
+            cursor_min=self._index.cursor_min(num_shards) if is_idle else 0,
+        )
 
     def keep(self, learner: str) -> None:
         """Writes a learner's counters, in the transaction that accepts its work: none may be merged unaccounted for."""
@@ -235,6 +252,7 @@ class Membership:
         known.has_lost_shards = True
         self._put(learner, known)
         self._index.free_shards_of(learner)
+        self.work.forget(learner)
 
     def infos(self) -> tuple[LearnerInfo, ...]:
         """The learners that are awake, in order of their names, for people."""

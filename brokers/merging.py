@@ -59,6 +59,8 @@ def take_settle(state: State, session: Session, arrival: MessageArrived, message
     if epoch == 0 or message.epoch != epoch:
         return _fence(session, arrival, message.fragment, epoch)
     rejected = retained.settle(state.index, message)
+    for row in rejected:
+        state.membership.work.reject(row.id.learner, message.fragment)
     hints = [state.hint("settled", fragment=message.fragment, learner=row.id.learner) for row in rejected]
     logs = [log("warning", "contribution.rejected", **named(row.id), reason=row.reason) for row in rejected]
     quarantines = take_rejections(state, rejected, message)
@@ -94,6 +96,8 @@ def take_commit(state: State, session: Session, arrival: MessageArrived, message
         tokens=head.tokens_total if head else 0,
         epoch=message.epoch,
     )
+    if head is not None:
+        state.membership.work.commit(head, message.recipe.ingredients)
     learners = {ingredient.id.learner for ingredient in message.recipe.ingredients}
     where = {"fragment": answer.fragment, "version": answer.version}
     assert state.record is not None

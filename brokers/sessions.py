@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from isles.proto.messages import Channel, Hello, Role
+from isles.proto.messages import Channel, Hello, Role, Shards
 
 
 class Owner(NamedTuple):
@@ -43,6 +43,8 @@ class Session:
     connections: dict[Channel, bytes] = field(default_factory=dict)
     """Where it was last heard on each channel, other than through a relay."""
     has_left: bool = False
+    last_shards: Shards | None = None
+    """Its last SHARDS request that stated a shard count."""
 
     @property
     def owner(self) -> Owner:

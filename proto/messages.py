@@ -395,6 +395,23 @@ class RelayInfo(Part):
     facts: RelayFacts = RelayFacts()
 
 
+class Workload(Part):
+    """The run's work as the broker counts it for one learner. Tokens are sums over the trained fragments."""
+
+    tokens_merged: Count = 0
+    """In the newest versions."""
+    tokens_own: Count = 0
+    """Reported by this learner and in no version yet."""
+    tokens_peers: Count = 0
+    """The same of the other live learners. A learner whose last contribution was rejected does not count."""
+    num_peers: Count = 0
+    """Other live learners."""
+    num_training: Count = 0
+    """Other live learners that are not draining."""
+    cursor_min: Count = 0
+    """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
+
+
 class Limits(Part):
     """What the broker asks of its clients."""
 
@@ -489,7 +506,9 @@ class Progress(Message):
     step_seconds: NotNegative = 0.0
     """Moving average of one inner step."""
     is_draining: bool = False
-    """From now on only what is left is handed in."""
+    """The learner is taking no steps and hands in what is left. It may resume."""
+    unmerged: Annotated[tuple[tuple[Version, Count], ...], Field(max_length=4096, fail_fast=True)] = ()
+    """For each trained fragment: the version held, and this learner's tokens that are not in it."""
 
 
 class Alive(Message):
@@ -500,6 +519,8 @@ class Alive(Message):
     """Median of one inner step over the live learners that have told theirs; 0 = none has."""
     has_lost_shards: bool = False
     """The asker was silent beyond its lease, so its data shards may be others' by now: it is to ask for some again."""
+    workload: Workload | None = None
+    """Set if PROGRESS had `unmerged`."""
 
 
 class Leave(Message):

@@ -31,13 +31,14 @@ class Counters:
         self.steps += 1
         self.step_seconds += (1.0 if self.steps == 1 else STEP_SECONDS_SHARE) * (seconds - self.step_seconds)
 
-    def progress(self, *, is_draining: bool) -> Progress:
+    def progress(self, *, is_draining: bool, unmerged: tuple[tuple[int, int], ...] = ()) -> Progress:
         """What the broker is told."""
         return Progress(
             steps=self.steps,
             tokens=self.tokens,
             step_seconds=max(0.0, self.step_seconds),
             is_draining=is_draining,
+            unmerged=unmerged,
         )
 
 

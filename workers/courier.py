@@ -49,7 +49,8 @@ from isles.proto.messages import (
 )
 from isles.workers.accounts import Accounts
 from isles.workers.encoding import Encode, Encoded, encode_account
-from isles.workers.errands import Errand, Forget, RequestShards, SayGoodbye, Want
+from isles.workers.errands import Errand, Forget, ReportProgress, RequestShards, SayGoodbye, Want
+from isles.workers.estimate import Estimate
 from isles.workers.flat import FlatModel
 from isles.workers.mailbox import Mailbox
 from isles.workers.orders import Cued, PaceTold, PayloadEncoded, PayloadFailed, VersionArrived
@@ -103,6 +104,14 @@ class Courier:
         """The leased data shards with their cursors; replaced as a whole."""
         self.payloads: dict[ContributionId, bytes] = dict(payloads)
         """Payloads of open contributions; other threads only read."""
+        self.estimate: Estimate | None = None
+        """From the broker's last answer to PROGRESS; None if it or a relay is too old to give one."""
+        self.answered_request: RequestShards | None = None
+        """The last request whose answer is in `shards`."""
+        self.is_connected = True
+        """Whether the home broker answers. A relay that has lost it does not count."""
+        self._unanswered_since: float | None = None
+        self._shard_request = RequestShards(0, {})
         self._connection = connection
         self._sync = sync
         self._flat = flat
@@ -120,7 +129,6 @@ class Courier:
         self._versions = VersionBuilder(
             connection, flat.num_values, log, accounts.held, own=flat.gather, work=self._work
         )
-        self._num_shards_wanted = self._num_shards = 0
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}
@@ -171,6 +179,9 @@ class Courier:
                 self._watch_broker(self._clock.now())
                 for _ in range(len(self._arrived)):
                     self._handle(self._arrived.popleft())
+                if not self._arrived:  # else the answer may be among them
+                    since = self._unanswered_since
+                    self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
         except IslesError as error:
             self.mailbox.fail(error)
         except BaseException:
@@ -207,9 +218,11 @@ class Courier:
                 case Want():
                     self._versions.want(order.fragment)
                 case RequestShards():
-                    self._num_shards_wanted, self._num_shards = order.num_wanted, order.num_shards
+                    self._shard_request = order
                     self._returning.update(order.returned)
                     self._ask_shards()
+                case ReportProgress():
+                    self._report()
                 case SayGoodbye():
                     self._report()
                     self._connection.ask(Leave())
@@ -314,6 +327,9 @@ class Courier:
                     shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
                 }
                 self._take_shards(reply.shards)
+                self._unanswered_since, self.is_connected = None, True
+                if not self._returning and ask.num_wanted == self._shard_request.num_wanted:
+                    self.answered_request = self._shard_request
             case Progress(), Alive():
                 self._take_alive(ask, reply)
             case Leave(), Done():
@@ -322,9 +338,11 @@ class Courier:
                 self._log.warning("message.refused", code=reply.code, text=reply.text)
 
     def _take_alive(self, said: Progress, alive: Alive) -> None:
+        self._unanswered_since, self.is_connected = None, True
+        self.estimate = Estimate(said, alive.workload) if alive.workload and said.unmerged else None
         if self._sync.has_dynamic_interval:
             self.mailbox.tell_pace(PaceTold(alive.typical_step_seconds, said.step_seconds))
-        if alive.has_lost_shards and self._num_shards_wanted and not self._connection.client.is_asking(Shards):
+        if alive.has_lost_shards and self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
             self._ask_shards()
 
     def _take_offer_error(self, offer: Offer, error: Error) -> None:
@@ -357,8 +375,9 @@ class Courier:
     def _ask_shards(self) -> None:
         """One question at a time, with everything that is to be returned: they must not pile up without a broker."""
         self._connection.client.forget(lambda ask: isinstance(ask, Shards))
+        request = self._shard_request
         self._connection.ask(
-            Shards(num_wanted=self._num_shards_wanted, returned=dict(self._returning), num_shards=self._num_shards)
+            Shards(num_wanted=request.num_wanted, returned=dict(self._returning), num_shards=request.num_shards)
         )
 
     def _take_shards(self, shards: Mapping[int, int]) -> None:
@@ -384,14 +403,17 @@ class Courier:
         return max(0.0, due - self._clock.now())
 
     def _report(self) -> None:
-        """Says the newest counters, in place of older ones that are still unsaid."""
-        self._connection.client.forget(lambda ask: isinstance(ask, Progress))
+        """Send the newest counters."""
+        if self._unanswered_since is None:
+            self._unanswered_since = self._clock.now()
         self._connection.ask(self._progress())
 
     def _beat(self) -> None:
         now = self._clock.now()
         if now >= self._next_beat:
             self._next_beat = now + self._connection.client.limits.heartbeat_seconds
+            # Only here: reports may follow each other faster than a round trip, and their answers are needed.
+            self._connection.client.forget(lambda ask: isinstance(ask, Progress))
             self._report()
 
     def _keep_time(self) -> None:
@@ -402,7 +424,7 @@ class Courier:
             self._tell_dropped()
             if not self._connection.client.is_asking(AskHeads):
                 self._connection.ask(AskHeads())
-            if len(self.shards) < self._num_shards_wanted and not self._connection.client.is_asking(Shards):
+            if len(self.shards) < self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
                 self._ask_shards()
         for named, (at, offer) in list(self._offer_again.items()):
             if now >= at:

@@ -33,8 +33,13 @@ class RequestShards:
 
 
 @dataclass(frozen=True, slots=True)
+class ReportProgress:
+    """Send the counters now instead of with the next heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
 class SayGoodbye:
     """Send the last counters, LEAVE, and end."""
 
 
-Errand = Encode | Forget | Want | RequestShards | SayGoodbye
+Errand = Encode | Forget | Want | RequestShards | ReportProgress | SayGoodbye

@@ -5,7 +5,7 @@
         for batch in data:
             loss(model, batch).backward(); optimizer.step(); optimizer.zero_grad()
             learner.step(tokens=batch.numel())
-            if learner.is_finished: break
+            if learner.has_enough: break
 
 `step` costs a subtraction when a version has arrived, and a copy of one fragment to the host unless another thread can
 take it. A broker that is away costs nothing: training goes on, and what was learned meanwhile is handed in later.
@@ -13,6 +13,7 @@ take it. A broker that is away costs nothing: training goes on, and what was lea
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,7 +30,7 @@ from isles.proto.connection import Connection
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.logs import Logger, make_logger
-from isles.proto.messages import Hello, Progress
+from isles.proto.messages import Hello, Progress, Workload
 from isles.proto.policy import policy
 from isles.proto.route import Route
 from isles.proto.transport.address import DEFAULT_BROKER
@@ -39,7 +40,8 @@ from isles.workers.claim import new_incarnation
 from isles.workers.counters import Counters, check_step
 from isles.workers.courier import Courier
 from isles.workers.description import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.errands import RequestShards
+from isles.workers.errands import ReportProgress, RequestShards
+from isles.workers.estimate import REPORTS_PER_BUDGET
 from isles.workers.flat import FlatModel
 from isles.workers.joining import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
 from isles.workers.orders import DrainRequested, Welcomed
@@ -148,6 +150,12 @@ class Learner:
         self._seconds_in_step = 0.0
         self._counters = Counters()
         self._stepped_at = self._next_cut = 0.0
+        self._is_flushing = False
+        self._counts_peers = True
+        self._shard_request: RequestShards | None = None
+        self._report_at_tokens = 0.0
+        self._progress_max = 0.0
+        self._unmerged_max = 0.0
 
     # ------------------------------------------------------------------------------------------------- what users call
 
@@ -223,13 +231,44 @@ class Learner:
         performer = self._joined.performer
         begun = self._clock.now()
         seconds = begun - self._stepped_at
+        if self._is_flushing:
+            self._is_flushing, self._report_at_tokens = False, 0.0
+            self._running.session.resume()
         self.tokens += tokens
         self._counters.count(tokens, seconds)
         performer.take_step(tokens, seconds, cursor or NO_CURSOR)
+        if self.tokens >= self._report_at_tokens:
+            self._report_now()
         if self._writer is not None and self._clock.now() >= self._next_cut and not self._writer.is_busy:
             self._cut()
         self._stepped_at = self._clock.now()
         self._seconds_in_step += self._stepped_at - begun
+
+    def flush(self, timeout_seconds: float = 0.0) -> bool:
+        """Hand in all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
+
+        Until the next `step`, no round's quorum waits for this learner. Raises what `step` raises.
+
+        Args:
+            timeout_seconds: Longest wait for news from the broker.
+
+        Returns:
+            Whether none of this learner's work is left unmerged.
+        """
+        started = self._joined
+        if self._is_flushing:
+            started.courier.mailbox.wait(timeout_seconds)
+        started.performer.settle(DrainRequested())
+        started.performer.copies.finish()
+        if not self._is_flushing:
+            self._is_flushing = True
+            self._report_now()
+        self._stepped_at = self._clock.now()  # idle time is not part of the next step
+        return started.session.is_drained
+
+    def ignore_peers(self) -> None:
+        """Stop counting the other learners' unmerged work, for example because one hangs and never hands it in."""
+        self._counts_peers = False
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         """Hands in all work and waits until it is merged, then leaves the run; no step may follow.
@@ -281,7 +320,8 @@ class Learner:
         joined = self._joined
         for shard in returned or ():
             joined.session.cursor.pop(shard, None)
-        joined.courier.submit(RequestShards(num_wanted, dict(returned or {}), total))
+        self._shard_request = RequestShards(num_wanted, dict(returned or {}), total)
+        joined.courier.submit(self._shard_request)
 
     def finish_copies(self) -> None:
         """Returns when the parameters may be changed; `optimizer.step` does this by itself.
@@ -299,7 +339,18 @@ class Learner:
 
     @property
     def progress(self) -> float:
-        """The global step as a share of the budget, in [0, 1]: a function of the versions held."""
+        """The share of the budget that all learners have trained on, merged or not, in [0, 1]. It never decreases.
+
+        Equal to `merged_progress` in deterministic runs and with a budget in rounds.
+        """
+        if self.record.sync.is_deterministic:
+            return self.merged_progress
+        self._progress_max = max(self._progress_max, self._estimate_progress())
+        return self._progress_max
+
+    @property
+    def merged_progress(self) -> float:
+        """The share of the budget that is in the versions held, in [0, 1]."""
         session = self._running.session
         return self.record.budget.progress(
             tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
@@ -307,18 +358,35 @@ class Learner:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run's budget is spent."""
-        return self.progress >= 1.0
+        """Whether the run's budget is spent by merged work alone."""
+        return self.merged_progress >= 1.0
 
     @property
     def has_enough(self) -> bool:
-        """Whether a budget of tokens is spent once all work of this learner is merged: more steps only overshoot it.
+        """Whether the budget is spent once all learners' work is merged, so that more steps would overshoot it.
 
-        True before `is_finished`, and for good only then: work that is rejected has to be made up for.
+        It becomes false again if some of that work is lost. A deterministic run counts no unmerged work of others.
         """
-        session = self._running.session
-        tokens = session.tokens_merged + session.tokens_unmerged
-        return self.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed) >= 1.0
+        return self._estimate_progress() >= 1.0
+
+    @property
+    def workload(self) -> Workload | None:
+        """The broker's latest count of the run's work; None if it has sent none."""
+        estimate = self._running.courier.estimate
+        return None if estimate is None else estimate.workload
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the broker answers; false once a heartbeat has gone unanswered for five seconds."""
+        return self._running.courier.is_connected
+
+    @property
+    def is_awaiting_shards(self) -> bool:
+        """Whether the last `request_shards` is still unanswered. Raises what `step` would if no answer can come."""
+        courier = self._running.courier
+        if courier.mailbox.failure is not None:
+            raise courier.mailbox.failure
+        return courier.answered_request is not self._shard_request
 
     @property
     def versions(self) -> dict[int, int]:
@@ -440,7 +508,28 @@ class Learner:
 
     def _report(self) -> Progress:
         """Counters since this incarnation began; called by the courier thread."""
-        return self._counters.progress(is_draining=self._started is not None and self._started.session.is_draining)
+        if self._started is None:
+            return self._counters.progress(is_draining=False)
+        session = self._started.session
+        return self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
+
+    def _report_now(self) -> None:
+        """Report between heartbeats: in a short run, one heartbeat is a large share of the budget."""
+        workload = self.workload
+        num_reports = REPORTS_PER_BUDGET * (1 + (workload.num_peers if workload else 0))
+        self._report_at_tokens = self.tokens + (self.record.budget.tokens or math.inf) / num_reports
+        self._running.courier.submit(ReportProgress())
+
+    def _estimate_progress(self) -> float:
+        started, counters = self._running, self._counters
+        session, estimate, sync = started.session, started.courier.estimate, started.record.sync
+        tokens = session.tokens_known
+        discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
+        if estimate is not None and self._counts_peers and not sync.is_deterministic and not discards_work:
+            self._unmerged_max = max(self._unmerged_max, session.tokens_unmerged)
+            interval_tokens = sync.interval_steps * counters.tokens / max(1, counters.steps)
+            tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
+        return started.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 

@@ -224,6 +224,7 @@ class Performer:
         self.copies.let_go(order.fragment, unneeded)
 
     def _reset(self, order: Reset) -> None:
+        self._courier.estimate = None  # it counts the work that is discarded here
         self.copies.finish()
         parameters = self._flat.parameters(order.fragment)
         is_spoiled = order.is_not_finite or not self._flat.is_finite(order.fragment)  # a checkpoint may be, too

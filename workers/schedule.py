@@ -1,7 +1,7 @@
 """The inner learning rate as a function of the run's progress, and of nothing else.
 
-Progress comes from the versions that a learner holds. So a learner that joins late, or starts again, trains at
-everybody's rate, and no warm-up is ever repeated.
+Progress counts the work of all learners. A learner that joins late or restarts therefore trains at the same rate as the
+others and repeats no warm-up.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class LearningRateSchedule:
     floor_fraction: float = 0.1
     """The last rate as a share of the peak, in [0, 1]."""
     start_fraction: float = 0.1
-    """The first rate as a share of the peak, in (0, 1]: progress stays 0 until the first version, and so would zero."""
+    """The first rate as a share of the peak, in (0, 1]: a rate of zero would waste the first steps."""
 
     def __post_init__(self) -> None:
         """Refuse numbers that are no schedule.

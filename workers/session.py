@@ -112,6 +112,9 @@ class Session:
         self._uncounted = Uncounted()
         self._num_quiet = 0
         """So many further steps need only be counted."""
+        self._tokens_counted = 0
+        self._offsets: tuple[tuple[int, int], ...] = ()
+        """Per trained fragment at the last boundary: its version, and its unmerged tokens less `_tokens_counted`."""
 
     # ------------------------------------------------------------------------------------------------------- questions
 
@@ -142,6 +145,18 @@ class Session:
         return sum(books.tokens + self._uncounted.tokens for books in self._trained) / len(self._trained)
 
     @property
+    def tokens_known(self) -> float:
+        """`tokens_merged` plus `tokens_unmerged`, without a rounding error that could miss the budget."""
+        trained = self._trained
+        return sum(books.tokens_total + books.tokens for books in trained) / len(trained) + self._uncounted.tokens
+
+    @property
+    def unmerged(self) -> tuple[tuple[int, int], ...]:
+        """Per trained fragment, the version held and the own tokens that are not in it. Any thread may read this."""
+        counted = self._tokens_counted  # read first: a step in between then makes the result too low, not too high
+        return tuple((base, max(0, counted + offset)) for base, offset in self._offsets)
+
+    @property
     def rounds_committed(self) -> int:
         """Outer steps in the versions held."""
         return sum(books.base or 0 for books in self._trained)
@@ -164,11 +179,16 @@ class Session:
     def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> bool:
         """Counts an inner step; whether that is sure to be all. If not, the boundary has to be told."""
         self.num_steps += 1
+        self._tokens_counted += tokens
         self._uncounted.note(tokens, seconds)
         if cursor:
             self.cursor.update(cursor)
         self._num_quiet -= 1
         return self._num_quiet >= 0
+
+    def resume(self) -> None:
+        """Cancel a drain: contributions follow the sync interval again."""
+        self.is_draining = False
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
         """Takes one fact; returns what to do about it, in order. `now` is in seconds of the shell's clock."""
@@ -273,8 +293,12 @@ class Session:
     # -------------------------------------------------------------------------------------------------------- boundary
 
     def _cross_boundary(self) -> list[Instruction]:
-        if self.sync.is_deterministic:
-            return self._cross_in_order()
+        instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
+        counted = self._tokens_counted
+        self._offsets = tuple((books.base or 0, books.tokens - counted) for books in self._trained)
+        return instructions
+
+    def _cross_freely(self) -> list[Instruction]:
         instructions: list[Instruction] = []
         for books, pending in zip(self.books, self._pending, strict=True):
             if pending.has_some:

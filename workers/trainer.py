@@ -2,8 +2,8 @@
 
     learning rate from the run's progress -> batch -> loss -> backward -> clip -> inner step -> learner.step -> pace
 
-Nothing here waits for anybody but at the two ends: for data when it begins, and for the last work to be merged when
-that fills the run's budget or somebody asks it to stop.
+The loop waits only when it has no unread data, or when the learners' unmerged work fills the budget. It then hands in
+its own work, and trains again if work that it counted on is lost.
 """
 
 from __future__ import annotations
@@ -19,9 +19,12 @@ from torch.optim import Optimizer
 from isles.proto.clock import Clock
 from isles.proto.errors import NonFiniteError, UnreachableError
 from isles.proto.logs import Logger
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.shards import NUM_SHARDS, ShardReader
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.task import Batches, Task
+from isles.workers.training.leases import ASK_SHARDS_SECONDS, ShardLeases
 from isles.workers.training.step import InnerStep
 
 SKIPPED_MAX: Final = 100
@@ -33,8 +36,9 @@ SLICE_SECONDS: Final = 0.05
 POLL_SECONDS: Final = 0.005
 """Time between two looks for an answer about data."""
 
-ASK_SHARDS_SECONDS: Final = 1.0
-"""Time between two requests for data shards: the answer to one should be here before the next."""
+STALL_SECONDS: Final = 300.0
+"""Time without progress by any learner after which a waiting worker does the remaining work itself. A peer whose
+training thread hangs still sends heartbeats, so its lease never expires."""
 
 
 class Trainer:
@@ -59,9 +63,25 @@ class Trainer:
         epochs: float | None = None,
         is_private: bool = False,
     ) -> None:
-        """`batches` may still be without shards; `is_deterministic` makes the steps at which they change repeatable.
+        """Set up the loop.
 
-        `rate_shares` are those of the optimizer as the task made it.
+        Args:
+            learner: A started learner around `model` and `optimizer`.
+            task: Supplies the loss and the learning-rate schedule.
+            model: The model to train.
+            optimizer: Its inner optimizer.
+            batches: The training data. It need not hold shards yet.
+            settings: This worker's settings.
+            name: The learner's ID.
+            logger: Receives progress events.
+            should_stop: Polled between steps and in every wait.
+            clock: Source of time.
+            sleep: Waits for the given seconds.
+            is_deterministic: Exchange shards at repeatable steps.
+            rate_shares: Each parameter group's share of the scheduled learning rate.
+            epochs: The token budget divided by the training set's tokens. An `ExampleSampler` reads further passes
+                only to replace lost work. None sets no limit.
+            is_private: Read all of this worker's own data, without leases or cursors at the broker.
         """
         self.num_skipped = 0
         """Inner steps that were not taken because the loss or the gradient was not finite."""
@@ -78,31 +98,73 @@ class Trainer:
         self._sleep = sleep
         self._is_deterministic = is_deterministic
         self._rate_shares = rate_shares
-        self._epochs = epochs
+        self._leases: ShardLeases | None = None
+        if isinstance(batches, ExampleSampler) and not is_private:
+            self._leases = ShardLeases(
+                learner, batches, settings, name=name, epochs=epochs, is_deterministic=is_deterministic, clock=clock
+            )
         self._is_private = is_private
         self._inner_step = InnerStep(task, model, optimizer, settings)
+        self._has_data = False
         self._skipped_in_a_row = 0
         self._asked_at = -math.inf
         self._logged_at = clock.now()
         self._losses: list[float] = []
 
     def train(self) -> bool:
-        """Trains until nothing is missing but merges (True) or a stop was requested (False).
+        """Train until the run is finished or a stop is requested.
 
-        Raises UnreachableError if no data shard comes in time, NonFiniteError if the loss stays NaN or infinite, and
-        what the learner's `step` raises.
+        Returns:
+            False if a stop ended training early. True if the run is finished, or if there is enough work but the
+            broker or outer did not merge it within the drain timeout; the learner has then left the run.
+
+        Raises:
+            UnreachableError: If a stream other than an `ExampleSampler` gets no data shard in time.
+            NonFiniteError: If the loss stays NaN or infinite.
         """
         self._model.train()
-        self._await_shards()
-        while not self._learner.has_enough and not self._should_stop():
+        if self._is_private:
+            self._open_private_data()
+        while self._await_work():
             started = self._clock.now()
             rate = self._set_learning_rate()
             tokens = self._take_inner_step()
-            self._learner.step(tokens=tokens, cursor=self._batches.cursors)
-            self._exchange_shards()
+            self._learner.step(tokens=tokens, cursor={} if self._is_private else self._batches.cursors)
+            if self._leases is None and not self._is_private:
+                self._exchange_shards()
             self._log_progress(rate)
             self._pace(started)
-        return self._learner.has_enough
+        return self._learner.is_finished or not self._should_stop()
+
+    def _await_work(self) -> bool:
+        """Wait until a step is needed and has data (True), or training is over (False)."""
+        learner = self._learner
+        progressed_at = healthy_at = self._clock.now()
+        last_seen = None
+        while not self._should_stop() and not learner.is_finished:
+            has_enough = learner.has_enough
+            if not has_enough and self._prepare_data():
+                return True
+            now, workload = self._clock.now(), learner.workload
+            seen = learner.merged_progress, workload.tokens_peers if workload else 0
+            if seen != last_seen:
+                last_seen, progressed_at, healthy_at = seen, now, now
+            elif now - progressed_at >= STALL_SECONDS:
+                learner.ignore_peers()
+                if self._leases is not None:
+                    self._leases.allow_repeats()
+            if not has_enough and self._leases is not None and self._leases.is_asking:
+                self._sleep(POLL_SECONDS)
+                continue
+            is_merged = learner.flush(SLICE_SECONDS)
+            # A round may wait for a peer that is in the middle of a long step.
+            is_peer_training = workload is not None and workload.num_training > 0
+            if not has_enough or (learner.is_connected and (is_merged or is_peer_training)):
+                healthy_at = now
+            elif now - healthy_at >= self._settings.drain_timeout_seconds:
+                learner.drain(timeout_seconds=0.0)
+                break
+        return False
 
     # ------------------------------------------------------------------------------------------------- the inner step
 
@@ -135,11 +197,29 @@ class Trainer:
 
     # -------------------------------------------------------------------------------------------------------- the data
 
-    def _await_shards(self) -> None:
+    def _open_private_data(self) -> None:
+        """Hold all data. The built-in streams resume at the step count of the learner's checkpoint."""
+        if isinstance(self._batches, ExampleSampler | ShardReader):
+            self._batches.seek(self._learner.num_steps * self._settings.gradient_accumulation)
+        else:
+            self._batches.replace(dict.fromkeys(range(NUM_SHARDS), 0))
+        self._has_data = True
+
+    def _prepare_data(self) -> bool:
+        """Return whether the stream has data for the next step."""
+        if self._leases is not None:
+            return self._leases.prepare_step()
+        if not self._has_data:
+            self._has_data = self._await_shards() and not self._should_stop()
+        return self._has_data
+
+    def _await_shards(self) -> bool:
         """The one wait for data: a learner that has some goes on with it whatever happens to its broker."""
         self._ask_shards({})
         self._wait_for_data(lambda: len(self._learner.shards) >= self._num_shards_min)
-        self._batches.replace(self._learner.shards)
+        leased = self._learner.shards
+        self._batches.replace(leased)
+        return bool(leased)
 
     def _exchange_shards(self) -> None:
         """Takes over what the broker has leased since, and gives finished shards back for others."""

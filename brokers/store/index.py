@@ -250,6 +250,9 @@ class Index(Protocol):
     def free_shards(self, num_max: int, num_shards: int) -> list[int]:
         """Of the shards below `num_shards` that nobody holds, those with the smallest cursors."""
 
+    def cursor_min(self, num_shards: int) -> int:
+        """The lowest cursor of the shards below `num_shards`, held or free."""
+
     def put_shard_holder(self, shards: Iterable[int], learner: str) -> None: ...
     def free_shards_of(self, learner: str) -> None: ...
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:

@@ -118,6 +118,9 @@ class LearnerTables(Tables):
         sql = "SELECT shard FROM shards WHERE holder = '' AND shard < ? ORDER BY cursor, shard LIMIT ?"
         return [int(found[0]) for found in self._all(sql, num_shards, num_max)]
 
+    def cursor_min(self, num_shards: int) -> int:
+        return int(self._one("SELECT COALESCE(MIN(cursor), 0) FROM shards WHERE shard < ?", num_shards)[0])
+
     def put_shard_holder(self, shards: Iterable[int], learner: str) -> None:
         self._do_for_each("UPDATE shards SET holder = ? WHERE shard = ?", ((learner, shard) for shard in shards))
 

@@ -123,7 +123,7 @@ def test_every_apply_rule_hands_in_all_work(make_world: Callable[..., Any], rule
     assert totals.tokens_merged == totals.tokens_produced
 
 
-def test_progress_is_a_function_of_the_versions_held(world: Any) -> None:
+def test_progress_goes_from_zero_to_one(world: Any) -> None:
     world.start_outer()
     with world.make(budget=Budget(tokens=200)) as toy:
         assert toy.learner.progress == 0.0

@@ -23,12 +23,13 @@ from isles.proto.errors import (
     UnreachableError,
 )
 from isles.proto.logs import ListLogger
+from isles.proto.messages import Workload
 from isles.workers.claim import Claim
 from isles.workers.record import make_task, shared_task_settings, statements
 from isles.workers.schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.task import TaskSettings
-from isles.workers.trainer import SKIPPED_MAX, Trainer
+from isles.workers.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
 from isles.workers.training.worker import _Worker, learner_seed, rate_shares
 
 
@@ -37,6 +38,10 @@ class FakeLearner:
 
     Once no more than `num_unmerged` steps are missing it has enough.
     """
+
+    merged_progress = 0.0
+    workload = None
+    is_connected = True
 
     def __init__(self, num_steps_max: int = 10, num_unmerged: int = 0) -> None:
         self.has_shards = True
@@ -76,6 +81,16 @@ class FakeLearner:
         self.num_steps += 1
         self.tokens += tokens
         self.taken.append((tokens, dict(cursor)))
+
+    def flush(self, timeout_seconds):
+        self.clock.advance(timeout_seconds)
+        return False
+
+    def drain(self, timeout_seconds):
+        return False
+
+    def ignore_peers(self):
+        self.num_unmerged = 0
 
     def request_shards(self, num_wanted: int, returned: Mapping[int, int]) -> None:
         self.requests.append((num_wanted, dict(returned)))
@@ -135,7 +150,7 @@ class Bench:
         self.task = task or FakeTask()
         self.model = nn.Linear(3, 1)
         self.optimizer = optimizer or torch.optim.SGD(self.model.parameters(), lr=99.0)
-        self.clock = ManualClock()
+        self.clock = self.learner.clock = ManualClock()
         self.logger = ListLogger()
         self.is_stopped = False
         self.trainer = Trainer(
@@ -168,6 +183,22 @@ def test_it_takes_no_step_more_once_its_unmerged_work_fills_the_budget() -> None
     assert not bench.learner.is_finished
 
 
+@pytest.mark.parametrize(("is_connected", "num_training"), [(True, 0), (False, 1)])
+def test_the_wait_for_a_dead_outer_or_broker_ends_after_the_drain_timeout(is_connected, num_training):
+    bench = Bench(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
+    bench.learner.is_connected, bench.learner.workload = is_connected, Workload(num_training=num_training)
+    assert bench.trainer.train()
+    assert bench.clock.now() == pytest.approx(7.0, abs=0.2)
+
+
+def test_a_slow_peer_is_awaited_past_the_drain_timeout_and_a_hung_one_is_replaced():
+    bench = Bench(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
+    bench.learner.workload = Workload(num_training=1)
+    assert bench.trainer.train()
+    assert bench.learner.num_steps == 10
+    assert bench.clock.now() == pytest.approx(STALL_SECONDS, abs=0.2)
+
+
 def test_asked_to_stop_it_ends_after_the_step_under_way() -> None:
     bench = Bench()
 
@@ -175,8 +206,7 @@ def test_asked_to_stop_it_ends_after_the_step_under_way() -> None:
         bench.is_stopped = bench.task.num_losses == 3
         return 1.0
 
-    bench.task = FakeTask(stop)
-    bench.trainer._task = bench.task  # type: ignore[assignment]
+    bench.task._factor = stop
     assert not bench.trainer.train()
     assert bench.learner.num_steps == 3
 

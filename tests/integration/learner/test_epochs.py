@@ -1,0 +1,207 @@
+"""Epochs and budgets, counted example by example against a real broker and outer."""
+
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
+import pytest
+import torch
+
+from isles.proto.agreement import Budget
+from isles.proto.clock import SystemClock
+from isles.proto.connection import Connection
+from isles.proto.logs import SilentLogger
+from isles.proto.messages import Progress, Shards
+from isles.workers import courier
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.shards import ShardPlan, ShardReader
+from isles.workers.schedule import LearningRateSchedule
+from isles.workers.settings import WorkerSettings
+from isles.workers.trainer import Trainer
+
+WAIT_SECONDS = 60
+
+
+class Worker:
+    """A trainer and its task. One example is one token."""
+
+    gradient_norm_max = 1.0
+    schedule = LearningRateSchedule(peak=0.001)
+    count_tokens = staticmethod(len)
+
+    def __init__(self, world, name, size, epochs=1, batch_size=4, is_private=False, folder=None, **settings):
+        self.seen = []
+        self.on_batch = lambda: None
+        self.stop_after = float("inf")
+        toy = world.make(name, budget=Budget(tokens=int(size * epochs)), checkpoint_dir=folder)
+        self.learner = toy.learner
+        self.learner.start()
+        deadline = time.monotonic() + WAIT_SECONDS
+        self.trainer = Trainer(
+            toy.learner,
+            self,
+            toy.model,
+            toy.optimizer,
+            ExampleSampler(size, batch_size, list, seed=1),
+            WorkerSettings(**settings),
+            name=name,
+            logger=SilentLogger(),
+            should_stop=lambda: len(self.seen) >= self.stop_after or time.monotonic() > deadline,
+            clock=SystemClock(),
+            is_deterministic=world.sync.is_deterministic,
+            rate_shares=[1.0],
+            epochs=epochs,
+            is_private=is_private,
+        )
+
+    def loss(self, model, batch):
+        self.on_batch()
+        self.seen += batch
+        return model(torch.tensor(batch).float().sin().unsqueeze(1).expand(-1, 4)).mean()
+
+    def finish(self):
+        try:
+            assert self.trainer.train()
+            assert self.learner.is_finished
+            assert self.learner.drain()
+        finally:
+            self.learner.close()
+
+
+def count(*workers):
+    with ThreadPoolExecutor(len(workers)) as pool:
+        list(pool.map(Worker.finish, workers))
+    return Counter(index for worker in workers for index in worker.seen)
+
+
+def flush_until(learner, is_reached):
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not is_reached():
+        assert time.monotonic() < deadline
+        learner.flush(0.02)
+
+
+@pytest.mark.parametrize(
+    ("size", "epochs", "sync", "first", "second"),
+    [
+        (40, 1, {"interval_steps": 1}, {}, {}),
+        (40, 3, {"quorum": 2}, {}, {}),
+        (200, 1, {}, {"gradient_accumulation": 8}, {"batch_size": 3}),
+        (5000, 1, {"interval_steps": 16}, {"batch_size": 32}, {"batch_size": 7, "step_seconds": 0.02}),
+        (5000, 3, {"interval_steps": 16}, {"batch_size": 64}, {"batch_size": 23, "step_seconds": 0.02}),
+    ],
+)
+def test_two_workers_train_each_example_once_per_epoch(make_world, size, epochs, sync, first, second):
+    world = make_world(**sync)
+    workers = [Worker(world, "a", size, epochs, **first), Worker(world, "b", size, epochs, **second)]
+    both_have_data = Barrier(2)
+    for worker in workers:
+        worker.on_batch = lambda worker=worker: worker.seen or both_have_data.wait(WAIT_SECONDS)
+    assert count(*workers) == dict.fromkeys(range(size), epochs)
+    assert world.status().totals.tokens_merged == size * epochs
+
+
+def test_more_workers_than_examples(make_world):
+    world = make_world()
+    assert count(*(Worker(world, name, 2, 2) for name in "abc")) == {0: 2, 1: 2}
+
+
+def test_a_fractional_epoch_ends_at_the_budget(make_world):
+    assert Counter(count(Worker(make_world(), "a", 40, 1.5)).values()) == {1: 20, 2: 20}
+
+
+def test_a_deterministic_run_repeats_its_order_and_bits(make_world):
+    results = []
+    for _ in range(2):
+        world = make_world(is_deterministic=True, overlap_steps=2.0)
+        worker = Worker(world, "a", 42, 2)
+        assert count(worker) == dict.fromkeys(range(42), 2)
+        results.append((worker.seen, world.digests(0), world.digests(1)))
+    assert results[0] == results[1]
+
+
+def test_the_lost_work_of_a_dead_worker_is_replaced(make_world):
+    world = make_world(interval_steps=1000)
+    world.kill_broker()
+    world.lease_seconds = 2.0
+    world.start_broker()
+    dead = Worker(world, "a", 40)
+    dead.stop_after = 12
+    assert not dead.trainer.train()
+    dead.learner.close()
+    survivor = count(Worker(world, "b", 40))
+    assert survivor.keys() | set(dead.seen) == set(range(40))
+    assert survivor.total() == 40
+
+
+def test_a_disconnected_worker_goes_on(make_world, monkeypatch):
+    monkeypatch.setattr(courier, "LOST_SECONDS", 0.3)
+    world = make_world()
+    worker = Worker(world, "a", 40)
+    events = {4: world.kill_broker, 28: world.start_broker}
+    worker.on_batch = lambda: len(worker.seen) in events and events.pop(len(worker.seen))()
+    assert count(worker).total() == 40
+    assert not events
+
+
+def test_a_broker_that_ignores_the_new_fields_still_gives_exact_epochs(make_world, monkeypatch):
+    ask, defaults = Connection.ask, {Shards: {"num_shards": 0}, Progress: {"unmerged": ()}}
+
+    def ask_without_new_fields(self, message, *rest):
+        fields = defaults.get(type(message))
+        return ask(self, message.changed(**fields) if fields else message, *rest)
+
+    monkeypatch.setattr(Connection, "ask", ask_without_new_fields)
+    world = make_world()
+    workers = [Worker(world, name, 200, 2, batch_size=16) for name in "ab"]
+    assert count(*workers) == dict.fromkeys(range(200), 2)
+    assert workers[0].learner.workload is None
+
+
+def test_private_data_needs_no_leases_and_resumes_after_a_restart(make_world, tmp_path):
+    world = make_world()
+    before = Worker(world, "a", 10, 4, is_private=True, folder=tmp_path / "a")
+    before.stop_after = 12
+    before.trainer.train()
+    assert before.learner.drain()
+    before.learner.close()
+    after = Worker(world, "a", 10, 4, is_private=True, folder=tmp_path / "a")
+    assert count(after) + Counter(before.seen) == dict.fromkeys(range(10), 4)
+    assert after.learner.shards == before.learner.shards == {}
+
+
+def test_a_private_shard_reader_resumes_where_it_was():
+    text = torch.randint(256, (9000,), dtype=torch.uint8)
+    first, second = (ShardReader(text, ShardPlan(9000, 4), 300) for _ in range(2))
+    first.seek(0)
+    batches = [first.next_batch()[0] for _ in range(6)]
+    second.seek(5)
+    assert torch.equal(second.next_batch()[0], batches[5])
+
+
+def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost(make_world):
+    world = make_world(interval_steps=1000, has_cues=False)
+    with world.make("a", budget=Budget(tokens=100)) as own, world.make("b") as peer:
+        learner = own.learner
+        own.train(4)
+        peer.train(5)
+        flush_until(learner, lambda: learner.merged_progress == 0.4 and learner.progress >= 0.9)
+        assert (learner.progress, learner.has_enough) == (0.9, False)
+        own.train(1)
+        assert (learner.progress, learner.has_enough, learner.is_finished) == (1.0, True, False)
+        peer.learner.close()
+        with world.make("b"):  # restarted without a checkpoint
+            flush_until(learner, lambda: not learner.has_enough)
+        assert learner.progress == 1.0
+
+
+def test_a_false_report_does_not_end_the_run(make_world):
+    world = make_world()
+    with world.make("a", budget=Budget(tokens=10_000)) as own:
+        own.train(1)
+        peer = world.connect("worker", "b")
+        peer.ask_and_wait(Progress(unmerged=((0, 10**9), (0, 10**9))), WAIT_SECONDS, address="memory")
+        peer.close()
+        flush_until(own.learner, lambda: own.learner.progress > 0.001)
+        assert own.learner.progress == (10 + 8 * 4 * 10) / 10_000
