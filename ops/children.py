@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from isles.proto.config import VARIABLE_PREFIX
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, OutOfMemoryError
 
+OOM_EXIT_SECONDS: Final = 5.0
+"""A SIGKILL this soon after an OOM kill on the machine is taken to be that kill. Freeing much memory takes seconds."""
 THREAD_VARIABLES: Final = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 
@@ -44,6 +49,14 @@ def child_environment(num_computing: int, base: Mapping[str, str] | None = None)
     return environment
 
 
+def count_oom_kills() -> int:
+    """Return how many processes Linux has killed for lack of memory since it started; 0 on other systems."""
+    try:
+        return int(Path("/proc/vmstat").read_text(encoding="ascii").partition("oom_kill ")[2].split()[0])
+    except (OSError, IndexError):
+        return 0
+
+
 class ChildProcess:
     """One running child. Its standard input is a pipe that closes when this process dies, however it dies."""
 
@@ -56,6 +69,9 @@ class ChildProcess:
                 f"{output} cannot be written ({error.strerror}), so nothing can be started there: check the disk, and "
                 "whether somebody removed the run folder"
             ) from error
+        self._output = output
+        self._code: int | None = None
+        self._oom_kills, self._oom_at = count_oom_kills(), -math.inf
         with file:
             self._process = subprocess.Popen(
                 isles_command(*arguments),
@@ -71,8 +87,18 @@ class ChildProcess:
         return self._process.pid
 
     def poll(self) -> int | None:
-        """The exit code, negative for a signal; None while it runs."""
-        return self._process.poll()
+        """The exit code, negative for a signal; None while it runs. An OOM kill gives that of OutOfMemoryError."""
+        if self._code is not None:
+            return self._code
+        now, kills = time.monotonic(), count_oom_kills()
+        if kills > self._oom_kills:
+            self._oom_kills, self._oom_at = kills, now
+        self._code = self._process.poll()
+        if self._code == -signal.SIGKILL and now - self._oom_at < OOM_EXIT_SECONDS:
+            self._code = OutOfMemoryError.exit_code
+            with suppress(OSError), self._output.open("a", encoding="utf-8") as file:
+                file.write(f"Killed by the kernel for lack of memory. {OutOfMemoryError.remedy}\n")
+        return self._code
 
     def terminate(self) -> None:
         """Asks it to end."""

@@ -352,7 +352,7 @@ def _loss(view: View) -> Text:
     if len(points) > 1:
         text.append(" → ", style="dim")
         text.append(f"{view.curve.last:.3f}", style="bold green")
-        text.append(f"{loss_unit(view.task)}  ", style="dim")
+        text.append(f"{loss_unit(view.task, view.curve.accuracy)}  ", style="dim")
         text.append(sparkline([point.value for point in points], SPARK_WIDTH), style="cyan")
     return text
 

@@ -269,7 +269,8 @@ class Supervisor:
     def _parting(self, learner: str) -> str:
         """What became of a learner that is not live any more: it may just have nothing left to do."""
         child = self._supervision.children.get(learner)
-        return "has finished" if child is not None and child.is_done else "is gone"
+        is_over = self._watch.status is not None and self._watch.status.progress >= 1
+        return "has finished" if is_over or (child is not None and child.is_done) else "is gone"
 
     def _is_live(self, learner: LearnerInfo) -> bool:
         """A lease may be of an earlier start of the run: who has not been heard since this one has not joined yet."""

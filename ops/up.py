@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -31,8 +31,8 @@ from isles.proto.transport.address import Address
 from isles.workers.finding import check_task
 from isles.workers.record import task_name
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.task import BUILT_IN_TASKS, PRETRAINED, TaskSettings
-from isles.workers.tasks.sharing import PER_WORKER
+from isles.workers.task import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, TaskSettings
+from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, PER_WORKER, SOURCES
 
 TEXT: Final = """Train on this machine: one broker, one outer, workers and an evaluator, supervised.
 
@@ -47,8 +47,8 @@ SECTIONS_WITH_TIMES: Final = frozenset({"broker", "evaluator", "outer", "sync", 
 """Those whose settings wait for one another; a task of one's own may name anything as it likes."""
 BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds", "run.epochs"})
 """The exception: a run may become longer."""
-MEMORY_KEYS: Final = frozenset({"task.batch_size", "task.gradient_checkpointing"})
-"""Settings of the built-in tasks that may change at any start, such as after running out of memory."""
+SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
+"""Settings that name the model and the data."""
 SINGLE_TASK_SETTINGS: Final = frozenset({"batch_size", "data"})
 """Task settings that `--set worker.NAME.KEY=VALUE` gives to one worker."""
 VERSIONS_KEPT_MAX: Final = 100_000
@@ -121,7 +121,7 @@ def _up(
     with RunFolder(run_dir) as folder:
         state = folder.read_state()
         record = read_record(folder.store)
-        config = _merge(folder, asked, record)
+        config = _merge(folder, _with_derived(asked), record)
         check_relays(config.section("up", UpSettings))
         roster = roster_of(config.section("up", UpSettings))
         plan = None if chaos is None else read_plan(chaos, chaos_options, roster, RANDOM_KINDS_WITH_LINKS)
@@ -129,7 +129,7 @@ def _up(
         _check_saving(config)
         summary = folder.read_summary()
         is_finished = summary is not None and summary.get("status") == "finished"
-        is_over = is_finished and not BUDGET_KEYS & asked.stated.keys()  # then the data need not be there any more
+        is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & asked.stated.keys()  # its data may be gone
         budget = _budget(config) if is_over else prepare(config, record, single)
         if record is not None and "run.epochs" in config.stated:
             config = _with_tokens(config, budget)
@@ -195,36 +195,60 @@ def _merge(folder: RunFolder, asked: Config, record: RunRecord | None) -> Config
         )
     models = section_models(has_own_task=_task_of(folder) not in BUILT_IN_TASKS)
     kept = resolve(models, file=folder.config)
-    for key, one in asked.stated.items():
-        section, _, name = key.partition(".")
-        if section not in AGREED_SECTIONS or key in BUDGET_KEYS or key == "run.learners":
-            continue
-        old = kept.sections[section].model_dump(mode="json").get(name)
-        if key in MEMORY_KEYS and isinstance(kept.sections["task"], TaskSettings):
-            continue
-        if section == "task" and record is not None and record.task in BUILT_IN_TASKS:
-            if name in PER_WORKER - {"corpus"}:
-                continue  # `prepare` compares model and data by their digests
-            old = record.task_settings.get(name, old)
-        new = asked.sections[section].model_dump(mode="json").get(name)
-        if old != new and record is None:
-            # No worker got as far as to begin that run: a mistake in what it trains may still be mended.
-            dropped = (*AGREED_SECTIONS, "sync") if "task.model" in asked.stated else AGREED_SECTIONS
-            others = [other for name, other in kept.stated.items() if name.partition(".")[0] not in dropped]
-            models = section_models(has_own_task=asked.section("run", RunSettings).task not in BUILT_IN_TASKS)
-            return resolve(models, earlier=others, flags=asked.stated.values())
-        if old != new:
-            raise ConfigError(
-                f"{one.source}: {key} is {old!r} in the run of {folder.path} and cannot become {new!r} there: leave it "
-                "out to resume that run, or start another one with another --run-dir"
-            )
+    changed_keys = dict(_changed_for_good(kept, asked, record))
     if record is None:
-        replaced = BUDGET_KEYS if BUDGET_KEYS & asked.stated.keys() else frozenset()
-        earlier = [one for key, one in kept.stated.items() if key not in replaced]
-        return resolve(models, earlier=earlier, flags=asked.stated.values())
+        return _merge_unstarted(kept, asked, is_changed=bool(changed_keys))
+    for key, (old, new) in changed_keys.items():
+        raise ConfigError(
+            f"{asked.stated[key].source}: {key} is {old!r} in the run of {folder.path} and cannot become {new!r} "
+            "there: leave it out to resume that run, or start another one with another --run-dir"
+        )
     check_budget(record, asked)
     earlier = [one for key, one in kept.stated.items() if not key.startswith("sync.") and key not in BUDGET_KEYS]
     return resolve(models, earlier=earlier, flags=[*stated_by(record, asked), *asked.stated.values()])
+
+
+def _changed_for_good(kept: Config, asked: Config, record: RunRecord | None) -> Iterator[tuple[str, tuple[Any, Any]]]:
+    """Yield the old and new value of each given setting that a started run cannot change."""
+    for key in asked.stated:
+        section, _, name = key.partition(".")
+        if section not in AGREED_SECTIONS or key in BUDGET_KEYS or key == "run.learners":
+            continue
+        old, new = (config.sections[section].model_dump(mode="json").get(name) for config in (kept, asked))
+        if section == "task" and record is not None:
+            is_built_in = record.task in BUILT_IN_TASKS
+            if name in (PER_WORKER - {"corpus"} if is_built_in else CUSTOM_PER_WORKER - record.task_settings.keys()):
+                continue  # model and data are compared by their digests
+            old = record.task_settings.get(name, old) if is_built_in else old
+        if old != new:
+            yield key, (old, new)
+
+
+def _merge_unstarted(kept: Config, asked: Config, *, is_changed: bool) -> Config:
+    """Merge after a start that failed before the run began.
+
+    A command that names what to train replaces the kept task. Any other command corrects it.
+    """
+    is_demo = task_name(kept) == BUILT_IN and "task.data" not in kept.stated
+    dropped = set(BUDGET_KEYS) if BUDGET_KEYS & asked.stated.keys() else set()
+    if "task.model" in asked.stated:
+        dropped |= {*AGREED_SECTIONS, "sync"}
+    elif is_changed and (is_demo or "run.task" in asked.stated):
+        dropped |= set(AGREED_SECTIONS)
+    earlier = [one for key, one in kept.stated.items() if dropped.isdisjoint((key, key.partition(".")[0]))]
+    models = section_models(has_own_task=task_name(asked if "run" in dropped else kept) not in BUILT_IN_TASKS)
+    return resolve(models, earlier=earlier, flags=asked.stated.values())
+
+
+def _with_derived(asked: Config) -> Config:
+    """Let `--workers` and `--device` also replace what an earlier start derived from them."""
+    derived = []
+    if workers := asked.stated.get("up.workers"):
+        derived.append(Stated("run.learners", str(len(asked.section("up", UpSettings).worker_ids)), workers.source))
+    if device := asked.stated.get("worker.device"):
+        derived.append(replace(device, key="evaluator.device"))
+    models = {name: type(section) for name, section in asked.sections.items()}
+    return resolve(models, earlier=derived, flags=asked.stated.values())
 
 
 def _budget(config: Config) -> Budget:
@@ -265,7 +289,7 @@ def _single_workers(config: Config, single: Mapping[str, str]) -> dict[str, str]
         source = f"--set worker.{key}={value}"
         if worker not in workers:
             raise ConfigError(f"{source}: there is no worker {worker}; this run has {', '.join(workers)}")
-        is_task = name in SINGLE_TASK_SETTINGS and isinstance(config.sections["task"], TaskSettings)
+        is_task = name in SINGLE_TASK_SETTINGS
         resolve(models, flags=[Stated(f"{'task' if is_task else 'worker'}.{name}", value, source)])
     return {key: absolute(value) if key.endswith(".data") else value for key, value in single.items()}
 
@@ -288,9 +312,6 @@ def settle(folder: RunFolder, state: State, config: Config, *, has_port: bool) -
         "worker": {"checkpoint_dir": folder.workers.resolve()},
         "outer": {"id": config.section("outer", OuterSettings).id or "outer"},
         "evaluator": {"save_dir": folder.intermediate_models.resolve()},
-        "run": {}
-        if "run.learners" in config.stated
-        else {"learners": len(config.section("up", UpSettings).worker_ids)},
         "operator": {"key": client_file(keys, OPERATOR_NAME)},
     }
     for client in ("worker", "outer", "evaluator"):

@@ -100,6 +100,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "data.prepared": ("text",),
     "data.warning": ("text",),
     # evaluator
+    "model.unsaved": ("text",),
     "model.saved": ("path", "tokens"),
     "loss.evaluated": ("value", "versions", "tokens"),
     # up, change

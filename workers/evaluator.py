@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from threading import Event
 from typing import Final
 
@@ -133,7 +132,7 @@ class Evaluator:
         self._has_first = False
         self._unreported: list[Report] = []
         self._tokens_merged = 0.0
-        self._tokens_saved = _tokens_saved(settings.save_dir) if settings.save_every else 0
+        self._tokens_saved = 0
         self._lost_at: float | None = None
         model.eval()
 
@@ -176,7 +175,7 @@ class Evaluator:
     def _look(self) -> None:
         self._report()
         if not self._has_first:
-            self._begin()
+            self._begin(self._settings.fetch_timeout_seconds, self._should_stop)
         progress = self._see_heads(ASK_SECONDS)
         if self._agenda.is_due(self._clock.now(), is_finished=progress >= 1.0):
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
@@ -185,14 +184,14 @@ class Evaluator:
             self._parameters = fetcher.newest(self._parameters)
             self._load(self._parameters)
 
-    def _begin(self) -> None:
+    def _begin(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
         """Goes on from the figures that are there; without one of version 0 that is the first to get."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
         earlier = [report for report in status.reports if report.name == FIGURE and report.versions]
         if not any(_is_first(report) for report in earlier):
-            fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
-            self._evaluate(fetcher.first(), self._clock.now())
+            self._evaluate(self._fetcher(timeout_seconds, should_stop).first(), self._clock.now())
         elif earlier:
+            self._tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
             self._agenda.note_evaluated(earlier[-1].versions, -math.inf)
         self._has_first = True
 
@@ -208,6 +207,8 @@ class Evaluator:
         )
 
     def _finish(self) -> None:
+        if not self._has_first:  # a short run can end while this process is still loading its model
+            self._begin(self._settings.final_timeout_seconds, lambda: False)
         deadline = self._clock.now() + self._settings.final_timeout_seconds
         self._report()
         self._see_heads(self._settings.final_timeout_seconds)
@@ -282,12 +283,6 @@ class Evaluator:
         )
 
 
-def _tokens_saved(folder: Path) -> int:
-    """Return the tokens of the newest intermediate model that an earlier evaluator kept."""
-    numbers = (path.name.removeprefix(SAVE_PREFIX) for path in folder.glob(f"{SAVE_PREFIX}*"))
-    return max((int(number) for number in numbers if number.isdecimal()), default=0)
-
-
 def _is_first(report: ReportInfo) -> bool:
     return not any(report.versions.values())
 
@@ -346,6 +341,10 @@ def _await_record(connection: Connection, settings: EvaluatorSettings, should_st
         if welcome.run_record is not None:
             return welcome.run_record
         _await_start(connection, settings.address, clock, should_stop)
+    # A short run can begin and end before this process has asked once.
+    welcome = say_hello(connection, LEAVE_SECONDS, address=settings.address, should_stop=lambda: False)
+    if welcome.run_record is not None:
+        return welcome.run_record
     raise UnreachableError(
         f"no worker has started a run at {settings.address} within {settings.record_timeout_seconds:g} s: start one, "
         "then the evaluator again"

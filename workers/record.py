@@ -21,7 +21,7 @@ from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welc
 from isles.proto.route import Route
 from isles.workers.claim import Identity, new_incarnation
 from isles.workers.task import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task, TaskSettings, load_task
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, PER_WORKER, adopt
+from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, PER_WORKER, adopt, adopt_custom
 
 SLICE_SECONDS: Final = 0.25
 """Longest single wait for the broker: a request to stop is seen within it."""
@@ -50,7 +50,8 @@ RECORD_KEYS: Final[Mapping[str, str]] = {
 def task_name(config: Config) -> str:
     """Return the task that this process was told to train; `--model` implies `hf`."""
     name = config.section("run", RunSettings).task
-    return PRETRAINED if name == BUILT_IN and getattr(config.sections.get("task"), "model", "") else name
+    model: str = getattr(config.sections.get("task"), "model", "")
+    return PRETRAINED if name == BUILT_IN and model else name
 
 
 def own_task_settings(config: Config) -> dict[str, Scalar]:
@@ -67,7 +68,9 @@ def statements(config: Config) -> dict[str, Scalar]:
             key = f"{section}.{name}"
             if section == "sync" or key in RECORD_KEYS:
                 stated[RECORD_KEYS.get(key, key)] = task_name(config) if key == "run.task" else value
-            elif section == "task" and (name in COMPARED if is_built_in else name not in LOCAL_TASK_SETTINGS):
+            elif section == "task" and (
+                name in COMPARED if is_built_in else name not in LOCAL_TASK_SETTINGS | CUSTOM_PER_WORKER
+            ):
                 stated[f"task_settings.{name}"] = value
     return stated
 
@@ -103,8 +106,7 @@ def make_task(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) ->
         )
     if record.task in BUILT_IN_TASKS:
         return _check_data(record, _adopt_built_in(record, own))
-    shared = {key: value for key, value in record.task_settings.items() if key not in LOCAL_TASK_SETTINGS}
-    return _check_data(record, load_task(name, shared | {key: own[key] for key in LOCAL_TASK_SETTINGS & own.keys()}))
+    return _check_data(record, load_task(name, adopt_custom(record.task_settings, own)))
 
 
 def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> Task:

@@ -25,7 +25,7 @@ def parse_device(text: str) -> str:
     """Return the canonical spelling of a device name. Raises ValueError if it is invalid."""
     name = text.strip().lower()
     if name not in DEVICE_KINDS and not re.fullmatch(r"cuda:[0-9]{1,3}", name):
-        raise ValueError("unknown device; use 'auto', 'cpu', 'cuda' or 'mps', or a GPU index such as 'cuda:1'")
+        raise ValueError("Input should be 'auto', 'cpu', 'cuda' or 'mps', or a GPU index such as 'cuda:1'")
     return name
 
 

@@ -165,7 +165,7 @@ class TaskSettings(DataSettings, _TrainingSettings):
     )
     from_scratch: bool = Field(default=False, description="initialise the model randomly from its config")
     dtype: Literal["fp32", "bf16"] = Field(
-        default="fp32", description="type of the model's weights; LoRA adapters stay fp32"
+        default="fp32", description="type of the frozen weights under LoRA; trained parameters are fp32"
     )
     gradient_checkpointing: bool = Field(default=False, description="recompute activations to save memory")
     trust_remote_code: bool = Field(

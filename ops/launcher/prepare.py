@@ -34,6 +34,9 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
     if name == PRETRAINED:
         click.echo(f"model: {own.get('model', '')}", err=True)
     task = make_task(record, name, own)
+    for key in SOURCES.values() if name in BUILT_IN_TASKS else ():
+        if own.get(key) and (pinned := task.settings.get(key)) != own[key]:
+            click.echo(f"warning: task.{key} = {own[key]} is not looked up again; the run pins {pinned}", err=True)
     paths = sorted({path for key, path in worker_settings.items() if key.endswith(".data")})
     for one in (task, *(make_task(record, name, {**own, "data": path}) for path in paths)):
         summary, warnings = data_messages(one)

@@ -110,6 +110,8 @@ def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_mo
         chat_loss(small_run.run_dir / "model", chat_file()), abs=1e-4
     )
     assert small_run.isles("sample", small_run.run_dir, "--prompt=Where?").stdout.startswith("Where?\n")
+    other = small_run.isles("up", small_run.run_dir, f"--model={tiny_model(seed=1)}")
+    assert (other.returncode, "content digest" in other.stderr) == (2, True)
 
 
 @pytest.mark.long

@@ -67,6 +67,12 @@ class ChatRenderer:
         self._ending = ending
         self._has_system = self._shows([{"role": "system", "content": _MARK}, _USER, _REPLY], [])
 
+    @property
+    def end_of_turn(self) -> str:
+        """The special token with which the template ends a reply; empty if there is none."""
+        token = self._special.search(self._ending)
+        return token[0] if token else ""
+
     def render(self, chat: Chat, place: str) -> tuple[str, list[Span]]:
         """Return the text of a chat and the character ranges to train on.
 

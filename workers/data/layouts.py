@@ -129,7 +129,8 @@ class Layouts:
         values = [next((row[name] for name in names if name in row), None) for names in self._columns[layout]]
         if values[-1] is None:
             raise RecordError(f"empty {self._columns[layout][-1][0]}")
-        return _convert(layout, values, row)
+        used = {name for names in self._columns[layout] for name in names}
+        return _convert(layout, values, {name: value for name, value in row.items() if name not in used})
 
     def _undecided(self, record: dict[str, Any], layouts: list[str], place: str) -> UsageError:
         columns = ", ".join(map(shown, list(record)[:50]))
@@ -158,9 +159,10 @@ def _convert(layout: str, values: list[Any], row: dict[str, Any]) -> tuple[str, 
         reply = last if isinstance(last, list) else [{"role": "assistant", "content": last}]
         return "messages", _chat([*({**_object(turn, "message"), "weight": 0} for turn in prompt), *reply], row)
     if layout == "prompt_completion":
-        return layout, Completion(_text(first), _text(last))
+        parts = (row.get("system"), first, row.get("input"))
+        return layout, Completion("\n\n".join(filter(None, map(_text, parts))), _text(last))
     extra = row.get("input", row.get("context"))
-    request = "\n\n".join(text for text in (_text(first), "" if extra in values else _text(extra)) if text.strip())
+    request = "\n\n".join(text for text in (_text(first), _text(extra)) if text.strip())
     turns = []
     for pair in [*_list(row.get("history"), "history"), [request, last]]:
         if not isinstance(pair, list) or len(pair) != 2:
@@ -214,7 +216,11 @@ def _tokens(value: Any, row: dict[str, Any]) -> Tokens:
     )
     if not len(ids) == len(labels) == len(real) or ((labels != ids) & (labels != IGNORED_LABEL)).any():
         raise RecordError("labels or attention_mask do not line up with input_ids")
-    return Tokens([ids[real]], labels[real] != IGNORED_LABEL if "labels" in row else None)
+    masks = [_integers(row[name], name) != 0 for name in ("completion_mask", "assistant_masks") if name in row]
+    if any(len(mask) != len(ids) for mask in masks):
+        raise RecordError("completion_mask or assistant_masks does not line up with input_ids")
+    masks += [labels != IGNORED_LABEL] if "labels" in row else []
+    return Tokens([ids[real]], np.all(masks, axis=0)[real] if masks else None)
 
 
 def _chat(turns: list[Any], row: dict[str, Any]) -> Chat:

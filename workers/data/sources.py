@@ -212,7 +212,9 @@ def _splits_by_name(root: Path, files: list[Path], images: bool) -> dict[str, li
     # A document called "dev-notes.txt" is not a split, unless most names follow the same convention.
     exact = {parts[0].partition(".")[0].lower() for parts in names.values() if parts}
     is_convention = counts["train"] > 0 and ("train" in exact or 2 * counts[None] <= len(files))
-    if not is_convention and not (counts[None] and exact & SPLIT_WORDS["validation"]):
+    has_split_name = bool(exact & (SPLIT_WORDS["validation"] | SPLIT_WORDS["test"]))
+    has_records = any(found[path] and format_of(path) not in ("text", "image", "other") for path in files)
+    if not is_convention and not (counts[None] and (has_split_name or has_records)):
         return {"train": files}
     # Next to train/CLASS/, another folder of images is not a class.
     default = "unlabelled" if images and is_convention else "train"

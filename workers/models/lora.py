@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from isles.proto.errors import ConfigError
-from isles.workers.models.pretrained import ModelSource
+from isles.workers.models.pretrained import ModelSource, classifier_heads
 
 
 def add_lora(model: Any, rank: int, source: ModelSource) -> Any:
@@ -22,7 +22,7 @@ def add_lora(model: Any, rank: int, source: ModelSource) -> Any:
     options: dict[str, Any] = {"task_type": "CAUSAL_LM", "target_modules": "all-linear"}
     heads: dict[str, nn.Module] = {}
     if source.is_image_classifier:
-        heads = {name: child for name, child in model.named_children() if "classifier" in name or name == "head"}
+        heads = classifier_heads(model)
         linear = (name for name, module in model.named_modules() if isinstance(module, nn.Linear))
         targets = [name for name in linear if name.partition(".")[0] not in heads]
         if not targets:

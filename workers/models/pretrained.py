@@ -219,6 +219,11 @@ class ModelSource:
             raise UsageError(f"Cannot load the {part} of --model {self.name}: {_first_line(error)}") from error
 
 
+def classifier_heads(model: torch.nn.Module) -> dict[str, torch.nn.Module]:
+    """Return the top-level modules of an image classifier that map features to classes."""
+    return {name: child for name, child in model.named_children() if "classifier" in name or name == "head"}
+
+
 def _is_causal(config: Any) -> bool:
     """Encoders such as BERT also have a causal head, but would see the token that they are to predict."""
     if "AutoModelForCausalLM" in getattr(config, "auto_map", {}):

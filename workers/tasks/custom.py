@@ -16,7 +16,7 @@ from isles.workers.data.sampler import ExampleSampler
 from isles.workers.schedule import LearningRateSchedule
 from isles.workers.task import Batches, defines, parse_settings
 from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, GPT_ONLY
+from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
 
 HELD_OUT_FRACTION: Final = 0.05
 TRAINING_SETTINGS: Final = (ALWAYS_RECORDED - GPT_ONLY - {"context"}) | {"private_data"}
@@ -45,13 +45,15 @@ class _Defaults(ConfiguredTask):
 
     @property
     def settings(self) -> Mapping[str, Scalar]:
-        return self._given
+        return {name: value for name, value in self._given.items() if name not in CUSTOM_PER_WORKER}
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
         """Also the settings that only the defaults read, which the user's `settings` need not list."""
-        read_here = {name: self._given[name] for name in TRAINING_SETTINGS & self._given.keys()}
-        return read_here | {name: value for name, value in self._task.settings.items() if name != "corpus"}
+        read_here = {name: value for name, value in self.settings.items() if name in TRAINING_SETTINGS}
+        if "batch_size" in self._given:
+            read_here[DEFAULT_BATCH_SIZE] = self._given["batch_size"]
+        return read_here | dict(self._task.settings)
 
     @cached_property
     def schedule(self) -> LearningRateSchedule:

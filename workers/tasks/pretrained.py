@@ -17,10 +17,11 @@ from torch.nn import functional
 
 from isles.proto.agreement import Scalar
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE
+from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
 from isles.workers.data.dataset import PreparedData, load_images, load_text
+from isles.workers.data.notes import Notes
 from isles.workers.models.lora import add_lora
-from isles.workers.models.pretrained import ModelSource
+from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.task import TaskSettings, parse_settings
 from isles.workers.tasks.configured import Batch, DataTask, TextTask
 from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
@@ -49,6 +50,9 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | I
     settings.refuse(GPT_ONLY, "applies only to the built-in GPT. Leave it out with --model.")
     if settings.lora_rank and settings.from_scratch:
         raise ConfigError("--lora-rank with --from-scratch would freeze random weights. Pass only one of them.")
+    if not settings.lora_rank:
+        reason = "needs --lora-rank: small updates of bf16 weights are rounded away. Use --precision bf16 instead."
+        settings.refuse(frozenset({"dtype"}), reason)
     source = ModelSource(settings.model, settings.revision, settings.trust_remote_code)
     rate = SCRATCH_RATE if settings.from_scratch else LORA_RATE if settings.lora_rank else FULL_RATE
     defaults = {"learning_rate": rate} | ({} if settings.from_scratch else {"weight_decay": 0.0})
@@ -81,6 +85,10 @@ class PretrainedTask(DataTask):
     @abstractmethod
     def _save_processor(self, folder: Path) -> None: ...
 
+    @abstractmethod
+    def _adapt(self, model: Any) -> None:
+        """Adapt a freshly loaded model to the data."""
+
     def _config(self) -> Any:
         return copy.deepcopy(self._source.config)
 
@@ -103,6 +111,7 @@ class PretrainedTask(DataTask):
         settings, config = self._settings, self._config()
         torch.manual_seed(seed)
         model = self._source.load(config, DTYPES[settings.dtype], from_scratch=settings.from_scratch)
+        self._adapt(model)
         if settings.gradient_checkpointing:
             if not model.supports_gradient_checkpointing:
                 raise ConfigError(f"{type(model).__name__} does not support --gradient-checkpointing. Leave it out.")
@@ -148,6 +157,15 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     def _save_processor(self, folder: Path) -> None:
         self._tokenizer.save_pretrained(folder)
 
+    def _adapt(self, model: Any) -> None:
+        """Stop generation at the end of a turn too, which is not a base model's EOS token."""
+        tokenizer, own = self._tokenizer, model.generation_config.eos_token_id
+        ends = {tokenizer.eos_token_id, *(own if isinstance(own, list) else [own])} - {None}
+        if self._is_chat and (token := ChatRenderer(tokenizer, Notes()).end_of_turn):
+            ends.add(tokenizer.convert_tokens_to_ids(token))
+        if ends and ends != {own if isinstance(own, int) else None}:
+            model.generation_config.eos_token_id = sorted(ends)
+
     @cached_property
     def _has_router_loss(self) -> bool:
         return bool(getattr(self._source.config.get_text_config(), "router_aux_loss_coef", 0))
@@ -170,15 +188,12 @@ class CausalLanguageTask(PretrainedTask, TextTask):
         limit = getattr(self._source.config.get_text_config(), "max_position_embeddings", None) or len(ids) + num_tokens
         if len(ids) >= limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
-        ends = model.generation_config.eos_token_id
-        ends = {tokenizer.eos_token_id, *(ends if isinstance(ends, list) else [ends])} - {None}
         inputs = torch.tensor([ids], device=model.device)
         torch.manual_seed(seed)
         output = model.generate(
             input_ids=inputs,
             attention_mask=torch.ones_like(inputs),
             max_new_tokens=min(num_tokens, limit - len(ids)),
-            eos_token_id=sorted(ends) or None,
             do_sample=temperature > 0,
             **({"temperature": temperature} if temperature > 0 else {}),
         )
@@ -226,6 +241,13 @@ class ImageClassificationTask(PretrainedTask):
         self._source.image_processor.save_pretrained(folder)
         if not (folder / "config.json").exists():  # an adapter has no other place for the class names
             self._config().save_pretrained(folder / "base_config")
+
+    def _adapt(self, model: Any) -> None:
+        """Reset a head that was trained for other classes, even if their number is the same."""
+        if model.config.id2label != self._source.config.id2label:
+            for parameter in (one for head in classifier_heads(model).values() for one in head.parameters()):
+                if len(parameter) == len(self._classes):
+                    nn.init.normal_(parameter, std=0.02 if parameter.dim() > 1 else 0.0)
 
     def _pixels(self, images: list[Any]) -> Tensor:
         pixels: Tensor = self._source.image_processor(images, return_tensors="pt")["pixel_values"]

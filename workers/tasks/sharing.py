@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.agreement import Scalar
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, RefusedError
 from isles.workers.task import TaskSettings
 
 HUB_PREFIX: Final = "hf://"
@@ -24,6 +24,10 @@ LOCAL: Final = frozenset({"corpus", "gradient_checkpointing", "trust_remote_code
 """Settings that a process does not copy from the record, except for pinned Hub repositories."""
 PER_WORKER: Final = LOCAL | {"batch_size"}
 """Settings that may differ between workers, and between two starts of a run."""
+CUSTOM_PER_WORKER: Final = frozenset({"batch_size", "data", "eval_data", "trust_remote_code"})
+"""The same for a custom task, unless the task lists them in its own `settings`."""
+DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
+"""In the record of a custom task: the batch size of workers that are given none."""
 GPT_ONLY: Final = frozenset({"corpus", "layers", "width", "heads"})
 MODEL_ONLY: Final = frozenset({"revision", "lora_rank", "dtype", "gradient_checkpointing"})
 ALWAYS_RECORDED: Final = frozenset(
@@ -67,6 +71,17 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
         if _uses_pinned(source, record, own):
             merged |= {source: record[source], revision: record[revision]}
     return merged
+
+
+def adopt_custom(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Do what `adopt` does, for a custom task."""
+    shared = {name: value for name, value in record.items() if name != "corpus"}
+    local = {name: own[name] for name in (CUSTOM_PER_WORKER | {"corpus"}) & own.keys()}
+    for name in sorted(shared.keys() & local.keys()):
+        if shared[name] != local[name]:
+            raise RefusedError(f"task.{name} is {shared[name]!r} in this run and {local[name]!r} here. Leave it out.")
+    default = {"batch_size": shared.pop(DEFAULT_BATCH_SIZE)} if DEFAULT_BATCH_SIZE in shared else {}
+    return default | shared | local
 
 
 def _uses_pinned(source: str, record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> bool:

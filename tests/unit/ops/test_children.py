@@ -34,3 +34,16 @@ def test_a_number_of_threads_that_somebody_chose_is_kept() -> None:
 def test_a_run_folder_that_was_removed_is_one_sentence(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"broker\.err cannot be written"):
         ChildProcess(["--version"], output=tmp_path / "gone" / "broker.err", environment={})
+
+
+@pytest.mark.parametrize(("oom_kills", "code"), [(0, -9), (1, 10)])
+def test_a_kill_by_the_kernel_counts_as_out_of_memory(tmp_path, monkeypatch, oom_kills, code):
+    monkeypatch.setattr("isles.ops.children.count_oom_kills", lambda: 0)
+    monkeypatch.setattr("isles.ops.children.isles_command", lambda: ["cat"])
+    child = ChildProcess([], output=tmp_path / "output", environment=os.environ)
+    monkeypatch.setattr("isles.ops.children.count_oom_kills", lambda: oom_kills)
+    child.kill()
+    child.wait(30)
+    child.close()
+    assert child.poll() == code
+    assert ("--batch-size" in (tmp_path / "output").read_text()) == bool(oom_kills)

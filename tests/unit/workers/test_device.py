@@ -26,7 +26,7 @@ def test_an_index_wins_over_local_rank_and_that_over_slurm(name, rank, index, cu
     assert current == [index]
 
 
-@pytest.mark.parametrize(("name", "words"), [("cuda:4", "last visible GPU is cuda:3"), ("cuda:x", "unknown device")])
+@pytest.mark.parametrize(("name", "words"), [("cuda:4", "last visible GPU is cuda:3"), ("cuda:x", "a GPU index")])
 def test_a_wrong_index_is_rejected(name, words, current):
     with pytest.raises(ConfigError, match=words):
         choose_device(name)

@@ -8,6 +8,7 @@ from torch.utils.data import TensorDataset
 from isles.proto.errors import UsageError
 from isles.workers.task import Task
 from isles.workers.tasks.custom import CustomTask
+from isles.workers.tasks.sharing import adopt_custom
 
 
 class Line(Task):
@@ -45,3 +46,11 @@ def test_the_schedule_peaks_at_the_rate_of_the_tasks_own_optimizer():
 def test_sampling_names_the_missing_method():
     with pytest.raises(UsageError, match=r"sample\(\)"):
         CustomTask(Line(), {}).sample(None, "", 1, temperature=0, seed=0)
+
+
+def test_paths_stay_local_and_the_batch_size_is_a_default():
+    record = CustomTask(
+        Line(), {"width": 3, "data": "/here", "trust_remote_code": True, "batch_size": 8}
+    ).shared_settings
+    assert adopt_custom(record, {}) == {"width": 3, "batch_size": 8}
+    assert adopt_custom(record, {"data": "/there", "batch_size": 2}) == {"width": 3, "data": "/there", "batch_size": 2}

@@ -114,7 +114,7 @@ def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_mo
     large, (whole,) = trained(task_of(folder, data, batch_size=8), 1, sgd)
     task = task_of(folder, data, batch_size=2, gradient_checkpointing=True)
     small, (parts,) = trained(task, 1, sgd, gradient_accumulation=4)
-    assert small.is_gradient_checkpointing
+    assert small.is_activation_checkpointing
     assert (parts.tokens, parts.loss) == (whole.tokens, pytest.approx(whole.loss))
     torch.testing.assert_close(small.state_dict(), large.state_dict())
 
@@ -208,6 +208,7 @@ def test_the_record_cannot_allow_remote_code(tiny_model, chat_file):
         ("bert", {}, "neither a causal language model"),
         ("llama", {"context": 129}, "exceeds the 128 positions"),
         ("llama", {"layers": 2}, "only to the built-in GPT"),
+        ("llama", {"dtype": "bf16"}, "rounded away"),
         ("llama", {"lora_rank": 2, "from_scratch": True}, "would freeze random weights"),
     ],
 )
