@@ -16,7 +16,7 @@ from isles.workers.data.cache import cache_root, cached
 
 @pytest.mark.parametrize("count", [9, 10, 16, 17, 1001, 70_001])
 def test_every_token_is_in_exactly_one_window(count, load):
-    np.save("a.npy", np.arange(count))
+    np.lib.format.open_memmap("a.npy", "w+", np.int64, (count,))[:] = np.arange(count)
     data = load("a.npy", context=8, vocab_size=count)
     examples = [*data.train, *data.validation]
     assert sorted(np.concatenate([ids for ids, _ in examples])) == list(range(count))

@@ -93,7 +93,7 @@ def test_an_oversized_record_is_refused_before_its_end(name, start, write, load,
 
 def test_token_files(write, load):
     ids = np.arange(300, 340)
-    np.save("a.npy", ids.reshape(4, 10))
+    np.lib.format.open_memmap("a.npy", "w+", np.int64, (4, 10))[:] = ids.reshape(4, 10)
     write("a.bin", ids.astype("<u2").tobytes())
     write("llmc.bin", np.array([20240520, 1, 40] + [0] * 253, "<i4").tobytes() + ids.astype("<u2").tobytes())
     write("a.jsonl", [{"input_ids": ids.tolist()}])
@@ -107,6 +107,7 @@ def test_token_files(write, load):
 
 
 def test_an_object_array_is_refused(load):
-    np.save("a.npy", np.array([{}, {}]))
+    with open("a.npy", "wb") as file:
+        np.lib.format.write_array_header_1_0(file, {"descr": "|O", "fortran_order": False, "shape": (2,)})
     with pytest.raises(UsageError, match="not an integer array"):
         load("a.npy")
