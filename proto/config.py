@@ -75,7 +75,7 @@ class RunSettings(BaseModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        given = [name for name in ("tokens", "rounds", "epochs") if getattr(self, name) is not None]
+        given = list(self.model_dump(include={"tokens", "rounds", "epochs"}, exclude_none=True))
         if len(given) > 1:
             raise ValueError(f"run.{given[0]} and run.{given[1]} are two budgets for one run: give only one of them")
         return self

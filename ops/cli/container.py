@@ -84,7 +84,8 @@ def main(arguments: Sequence[str]) -> int:
         return code
     click.echo(
         f"isles: failed with exit code {code}; exiting with 0 so that Docker does not restart this container. Fix the "
-        "error above and run `docker compose up` again.",
+        "error above and run `docker compose up` again. To train another model or data set, first remove the stored "
+        "run: see docs/guides/compose.md.",
         err=True,
     )
     return 0
