@@ -27,13 +27,14 @@ from isles.ops.run_folder import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config import Stated, from_assignment, resolve, variable_name
 from isles.proto.events import EVENTS
+from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")])
 WRITTEN = [path for path in PAGES if path.parent.name != "reference"]
 """Pages that a person wrote."""
 
-LEARNER_ATTRIBUTES = {"progress", "shards"}
+LEARNER_ATTRIBUTES = set(dir(Learner))
 """What a guide calls `learner.<this>` is an attribute of a Learner, no event."""
 
 COMMAND_SETTINGS = {"goodput": Scenario, "plan": PlanSettings}

@@ -37,6 +37,7 @@ NAMES_BY_VALUE = {
     "docs/generate.py": "names in our own modules",
     "ops/changes.py": "the two kinds of budget",
     "ops/chaos/plan.py": "fields of a fault",
+    "ops/launcher/prepare.py": "the settings that name the model and the data",
     "ops/main.py": "modules of the table of commands",
     "ops/settings.py": "modules and models of the table of sections",
     "ops/simulation/mutations.py": "functions that a test replaces",
@@ -52,6 +53,7 @@ NAMES_BY_VALUE = {
     "workers/models/gpt.py": "fields of the task",
     "workers/parameters.py": "dtypes, which a manifest has only from a closed table",
     "workers/performer.py": "the level of a log line of ours",
+    "workers/tasks/custom.py": "members of the user's own task",
     "workers/task.py": "a task that was given to this process by its owner; never the one of a run record",
 }
 """Files in which an attribute or a module is named by a value, and whose value: none is a peer's."""
