@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.brokers.allow_list import AllowListFile
-from isles.brokers.arrivals import OWN_FAULTS, log_own_fault, read_arrival
-from isles.brokers.losses import Losses
+from isles.brokers.arrivals import OWN_FAULTS, Losses, log_own_fault, read_arrival
 from isles.brokers.memory import keep_freed_memory
 from isles.brokers.router import Router
 from isles.brokers.settings import BrokerSettings

@@ -21,7 +21,7 @@ from rich.text import Text
 from isles.ops.concerns import SHOWN_MAX, concern_lines
 from isles.ops.curve import Curve
 from isles.ops.fault_view import FaultShown, FaultsShown
-from isles.ops.log_watch import Warned
+from isles.ops.logbook import Warned
 from isles.ops.summary import bits_down, bits_up
 from isles.ops.supervision import Child
 from isles.ops.wording import amount, bytes_text, counted, loss_unit, make_table, percent, rate, seconds_text, sparkline

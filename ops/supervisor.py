@@ -11,7 +11,7 @@ from isles.ops.children import ChildProcess
 from isles.ops.conclusion import Conclusion
 from isles.ops.display import Display, View, warning_line
 from isles.ops.fault_view import FaultSource, NoFaults
-from isles.ops.log_watch import LogWatch
+from isles.ops.logbook import LogWatch
 from isles.ops.reach import Reach, key_in
 from isles.ops.run_folder import RunFolder, State
 from isles.ops.supervision import (
@@ -33,9 +33,8 @@ from isles.ops.watch import StatusWatch
 from isles.proto.clock import Clock
 from isles.proto.errors import UsageError
 from isles.proto.logs import Logger
-from isles.proto.manifest import Manifest
+from isles.proto.manifest import Manifest, policy
 from isles.proto.messages import LearnerInfo, Status
-from isles.proto.policy import policy
 from isles.workers.settings import RANK_VARIABLE
 
 POLL_SECONDS: Final = 0.1

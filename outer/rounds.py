@@ -9,14 +9,17 @@ A round ends committed, or abandoned: nothing passed the screen, the step was no
 way the next one begins with List. Everything here may be thrown away at any moment: the store alone decides, by
 comparing head and rows in its commit. Payloads are fetched and screened as their rows appear, so that a merge need not
 wait for the network.
+
+What the screen has found out about the pending contributions of one fragment. Pure.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, Literal
 
-from isles.outer.conduct import USUAL, Judgement, Limits, judge_round
+from isles.outer.conduct import USUAL, Candidate, Judgement, Limits, judge_round
 from isles.outer.grace import grace_seconds, typical_step_seconds, updated
 from isles.outer.ledger import clipped, make_recipe
 from isles.outer.orders import (
@@ -45,7 +48,7 @@ from isles.outer.orders import (
 )
 from isles.outer.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.schedule import BUFFER_RATE, fragment_progress, outer_rate
-from isles.outer.verdicts import Verdicts
+from isles.outer.weights import by_name, token_weight
 from isles.proto.agreement import Budget, SyncSettings
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -55,10 +58,83 @@ from isles.proto.messages import (
     Fenced,
     LearnerInfo,
     Listing,
+    Rejection,
     Settled,
     Stale,
     VersionInfo,
 )
+
+
+class Verdicts:
+    """Verdicts that are known, and those that are awaited."""
+
+    def __init__(self) -> None:
+        self._known: dict[ContributionId, PayloadScreened] = {}
+        self._awaited: set[ContributionId] = set()
+
+    @property
+    def are_awaited(self) -> bool:
+        """Whether any verdict is still to come."""
+        return bool(self._awaited)
+
+    @property
+    def ids(self) -> tuple[ContributionId, ...]:
+        """All contributions with a verdict, or with one to come, in order."""
+        return tuple(sorted({*self._known, *self._awaited}))
+
+    def await_missing(self, pending: Iterable[Contribution]) -> tuple[Contribution, ...]:
+        """Those that have to be screened; their verdicts are awaited from then on."""
+        missing = tuple(one for one in pending if one.id not in self._known and one.id not in self._awaited)
+        self._awaited.update(one.id for one in missing)
+        return missing
+
+    def take(self, verdict: PayloadScreened) -> None:
+        """A verdict came; one that nobody awaits means nothing any more."""
+        if verdict.id in self._awaited:
+            self._awaited.remove(verdict.id)
+            self._known[verdict.id] = verdict
+
+    def put_off(self, contribution_id: ContributionId) -> None:
+        """It could not be screened now."""
+        self._awaited.discard(contribution_id)
+
+    def reject(self, rejections: Iterable[Rejection]) -> None:
+        """What passed the screen alone turned out not to fit to be merged."""
+        for one in rejections:
+            self._known[one.id] = PayloadScreened(one.id, one.reason, one.kind)
+
+    def forget_but(self, needed: Collection[ContributionId]) -> tuple[ContributionId, ...]:
+        """Forgets all others, and says which."""
+        gone = tuple(name for name in self.ids if name not in needed)
+        for name in gone:
+            self._known.pop(name, None)
+            self._awaited.discard(name)
+        return gone
+
+    def passed(self, pending: Mapping[ContributionId, Contribution]) -> list[Contribution]:
+        """The pending ones that may be merged, in sorted id order."""
+        return [pending[name] for name in sorted(pending) if name in self._known and not self._known[name].reason]
+
+    def rejections(self, pending: Collection[ContributionId]) -> tuple[Rejection, ...]:
+        """Of the pending ones that may not be merged, in sorted id order."""
+        failed = [self._known[name] for name in sorted(pending) if name in self._known and self._known[name].reason]
+        return tuple(Rejection(id=one.id, reason=one.reason, kind=one.kind) for one in failed)
+
+    def candidates(
+        self, contributions: Sequence[Contribution], learners: Sequence[LearnerInfo]
+    ) -> tuple[Candidate, ...]:
+        """What is judged of contributions that passed."""
+        known = by_name(learners)
+        return tuple(
+            Candidate(
+                one,
+                token_weight(one, known.get(one.id.learner)),
+                self._known[one.id].norm,
+                self._known[one.id].sketch,
+            )
+            for one in contributions
+        )
+
 
 LIST_SECONDS: Final = 2.0
 """Longest time between two looks at the store, so that a lost hint costs no more than this."""

@@ -4,6 +4,8 @@ All processes of a run hold the same manifest; its digest is compared before any
 name and sorted by it, so that neither the order of registration nor a frozen parameter in between moves a value.
 A fragment's values travel as one flat vector: its tensors, flattened, one after the other in manifest order. The
 parameters make up P fragments; buffers that are merged make up one more, the last.
+
+What is done with the tensors of a model, in few words, for people who read logs.
 """
 
 from __future__ import annotations
@@ -443,3 +445,32 @@ def _parse(data: object) -> tuple[tuple[TensorSpec, ...], tuple[Fragment, ...], 
     if data["num_fragments"] != count or type(data["num_fragments"]) is not int:
         raise ManifestError(f"it has {count} fragments of parameters, but states {data['num_fragments']!r:.80}")
     return tuple(tensors), fragments, aliases
+
+
+NAMES_MAX: Final = 3
+"""Buffers named for each thing that is done with them; the manifest has all."""
+
+BUFFERS: Final[Mapping[str, Role]] = {
+    "averaged": "buffer_average",
+    "maximum": "buffer_maximum",
+    "skipped": "buffer_skip",
+}
+"""What is done with buffers, in the words of the log, and the role."""
+
+
+def policy(manifest: Manifest) -> dict[str, Any]:
+    """The fields of the log event `model.described`: counts, and the first names of the buffers."""
+    names: dict[Role, list[str]] = {}
+    for spec in manifest.tensors:
+        names.setdefault(spec.role, []).append(spec.name)
+    fields: dict[str, Any] = {
+        "num_parameters": manifest.num_values,
+        "num_frozen": len(names.get("frozen", ())),
+        "num_tied": len(manifest.aliases),
+    }
+    for what, role in BUFFERS.items():
+        found = names.get(role, [])
+        fields[f"num_{what}"] = len(found)
+        if found:
+            fields[what] = ", ".join(found[:NAMES_MAX]) + (", ..." if len(found) > NAMES_MAX else "")
+    return fields

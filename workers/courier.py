@@ -49,10 +49,9 @@ from isles.proto.messages import (
 )
 from isles.workers.accounts import Accounts
 from isles.workers.encoding import Encode, Encoded, encode_account
-from isles.workers.errands import Errand, Forget, ReportProgress, RequestShards, SayGoodbye, Want
 from isles.workers.estimate import Estimate
 from isles.workers.flat import FlatModel
-from isles.workers.mailbox import Mailbox
+from isles.workers.mailbox import Errand, Forget, Mailbox, ReportProgress, RequestShards, SayGoodbye, Want
 from isles.workers.orders import Cued, PaceTold, PayloadEncoded, PayloadFailed, VersionArrived
 from isles.workers.session import NOT_FINITE
 from isles.workers.versions import Built, VersionBuilder

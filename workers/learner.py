@@ -30,8 +30,8 @@ from isles.proto.connection import Connection
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.logs import Logger, make_logger
+from isles.proto.manifest import policy
 from isles.proto.messages import Hello, Progress, Workload
-from isles.proto.policy import policy
 from isles.proto.route import Route
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.interface import ClientTransport
@@ -40,10 +40,10 @@ from isles.workers.claim import new_incarnation
 from isles.workers.counters import Counters, check_step
 from isles.workers.courier import Courier
 from isles.workers.description import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.errands import ReportProgress, RequestShards
 from isles.workers.estimate import REPORTS_PER_BUDGET
 from isles.workers.flat import FlatModel
 from isles.workers.joining import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
+from isles.workers.mailbox import ReportProgress, RequestShards
 from isles.workers.orders import DrainRequested, Welcomed
 from isles.workers.performer import Performer
 from isles.workers.record import SLICE_SECONDS

@@ -2,14 +2,19 @@
 
 Nothing here grows while one side is slow: a newer version replaces an unapplied older one of its fragment, a cue
 replaces a cue, and a fragment has at most one contribution that facts can be about.
+
+What the training thread asks of its courier, beside encoding.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
+from isles.proto.ids import ContributionId
+from isles.workers.encoding import Encode
 from isles.workers.forks import abandon_in_copies
 from isles.workers.orders import Cued, Event, PaceTold, VersionArrived
 
@@ -102,3 +107,40 @@ class Mailbox:
 
     def _has_news(self) -> bool:
         return bool(self._facts or self._arrivals or self._cues or self.failure or self._is_rung)
+
+
+@dataclass(frozen=True, slots=True)
+class Forget:
+    """This contribution is closed."""
+
+    id: ContributionId
+
+
+@dataclass(frozen=True, slots=True)
+class Want:
+    """Bring the newest version of this fragment, and the own row."""
+
+    fragment: int
+
+
+@dataclass(frozen=True, slots=True)
+class RequestShards:
+    """Lease so many data shards, give these back."""
+
+    num_wanted: int
+    returned: dict[int, int]
+    num_shards: int = 0
+    """Shard count of the data set; 0 = the broker's setting."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportProgress:
+    """Send the counters now instead of with the next heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class SayGoodbye:
+    """Send the last counters, LEAVE, and end."""
+
+
+Errand = Encode | Forget | Want | RequestShards | ReportProgress | SayGoodbye

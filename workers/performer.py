@@ -18,9 +18,8 @@ from isles.workers.copies import Copies
 from isles.workers.courier import Courier
 from isles.workers.description import BufferSlot
 from isles.workers.encoding import Encode
-from isles.workers.errands import Forget, Want
 from isles.workers.flat import FlatModel
-from isles.workers.mailbox import Mailbox
+from isles.workers.mailbox import Forget, Mailbox, Want
 from isles.workers.orders import (
     ApplyVersion,
     AskVersion,

@@ -12,8 +12,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-from isles.brokers.arrivals import OWN_FAULTS, log_own_fault, read_arrival
-from isles.brokers.losses import Losses
+from isles.brokers.arrivals import OWN_FAULTS, Losses, log_own_fault, read_arrival
 from isles.brokers.relay.folder import RelayFolder
 from isles.brokers.relay.relay import Relay
 from isles.brokers.relay.vocabulary import (

@@ -54,9 +54,8 @@ def build(name: str) -> click.Command:
     ) -> int:
         from isles.ops.chaos.checker import check as check_facts
         from isles.ops.chaos.checker import is_kept
-        from isles.ops.chaos.conclusion import REPORT_NAME, digests_in
         from isles.ops.chaos.facts import read_facts
-        from isles.ops.chaos.report import findings_as_json, render_findings
+        from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
         from isles.ops.wording import show
 
         lines = None if log is None else read_lines(log)

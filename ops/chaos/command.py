@@ -58,7 +58,7 @@ def build(name: str) -> click.Command:
 
 def _disturb_folder(plan_text: str, run_dir: Path, options: dict[str, Any], *, is_json: bool) -> int:
     from isles.ops.chaos.checker import is_kept
-    from isles.ops.chaos.conclusion import conclude
+    from isles.ops.chaos.report import conclude
     from isles.ops.chaos.roster import roster_of
     from isles.ops.chaos.runner import Runner
     from isles.ops.chaos.targets import FolderTargets

@@ -7,8 +7,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from isles.ops.chaos.books import VersionFact
-from isles.ops.chaos.checker import Facts, HeldFact, RelayedFact, ReplayFact, RowFact
+from isles.ops.chaos.checker import Facts, HeldFact, RelayedFact, ReplayFact, RowFact, VersionFact
 from isles.ops.history import pages
 from isles.ops.logbook import Line, LogReader
 from isles.ops.reach import Reach

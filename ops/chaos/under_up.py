@@ -14,10 +14,10 @@ from typing import Final, Self
 
 from isles.ops.chaos.campaign import link_to_relay
 from isles.ops.chaos.checker import is_kept
-from isles.ops.chaos.conclusion import conclude
 from isles.ops.chaos.damage import Ballast
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.proxy import Network
+from isles.ops.chaos.report import conclude
 from isles.ops.chaos.runner import Runner
 from isles.ops.chaos.targets import FolderTargets, Targets, send_signal
 from isles.ops.fault_view import FaultsShown

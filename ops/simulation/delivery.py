@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from isles.brokers import vocabulary as broker
-from isles.ops.simulation.credit import ALLOWING, CreditBook
+from isles.ops.simulation.laws import ALLOWING, CreditBook
 from isles.ops.simulation.network import Network
 from isles.ops.simulation.processes import Process
 from isles.ops.simulation.timeline import Timeline

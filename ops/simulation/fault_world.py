@@ -6,8 +6,12 @@ integers (`isles.ops.simulation.values`), so that every unit of work can be acco
 
     faults      until all have happened, and most versions have come to be; the laws are checked at every step
     calm        all is healed: every learner must get something merged, soon
-    drain       one learner after the other leaves (`isles.ops.simulation.leaving`); nothing may be left open, pending
+    drain       one learner after the other leaves (`isles.ops.simulation.fault_world`); nothing may be left open, pending
                 or unmerged, soon; then the books must balance
+
+What each kind of fault does to the simulated world.
+
+How learners of a simulated run leave: one after the other drains, while the others go on training.
 """
 
 from __future__ import annotations
@@ -16,22 +20,285 @@ import random
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
-from isles.ops.simulation import leaving, strikes
+from isles.ops.simulation.broker_actor import Crash
 from isles.ops.simulation.broker_machine import BrokerMachine
 from isles.ops.simulation.circumstances import Circumstances
-from isles.ops.simulation.credit import CreditBook
 from isles.ops.simulation.delivery import Delivery
-from isles.ops.simulation.faults import DELIVERIES_MIN, FAULTS_MIN, GAP_SECONDS, POISON_CHANCE, VERSIONS_MIN, Weather
+from isles.ops.simulation.faults import (
+    DELIVERIES_MIN,
+    FAULTS_MIN,
+    GAP_SECONDS,
+    POISON_CHANCE,
+    VERSIONS_MIN,
+    Blow,
+    RelayBlow,
+    Weather,
+)
+from isles.ops.simulation.laws import CreditBook
 from isles.ops.simulation.learner_actor import LearnerActor
-from isles.ops.simulation.network import REGIONS, Network
+from isles.ops.simulation.network import REGIONS, Direction, Episode, Network
 from isles.ops.simulation.outer_actor import OuterActor
 from isles.ops.simulation.processes import Clock, Log, Place, Process, Rhythm
 from isles.ops.simulation.relays import Relays
 from isles.ops.simulation.timeline import Timeline
-from isles.ops.simulation.values import LEARNERS_MAX, Lane
+from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, Lane
 from isles.proto.messages import Leave
+
+if TYPE_CHECKING:
+    from isles.ops.simulation.learner_actor import LearnerActor
+    from isles.ops.simulation.processes import Process
+
+EPISODE_SECONDS: Final = (1.0, 8.0)
+"""How long bad weather lasts, at least and at most: up to a few leases."""
+CUT_SECONDS: Final = (2.0, 60.0)
+"""How long the link of a relay is cut, at least and at most: up to half of a usual run."""
+FREEZE_SECONDS: Final = (1.0, 10.0)
+DEATH_SECONDS: Final = (0.0, 5.0)
+"""From the end of a process to the start of the next one."""
+SLOW_DISK_SECONDS: Final = 0.3
+"""That each operation of a slow disk takes."""
+CRASHES: Final[tuple[Crash | None, ...]] = (None, "before commit", "before answers")
+TORN_CHANCE: Final = 0.7
+"""That a power failure comes in the middle of a disk's work, if there is any."""
+REGION_CHANCE: Final = 0.4
+"""That bad weather is that of a region, not of one process."""
+BLOBS_ROTTEN: Final = (1, 3)
+"""How many blobs one case of bit rot damages, at least and at most."""
+
+
+def worsen(world: FaultWorld, kind: Weather) -> None:
+    """Bad weather begins."""
+    chance = world.chance
+    names = [place.name for place in world.places] + ["outer-a", "outer-b"]
+    place = chance.choice(REGIONS) if chance.random() < REGION_CHANCE else chance.choice(names)
+    ways: tuple[Direction, ...] = ("up", "down")
+    direction = chance.choice(ways) if kind == "one-way partition" else None
+    episode = Episode(kind, place, world.timeline.now + chance.uniform(*EPISODE_SECONDS), direction)
+    world.network.begin(episode)
+    world.timeline.say(f"FAULT {episode}")
+
+
+def kill_learner(world: FaultWorld) -> None:
+    """A learner dies; it starts again soon, with a checkpoint of any age or none."""
+    learners = world.learners()
+    if learners:
+        process = world.chance.choice(learners)
+        world.timeline.say(f"FAULT kill {process.name}")
+        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
+
+
+def kill_outer(world: FaultWorld) -> None:
+    """An outer dies; all it knows is lost."""
+    outers = world.outers()
+    if outers:
+        process = world.chance.choice(outers)
+        world.timeline.say(f"FAULT kill {process.name}")
+        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
+
+
+def kill_broker(world: FaultWorld) -> None:
+    """The broker dies between two events, within a transaction, or with its answers on its lips."""
+    if world.machine.broker.is_up:
+        crash = world.chance.choice(CRASHES)
+        world.timeline.say(f"FAULT kill broker {crash or ''}")
+        world.machine.kill(crash)
+
+
+def fail_power(world: FaultWorld) -> None:
+    """The broker's machine stops, often in the middle of what its disk does."""
+    after = None
+    if world.machine.broker.is_up and world.chance.random() < TORN_CHANCE:
+        after = world.chance.randint(0, 6)
+    world.timeline.say("FAULT power failure" + ("" if after is None else f" after {after} operations of the disk"))
+    world.machine.fail_power(after)
+
+
+def black_out(world: FaultWorld) -> None:
+    """Everything stops at once."""
+    world.timeline.say("FAULT blackout")
+    everybody: list[Process[Any]] = [*world.learners(), *world.outers()]
+    for process in everybody:
+        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
+    for relay in world.relays.machines:
+        relay.lose_power()
+    world.machine.fail_power(None)
+
+
+def freeze(world: FaultWorld) -> None:
+    """A process stands still and goes on later as if nothing had been, perhaps long after its lease."""
+    chance = world.chance
+    until = world.timeline.now + chance.uniform(*FREEZE_SECONDS)
+    candidates: list[Process[Any] | None] = [*world.learners(), *world.outers(), None]
+    process = chance.choice(candidates)
+    world.timeline.say(f"FAULT freeze {process.name if process else 'broker'} until {until:.1f}")
+    if process is None:
+        world.machine.freeze(until)
+    else:
+        world.freeze(process, until)
+
+
+def leave_zombie(world: FaultWorld) -> None:
+    """A process stands still, another one takes its place, and then it wakes."""
+    chance = world.chance
+    candidates: list[Process[Any]] = [*world.learners(), *world.outers()]
+    if candidates:
+        process = chance.choice(candidates)
+        until = world.timeline.now + chance.uniform(*FREEZE_SECONDS)
+        world.timeline.say(f"FAULT {process.name} becomes a zombie that wakes at {until:.1f}")
+        world.freeze(process, until)
+        process.is_zombie = True
+        world.replace(process, world.timeline.now + chance.uniform(0.0, 3.0))
+
+
+def slow_disk(world: FaultWorld) -> None:
+    """The broker's disk takes its time."""
+    until = world.timeline.now + world.chance.uniform(*EPISODE_SECONDS)
+    world.timeline.say(f"FAULT slow disk until {until:.1f}")
+    world.machine.slow_disk(SLOW_DISK_SECONDS * world.chance.random(), until)
+
+
+def fill_disk(world: FaultWorld) -> None:
+    """The broker's disk has no room."""
+    until = world.timeline.now + world.chance.uniform(*EPISODE_SECONDS)
+    world.timeline.say(f"FAULT full disk until {until:.1f}")
+    world.machine.fill_disk(until)
+
+
+def rot(world: FaultWorld) -> None:
+    """Some blobs on the broker's disk are damaged while they lie there, whether a broker is up or not."""
+    for _ in range(world.chance.randint(*BLOBS_ROTTEN)):
+        found = world.machine.rot()
+        if found:
+            world.timeline.say(f"FAULT bit rot: {found}")
+
+
+def kill_relay(world: FaultWorld) -> None:
+    """A relay dies, or its machine stops, now or in the middle of what its disk does."""
+    relay = world.chance.choice(world.relays.machines)
+    world.timeline.say(f"FAULT kill {relay.name}")
+    how = world.chance.choice(("process", "power", "torn"))
+    match how:
+        case "process":
+            relay.die()
+        case "power":
+            relay.lose_power()
+        case _:
+            relay.fail_power(world.chance.randint(0, 6))
+
+
+def freeze_relay(world: FaultWorld) -> None:
+    """A relay stands still."""
+    relay = world.chance.choice(world.relays.machines)
+    until = world.timeline.now + world.chance.uniform(*FREEZE_SECONDS)
+    world.timeline.say(f"FAULT freeze {relay.name} until {until:.1f}")
+    relay.freeze(until)
+
+
+def cut_relay(world: FaultWorld) -> None:
+    """A relay's link to the home broker is cut, for minutes perhaps; its region goes on talking to it."""
+    relay = world.chance.choice(world.relays.machines)
+    episode = Episode("partition", relay.name, world.timeline.now + world.chance.uniform(*CUT_SECONDS))
+    world.network.begin(episode)
+    world.timeline.say(f"FAULT {episode}")
+
+
+def lose_disk_of_relay(world: FaultWorld) -> None:
+    """A relay starts again with nothing of what it was given and had cached."""
+    relay = world.chance.choice(world.relays.machines)
+    world.timeline.say(f"FAULT {relay.name} loses its disk")
+    relay.lose_disk()
+
+
+def put_old_disk_of_relay_back(world: FaultWorld) -> None:
+    """A relay starts again with what it once had: offers that have their answers, and an old cache."""
+    relay = world.chance.choice(world.relays.machines)
+    world.timeline.say(f"FAULT {relay.name} has an old copy of its disk")
+    relay.put_old_disk_back()
+
+
+def rot_at_relay(world: FaultWorld) -> None:
+    """A blob on a relay's disk is damaged while it lies there."""
+    found = world.chance.choice(world.relays.machines).rot()
+    if found:
+        world.timeline.say(f"FAULT bit rot at a relay: {found}")
+
+
+RELAY_BLOWS: Final[dict[RelayBlow, Callable[[FaultWorld], None]]] = {
+    "kill relay": kill_relay,
+    "freeze relay": freeze_relay,
+    "cut relay": cut_relay,
+    "lose relay's disk": lose_disk_of_relay,
+    "old disk of relay": put_old_disk_of_relay_back,
+    "rot at relay": rot_at_relay,
+}
+BLOWS: Final[dict[Blow, Callable[[FaultWorld], None]]] = {
+    "kill learner": kill_learner,
+    "kill outer": kill_outer,
+    "kill broker": kill_broker,
+    "power failure": fail_power,
+    "blackout": black_out,
+    "freeze": freeze,
+    "zombie": leave_zombie,
+    "slow disk": slow_disk,
+    "full disk": fill_disk,
+    "bit rot": rot,
+}
+
+
+def num_versions_of(world: FaultWorld, num_learners: int) -> int:
+    """About as many come to be when so many learners hand in all they have: some of it at first, the rest later."""
+    return num_learners * (3 * world.drawn.record.sync.num_fragments // 2)
+
+
+def thin_out(world: FaultWorld) -> None:
+    """While anything may happen, the learner that is there for longest drains whenever too many are training."""
+    training = _training(world)
+    if len(training) > world.drawn.num_learners_max:
+        _drain(world, training[0])
+
+
+def let_next_go(world: FaultWorld) -> None:
+    """When all is healed, the next learner drains that got something merged since.
+
+    The others must be able to make the versions that are wanting, so the last one goes when there are enough.
+    """
+    training = _training(world)
+    num_others = max(0, len(training) - 1)
+    is_enough = world.laws.num_versions_all + num_versions_of(world, num_others) >= VERSIONS_MIN
+    if not is_enough or (num_others == 0 and world.num_deliveries < DELIVERIES_MIN):
+        return
+    ready = next((one for one in training if one.name in world.laws.merged_by), None)
+    if ready is not None:
+        _drain(world, ready)
+
+
+def _training(world: FaultWorld) -> list[Process[LearnerActor]]:
+    return [one for one in world.learners() if not one.actor.session.is_draining]
+
+
+def _drain(world: FaultWorld, learner: Process[LearnerActor]) -> None:
+    world.timeline.say(f"{learner.name} drains")
+    learner.actor.drain(learner.clock.at(world.timeline.now))
+    learner.delivery.flush(learner)
+
+
+def has_everyone(world: FaultWorld) -> bool:
+    """Whether every learner has left or got something merged since all is healed."""
+    return len(world.laws.merged_by.union(one.learner for one in world.departed)) == len(world.places)
+
+
+def is_over(world: FaultWorld) -> bool:
+    """Whether all have left, and nothing is open, pending or unmerged."""
+    if len(world.departed) < len(world.places) or not world.relays.are_empty:
+        return False
+    return not any(world.machine.broker.index.num_pending().values()) and all(
+        learner.account(fragment).quantised(UP_QUANTUM).is_zero
+        for learner in world.departed
+        for fragment in range(world.drawn.record.sync.num_fragments)
+    )
+
 
 SECONDS_MAX: Final = 900.0
 """Most simulated time until there are enough versions: a run that needs more is as good as stuck."""
@@ -114,7 +381,7 @@ class FaultWorld:
         self.places = [self._draw_place(index) for index in range(LEARNERS_MAX)]
         for name, region in (("outer-a", REGIONS[0]), ("outer-b", REGIONS[1])):
             timeline.plan(chance.random(), self._start_outer, name, region)
-        self._num_faulty = VERSIONS_MIN - leaving.num_versions_of(self, self.drawn.num_learners_max)
+        self._num_faulty = VERSIONS_MIN - num_versions_of(self, self.drawn.num_learners_max)
         """Versions before the faults end; the others come to be while all is healed."""
         num_early = chance.randint(*LEARNERS_EARLY)
         for place in self.places:
@@ -160,10 +427,8 @@ class FaultWorld:
             self._run_until(self._has_enough, SECONDS_MAX, f"fewer than {VERSIONS_MIN} versions")
             self._heal()
             self.laws.merged_by.clear()
-            self._run_until(
-                lambda: leaving.has_everyone(self), CALM_SECONDS_MAX, "not every learner gets something merged"
-            )
-            self._run_until(lambda: leaving.is_over(self), DRAIN_SECONDS_MAX, "the drain does not end")
+            self._run_until(lambda: has_everyone(self), CALM_SECONDS_MAX, "not every learner gets something merged")
+            self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain does not end")
             self.laws.check_store()
             self.laws.check_end(self.departed, self.num_losses)
             self.laws.check_outers(one.actor for one in self.outers())
@@ -301,9 +566,9 @@ class FaultWorld:
     def _consider_leave(self) -> None:
         self.timeline.plan(self.timeline.now + LEAVE_TICK_SECONDS, self._consider_leave)
         if self._is_calm:
-            leaving.let_next_go(self)
+            let_next_go(self)
         else:
-            leaving.thin_out(self)
+            thin_out(self)
 
     def _end_fenced(self, process: Process[Any]) -> None:
         """A process was told that another incarnation of it was heard for the first time after this one had been.
@@ -393,12 +658,12 @@ class FaultWorld:
         """Something happens."""
         kind = self.drawn.faults.next_kind(self.chance)
         self.num_faults += 1
-        if kind in strikes.BLOWS:
-            strikes.BLOWS[kind](self)
-        elif kind in strikes.RELAY_BLOWS:
-            strikes.RELAY_BLOWS[kind](self)
+        if kind in BLOWS:
+            BLOWS[kind](self)
+        elif kind in RELAY_BLOWS:
+            RELAY_BLOWS[kind](self)
         else:
-            strikes.worsen(self, cast(Weather, kind))
+            worsen(self, cast(Weather, kind))
 
     def kill(self, process: Process[Any], restart_at: float) -> None:
         """A process ends; another one starts in its place."""

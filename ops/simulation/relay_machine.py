@@ -19,9 +19,9 @@ from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.relay import Relay
 from isles.brokers.relay.vocabulary import End, HomeSaid, Instruction, KeepKeys, Recheck, RelayDiskOrder, SendUp
 from isles.brokers.store.blobs import FolderBlobs
-from isles.ops.simulation.credit import CreditBook
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, PowerLostError, SimulatedFiles
+from isles.ops.simulation.laws import CreditBook
 from isles.ops.simulation.processes import Clock, Process
 from isles.proto.client import Send
 from isles.proto.messages import BlobRef, Channel, Chunk, Credit, Hint, Message

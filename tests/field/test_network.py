@@ -33,7 +33,7 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.transport.address import Address
-from isles.proto.transport.bounds import ARRIVALS_MAX, SEND_HIGH_WATER
+from isles.proto.transport.backlog import ARRIVALS_MAX, SEND_HIGH_WATER
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient

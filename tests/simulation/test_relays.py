@@ -13,15 +13,15 @@ from isles.brokers import vocabulary as broker
 from isles.brokers.stage import blob_of
 from isles.brokers.store.blobs import FolderBlobs
 from isles.ops.simulation.circumstances import Circumstances
-from isles.ops.simulation.credit import CreditBook
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, SimulatedFiles
+from isles.ops.simulation.fault_world import RELAY_BLOWS as STRIKES
 from isles.ops.simulation.fault_world import FaultWorld
 from isles.ops.simulation.faults import RELAY_BLOWS
+from isles.ops.simulation.laws import CreditBook
 from isles.ops.simulation.network import LAN, Network
 from isles.ops.simulation.processes import Clock, Process
 from isles.ops.simulation.relaying import SITES, Relaying
-from isles.ops.simulation.strikes import RELAY_BLOWS as STRIKES
 from isles.ops.simulation.timeline import Timeline
 from isles.proto.client import Send
 from isles.proto.messages import Channel, Done, Hint, Message

@@ -22,7 +22,7 @@ from isles.ops.display import (
     render,
 )
 from isles.ops.fault_view import FaultShown, FaultsShown
-from isles.ops.log_watch import Warned
+from isles.ops.logbook import Warned
 from isles.ops.summary import summarise
 from isles.ops.summary_view import render_summary
 from isles.ops.supervision import Child

@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from isles.proto.messages import Channel
-from isles.proto.transport import bounds, exchange, sockets, tcp
+from isles.proto.transport import backlog, exchange, sockets, tcp
 from isles.proto.transport.address import Address
-from isles.proto.transport.bounds import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
+from isles.proto.transport.backlog import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
 CHUNK = 1 << 20
@@ -64,7 +64,7 @@ def test_libzmq_never_stops_reading_a_connection(broker: ZmqBroker) -> None:
 def test_one_turn_takes_in_a_bounded_number_of_bytes(
     broker: ZmqBroker, peer: zmq.Socket[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "ARRIVAL_BYTES_MAX", 3 * CHUNK)
+    monkeypatch.setattr(backlog, "ARRIVAL_BYTES_MAX", 3 * CHUNK)
     num_sent = flood(peer, 12)
     counts: list[int] = []
     while sum(counts) < num_sent:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from isles.proto.events import EVENTS
-from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.policy import policy
+from isles.proto.manifest import Manifest, TensorSpec, policy
 
 
 def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:

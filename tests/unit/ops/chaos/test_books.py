@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.chaos.books import Books, VersionFact
-from isles.ops.chaos.checker import Facts, check
+from isles.ops.chaos.checker import Books, Facts, VersionFact, check
 from isles.proto.ids import ContributionId
 
 NUM_LEARNERS = 8

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from isles.ops.chaos.books import VersionFact
 from isles.ops.chaos.checker import (
     Facts,
     HeldFact,
     RelayedFact,
     ReplayFact,
     RowFact,
+    VersionFact,
     check,
     is_kept,
 )

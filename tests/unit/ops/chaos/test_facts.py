@@ -11,8 +11,8 @@ import pytest
 
 from isles.ops.chaos.check import read_lines
 from isles.ops.chaos.checker import HeldFact, RelayedFact
-from isles.ops.chaos.conclusion import damaged_before, read_logs
 from isles.ops.chaos.facts import _replayed, logged, logged_in
+from isles.ops.chaos.report import damaged_before, read_logs
 from isles.ops.logbook import LogReader, parse, unix_of
 from isles.ops.run_folder import RunFolder, State
 from isles.outer.replay import Difference, Replayed

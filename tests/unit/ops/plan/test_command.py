@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from isles.ops.main import run
-from isles.ops.plan.codec_bits import bits_of
+from isles.ops.plan.arithmetic import bits_of
 from isles.ops.plan.command import parse_size
 from isles.proto.codec import encode
 from isles.proto.errors import UsageError

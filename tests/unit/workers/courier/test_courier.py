@@ -42,7 +42,7 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.errands import Forget, RequestShards, SayGoodbye, Want
+from isles.workers.mailbox import Forget, RequestShards, SayGoodbye, Want
 from isles.workers.orders import Cued, PaceTold, PayloadEncoded, PayloadFailed, VersionArrived
 from isles.workers.parameters import parameters_digest
 

@@ -46,8 +46,8 @@ from isles.workers.accounts import Accounts
 from isles.workers.courier import Courier
 from isles.workers.description import describe
 from isles.workers.encoding import Encode
-from isles.workers.errands import Want
 from isles.workers.flat import FlatModel
+from isles.workers.mailbox import Want
 from isles.workers.orders import PayloadEncoded, TakeAccount, VersionArrived
 from isles.workers.parameters import parameters_digest
 
