@@ -40,14 +40,12 @@ from benchmarks.scale.processes import read_cost, tail, wait_for_address
 from benchmarks.scale.synthetic import make_manifest
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import BLOBS_NAME
-from isles.ops.children import ChildProcess, child_environment
-from isles.ops.key_folder import KeyFolder
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.proto.auth.keys import KeyRole
+from isles.proto.client.connection import Connection
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.ids import ContributionId
-from isles.proto.keys import KeyRole
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Accepted,
@@ -67,6 +65,8 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 
 Answer = TypeVar("Answer", bound=Message)

@@ -36,8 +36,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 
 from benchmarks.measure.host import announce
 from isles.ops.chaos.plan import Fault, Kind, Plan, RandomPlan, draw
-from isles.ops.children import isles_command
-from isles.proto.config import toml_value
+from isles.ops.launcher.child_process import isles_command
+from isles.proto.config.loader import toml_value
 
 WORKERS = "us=2,eu=2"
 NUM_WORKERS = 4

@@ -34,19 +34,19 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
-from isles.outer.accumulators import start_merge
-from isles.outer.tensors import Adder
-from isles.proto.agreement import SyncSettings
+from isles.outer.merge.numpy_backend import Adder
+from isles.outer.merge.rules import start_merge
 from isles.proto.codec import BLOCK_VALUES, CODEC_NAMES, decode, encode
 from isles.proto.codec.frame import unpack
+from isles.proto.codec.registry import STEP_BLOCK_VALUES, BlockCodec, StepCodec, codec_named
 from isles.proto.codec.scales import read_step_scales
-from isles.proto.codec.table import STEP_BLOCK_VALUES, BlockCodec, StepCodec, codec_named
 from isles.proto.codec.torch_codec import encode_with_stats
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Ingredient, Recipe
-from isles.workers.account import Account
-from isles.workers.encoding import contribution_in
+from isles.proto.run_record import SyncSettings
+from isles.workers.comm.delta_encoding import contribution_in
+from isles.workers.sync.delta import Account
 
 Vector = npt.NDArray[np.float32]
 

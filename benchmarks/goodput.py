@@ -31,10 +31,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 import numpy as np
 
 from benchmarks.measure.host import announce
-from isles.ops.goodput.outcome import Outcome
-from isles.ops.goodput.scenario import Scenario
-from isles.ops.goodput.trace import Floats, Stop, Trace
-from isles.ops.goodput.world import World
+from isles.ops.planning.goodput.event_driven import World
+from isles.ops.planning.goodput.results import Outcome
+from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.planning.goodput.trace import Floats, Stop, Trace
 
 POINTS_MAX = 3.0
 NEVER_YEARS = 1e6

@@ -42,22 +42,22 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 from benchmarks.convergence.cases import EVEN, INTERVAL_STEPS, TASK
 from benchmarks.convergence.world import LATENCY, Learner, Open, Round, World
 from benchmarks.measure.host import announce
-from isles.outer.accumulators import l2_norm
-from isles.outer.conduct import GROWTH_MAX, USUAL, Candidate, Judgement, Limits, judge, next_conduct
-from isles.outer.ledger import make_recipe
-from isles.outer.optimizer import make_version
-from isles.outer.schedule import outer_rate
-from isles.outer.screen import screen_books
-from isles.outer.tensors import screen_payload
-from isles.outer.weights import by_name, token_weight
-from isles.proto.agreement import SyncSettings
+from isles.outer.merge.numpy_backend import screen_payload
+from isles.outer.merge.rules import l2_norm
+from isles.outer.optim.nesterov import make_version
+from isles.outer.optim.schedule import outer_rate
+from isles.outer.rounds.merge_record import make_recipe
+from isles.outer.rounds.weights import by_name, token_weight
+from isles.outer.screening.metadata import screen_books
+from isles.outer.screening.outliers import GROWTH_MAX, USUAL, Candidate, Judgement, Limits, judge, next_conduct
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
-from isles.proto.codec.table import BlockCodec, StepCodec, codec_named
+from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, BlobRef, Conduct, LearnerInfo
-from isles.workers.task import Task, load_task
+from isles.proto.run_record import SyncSettings
+from isles.workers.tasks.base import Task, load_task
 
 Vector = npt.NDArray[np.float32]
 

@@ -42,22 +42,22 @@ from unittest.mock import patch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
 
 from benchmarks.measure.host import announce
-from isles.ops.children import child_environment, isles_command
-from isles.ops.history import pages
-from isles.ops.logbook import LogReader
-from isles.ops.run_folder import RunFolder
-from isles.ops.tape import StoreTape
-from isles.proto.config import DEFAULT_TOKENS
+from isles.ops.cli.history import pages
+from isles.ops.launcher.child_process import child_environment, isles_command
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.monitor.history_reader import StoreTape
+from isles.ops.monitor.logs import LogReader
+from isles.proto.auth.key_files import client_file
+from isles.proto.config.loader import DEFAULT_TOKENS
 from isles.proto.digests import digest_of
 from isles.proto.errors import QuarantinedError
-from isles.proto.key_files import client_file
 
 if TYPE_CHECKING:
     import torch
 
-    from isles.proto.agreement import SyncSettings
-    from isles.workers.encoding import Encode, Encoded
-    from isles.workers.flat import FlatModel
+    from isles.proto.run_record import SyncSettings
+    from isles.workers.comm.delta_encoding import Encode, Encoded
+    from isles.workers.tensors.flat import FlatModel
 
 HONEST: Final = "none"
 ABSENT: Final = "absent"
@@ -111,11 +111,11 @@ class Liar:
         """Digest of a payload that was sent -> the honest one."""
 
     def encode_account(self, order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
-        """In place of that of `isles.workers.encoding`, with the same arguments and result."""
+        """In place of that of `isles.workers.comm.delta_encoding`, with the same arguments and result."""
         import torch
 
-        from isles.workers.account import Account
-        from isles.workers.encoding import Encoded, encode_account
+        from isles.workers.comm.delta_encoding import Encoded, encode_account
+        from isles.workers.sync.delta import Account
 
         unmerged = order.account.contribution(order.theta)  # before `order.theta` is overwritten with it
         honest = encode_account(order, flat, sync)
@@ -158,10 +158,10 @@ class Liar:
 
 def work(attack: str, seed: int, words: list[str]) -> int:
     """One worker that says what the attack has it say; `words` are those of `isles worker`."""
-    from isles.ops.main import run
+    from isles.ops.cli.main import run
 
     liar = Liar(attack, seed)
-    with patch.multiple("isles.workers.courier", encode_account=liar.encode_account, decode=liar.decode):
+    with patch.multiple("isles.workers.comm.thread", encode_account=liar.encode_account, decode=liar.decode):
         return run(words)
 
 

@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 
 from benchmarks.measure.host import announce
 from benchmarks.scale.processes import Watch, broker_and_outer, read_cost
-from isles.ops.children import child_environment
+from isles.ops.launcher.child_process import child_environment
 
 COPIES: Final = {"rebase": 1, "overwrite": 2, "blend": 2, "hybrid": 2}
 """Apply rule -> copies of the model that it may take, beside NUM_FRAGMENTS_MORE fragments."""
@@ -54,7 +54,7 @@ def train(arguments: argparse.Namespace) -> None:
     import torch
     from torch import nn
 
-    from isles.proto.agreement import Budget, SyncSettings
+    from isles.proto.run_record import Budget, SyncSettings
     from isles.workers.learner import Learner
 
     torch.set_num_threads(1)

@@ -29,8 +29,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
 
 from benchmarks.measure.host import announce
-from isles.ops.children import ChildProcess, child_environment, isles_command
-from isles.ops.run_folder import choose_address
+from isles.ops.launcher.child_process import ChildProcess, child_environment, isles_command
+from isles.ops.launcher.run_dir import choose_address
 
 LOSS_GAIN_MIN = 0.1
 """Nats per byte by which four workers must be ahead of one."""
@@ -61,7 +61,7 @@ def train(workers: str, tokens: int, arguments: argparse.Namespace, folder: Path
 
 
 def compare_losses(arguments: argparse.Namespace, scratch: Path) -> bool:
-    from isles.workers.task import load_task
+    from isles.workers.tasks.base import load_task
 
     per_worker = arguments.steps_per_worker * load_task("gpt", SHORT_TASK if arguments.short else {}).tokens_per_batch
     rows = {
@@ -112,9 +112,9 @@ def measure(arguments: argparse.Namespace) -> None:
     """The measured process: prints tokens per second after the warm-up, and what `step` took of it."""
     import torch
 
-    from isles.proto.agreement import Budget
+    from isles.proto.run_record import Budget
     from isles.workers.learner import Learner
-    from isles.workers.task import load_task
+    from isles.workers.tasks.base import load_task
 
     torch.set_num_threads(1)
     task = load_task("gpt", SHORT_TASK if arguments.short else {})

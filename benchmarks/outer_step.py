@@ -35,9 +35,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
 from benchmarks.scale.synthetic import DELTA_SCALE, PARAMETER_SCALE, draw, make_manifest
-from isles.outer.accumulators import start_merge
-from isles.outer.feed import AT_ONCE_MAX
-from isles.outer.optimizer import (
+from isles.outer.merge.prefetch import AT_ONCE_MAX
+from isles.outer.merge.rules import start_merge
+from isles.outer.optim.nesterov import (
     FragmentState,
     NewVersion,
     advance,
@@ -46,10 +46,10 @@ from isles.outer.optimizer import (
     parameters_digest,
     take_step,
 )
-from isles.proto.agreement import MergeRule, SyncSettings
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Ingredient, Recipe
+from isles.proto.run_record import MergeRule, SyncSettings
 
 Vector = npt.NDArray[np.float32]
 

@@ -9,10 +9,10 @@ from typing import Annotated, Self
 
 from pydantic import Field, StringConstraints, model_validator
 
-from isles.brokers.limits import Seconds
+from isles.brokers.core.limits import Seconds
 from isles.brokers.relay.limits import RelayingSettings
 from isles.proto.transport.address import BrokerAddress, is_loopback
-from isles.proto.transport.backlog import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
+from isles.proto.transport.connection_limits import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
 
 BIND_PATTERN = r"^tcp://(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)$"
 

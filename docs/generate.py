@@ -23,11 +23,12 @@ import click
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from isles.ops.main import COMMANDS, isles
-from isles.ops.options import SettingOption
+from isles.ops.cli.main import COMMANDS, isles
+from isles.ops.cli.options import SettingOption
 from isles.ops.settings import SECTIONS, section_models
-from isles.proto import agreement, errors, events, ids, messages
-from isles.proto.config import allowed_values, variable_name
+from isles.proto import errors, ids, messages, run_record
+from isles.proto.config.loader import allowed_values, variable_name
+from isles.proto.observability import events
 
 DOCS: Final = Path(__file__).resolve().parent
 REFERENCE: Final = DOCS / "reference"
@@ -223,7 +224,7 @@ def paragraphs(text: str) -> Iterator[str]:
 
 def type_rows() -> Iterator[tuple[str, str, str]]:
     """The named types of `messages` and `ids`, with their definitions."""
-    for module in (ids, agreement, messages):
+    for module in (ids, run_record, messages):
         tree = ast.parse(inspect.getsource(module))
         texts = texts_after(tree.body)
         for node in tree.body:
@@ -247,8 +248,8 @@ def messages_page() -> str:
         is_part = isinstance(model, type) and issubclass(model, messages.Part)
         if is_part and not issubclass(model, messages.Message) and model is not messages.Part:
             lines += [f"### {name}", "", *model_lines(model, node)]
-    record = agreement.RunRecord
-    lines += ["### RunRecord", "", *model_lines(record, class_nodes(agreement)["RunRecord"])]
+    record = run_record.RunRecord
+    lines += ["### RunRecord", "", *model_lines(record, class_nodes(run_record)["RunRecord"])]
     lines += ["## Types", "", *table(("name", "definition", "meaning"), type_rows())]
     return page("Messages", MESSAGES_TEXT, lines)
 

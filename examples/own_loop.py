@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from isles.proto.agreement import Budget, SyncSettings
 from isles.proto.errors import IslesError
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner import Learner
 
 BATCH_SIZE = 256

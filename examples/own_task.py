@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.workers.schedule import LearningRateSchedule
+from isles.workers.training.lr_schedule import LearningRateSchedule
 
 BATCH_SIZE = 64
 VALIDATION_POINTS = 2048
@@ -62,7 +62,7 @@ class SpiralBatches:
 
 
 class Spirals:
-    """What `isles.workers.task.Task` asks for."""
+    """What `isles.workers.tasks.base.Task` asks for."""
 
     def __init__(self, width: int) -> None:
         self._width = width

@@ -10,9 +10,9 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
-from isles.proto.agreement import NotNegative
-from isles.proto.config import FreeSettings
+from isles.proto.config.loader import FreeSettings
 from isles.proto.ids import is_name
+from isles.proto.run_record import NotNegative
 
 WORKERS_MAX: Final = 256
 """Processes that one machine is asked to start; above it, somebody mistyped."""
@@ -21,9 +21,9 @@ OUTERS_MAX: Final = 16
 """Of one run on one machine: one merges, more than a few wait for nothing."""
 
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
-    "run": ("isles.proto.config", "RunSettings"),
-    "sync": ("isles.proto.agreement", "SyncSettings"),
-    "task": ("isles.workers.task", "TaskSettings"),
+    "run": ("isles.proto.config.loader", "RunSettings"),
+    "sync": ("isles.proto.run_record", "SyncSettings"),
+    "task": ("isles.workers.tasks.base", "TaskSettings"),
     "worker": ("isles.workers.settings", "WorkerSettings"),
     "evaluator": ("isles.workers.settings", "EvaluatorSettings"),
     "outer": ("isles.outer.settings", "OuterSettings"),

@@ -10,11 +10,11 @@ from typing import Annotated, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from isles.outer.conduct import USUAL, Limits
-from isles.proto.agreement import NotNegative, Positive, Share
+from isles.outer.screening.outliers import USUAL, Limits
+from isles.proto.config.timeouts import faults, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import LEARNERS_MAX
-from isles.proto.timeouts import faults, times_of
+from isles.proto.run_record import NotNegative, Positive, Share
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 CLIPS_MAX: Final = 1000

@@ -21,11 +21,11 @@ from itertools import pairwise
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Self, get_args
 
-from isles.proto.agreement import MANIFEST_CHARACTERS_MAX, SyncSettings
 from isles.proto.codec_names import CodecName
 from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestError, MessageError
 from isles.proto.ids import FRAGMENTS_MAX
+from isles.proto.run_record import MANIFEST_CHARACTERS_MAX, SyncSettings
 
 Role = Literal["parameter", "embedding", "frozen", "buffer_average", "buffer_maximum", "buffer_skip"]
 """What is done with a tensor.

@@ -24,11 +24,11 @@ from typing import Annotated, Any, ClassVar, Final, Literal, Self
 import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from isles.proto.agreement import NotNegative, RunRecord, Scalar, Share
+from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
+from isles.proto.run_record import NotNegative, RunRecord, Scalar, Share
 
 PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 0
@@ -142,7 +142,7 @@ class Contribution(Part):
 
 
 class Proof(Part):
-    """Shows the home broker who made a message that a relay hands over (`isles.proto.proofs`)."""
+    """Shows the home broker who made a message that a relay hands over (`isles.proto.auth.proofs`)."""
 
     public: Annotated[str, Field(max_length=KEY_LENGTH)]
     """Public key (z85) of its maker."""

@@ -25,13 +25,13 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
-from isles.proto.clock import Clock
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import ConfigError, place_of
 from isles.proto.ids import ContributionId
-from isles.proto.logs import Logger
-from isles.proto.whole_files import replacing, write_whole
-from isles.workers.books import FragmentBooks
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.atomic_files import replacing, write_whole
+from isles.proto.runtime.clock import Clock
+from isles.workers.sync.fragment_state import FragmentBooks
 
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"

@@ -23,31 +23,31 @@ from typing import Final, Self
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.agreement import Budget, RunRecord, Scalar, SyncSettings
-from isles.proto.clock import Clock, SystemClock
-from isles.proto.config import DEFAULT_RUN
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.route import Route
+from isles.proto.config.loader import DEFAULT_RUN
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
-from isles.proto.logs import Logger, make_logger
 from isles.proto.manifest import policy
 from isles.proto.messages import Hello, Progress, Workload
-from isles.proto.route import Route
+from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.checkpoint import CheckpointWriter, check_folder, origin_of, read_checkpoint
-from isles.workers.claim import new_incarnation
-from isles.workers.counters import Counters, check_step
-from isles.workers.courier import Courier
-from isles.workers.description import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.estimate import REPORTS_PER_BUDGET
-from isles.workers.flat import FlatModel
-from isles.workers.joining import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
-from isles.workers.mailbox import ReportProgress, RequestShards
-from isles.workers.orders import DrainRequested, Welcomed
-from isles.workers.performer import Performer
-from isles.workers.record import SLICE_SECONDS
-from isles.workers.session import Session
+from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
+from isles.workers.comm.queues import ReportProgress, RequestShards
+from isles.workers.comm.run_record import SLICE_SECONDS
+from isles.workers.comm.thread import Courier
+from isles.workers.sync.counters import Counters, check_step
+from isles.workers.sync.events import DrainRequested, Welcomed
+from isles.workers.sync.executor import Performer
+from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.sync.state_machine import Session
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import ModelTensors, ModelWatch, check_optimizer, describe
+from isles.workers.training.identity import new_incarnation
 
 GOODBYE_SECONDS: Final = 2.0
 """Longest wait for the broker to hear that we leave; it finds out anyway when the lease expires."""

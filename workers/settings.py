@@ -11,11 +11,11 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, WithJsonSchema, field_validator, model_validator
 
-from isles.proto.agreement import BUDGET_MAX, NotNegative, Positive
+from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
+from isles.proto.config.timeouts import faults, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import SHARDS_MAX
-from isles.proto.route import RELAY_TIMEOUT_SECONDS, Route
-from isles.proto.timeouts import faults, times_of
+from isles.proto.run_record import BUDGET_MAX, NotNegative, Positive
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 DEVICE_KINDS: Final = ("auto", "cpu", "cuda", "mps")

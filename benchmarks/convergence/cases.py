@@ -12,7 +12,7 @@ from itertools import product
 from types import MappingProxyType
 from typing import Any, Final
 
-from isles.proto.agreement import SyncSettings
+from isles.proto.run_record import SyncSettings
 
 INTERVAL_STEPS: Final = 24
 """H of every row: the runs are short."""

@@ -18,7 +18,7 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from isles.proto.manifest import Manifest
-from isles.workers.task import Task
+from isles.workers.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
 

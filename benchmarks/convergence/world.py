@@ -22,20 +22,20 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.fleet import Fleet
-from isles.outer.grace import grace_seconds
-from isles.outer.ledger import make_recipe
-from isles.outer.optimizer import FragmentState, make_version
-from isles.outer.quorum import has_everyone, has_quorum, live_learners
-from isles.outer.schedule import outer_rate
-from isles.proto.agreement import SyncSettings
+from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.optim.schedule import outer_rate
+from isles.outer.rounds.grace_window import grace_seconds
+from isles.outer.rounds.merge_record import make_recipe
+from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo
-from isles.workers.account import Account
-from isles.workers.books import first_clock
-from isles.workers.pace import paced_interval
-from isles.workers.task import Task
+from isles.proto.run_record import SyncSettings
+from isles.workers.sync.delta import Account
+from isles.workers.sync.dynamic_interval import paced_interval
+from isles.workers.sync.fragment_state import first_clock
+from isles.workers.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
 

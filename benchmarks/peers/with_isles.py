@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from benchmarks.peers.orders import Orders
 from benchmarks.peers.plan import BATCH_SIZE, Plan
 from benchmarks.peers.processes import STOP_SECONDS
-from isles.ops.children import ChildProcess, child_environment
-from isles.ops.run_folder import choose_address
+from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.launcher.run_dir import choose_address
 
 if TYPE_CHECKING:
-    from isles.proto.agreement import SyncSettings
+    from isles.proto.run_record import SyncSettings
 
 TOKENS_MAX: Final = 10**12
 """Budget that no comparison reaches."""
@@ -40,7 +40,7 @@ class CountingLogger:
 def learn(plan: Plan, orders: Orders) -> None:
     """One learner; its last line says whether everything that it learned was merged."""
     from benchmarks.peers.training import Loop
-    from isles.proto.agreement import Budget
+    from isles.proto.run_record import Budget
     from isles.workers.learner import Learner
 
     loop, log = Loop(plan), CountingLogger()
@@ -77,7 +77,7 @@ def learn(plan: Plan, orders: Orders) -> None:
 
 def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
     """By `codec` = UP/DOWN and `fragments`; nothing leaves what the project has."""
-    from isles.proto.agreement import SyncSettings
+    from isles.proto.run_record import SyncSettings
 
     up, _, down = options.get("codec", "").partition("/")
     if up:

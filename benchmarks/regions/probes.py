@@ -24,9 +24,9 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.scale.synthetic import make_manifest
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Answered, Fetched, FetchFailed, Hinted
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted
+from isles.proto.client.route import Route
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -48,7 +48,7 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
-from isles.proto.route import Route
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 WAIT_SECONDS: Final = 300.0
 POLL_SECONDS: Final = 0.05

@@ -17,9 +17,9 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from isles.proto.agreement import Budget, SyncSettings
-from isles.proto.logs import make_logger
-from isles.proto.route import Route
+from isles.proto.client.route import Route
+from isles.proto.observability.logs import make_logger
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner import Learner
 
 TOKENS: Final = 64

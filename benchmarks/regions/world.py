@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from benchmarks.wan.links import Shape, Sites, address
-from isles.ops.children import child_environment, isles_command
-from isles.ops.key_folder import KeyFolder
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.launcher.child_process import child_environment, isles_command
 
 REGIONS: Final = ("us", "eu")
 """Each behind a link of its own; home, which comes first among the sites, has none that limits it."""

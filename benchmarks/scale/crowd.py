@@ -16,10 +16,10 @@ from typing import Final
 
 import zmq
 
-from isles.proto.client import Answered, Hinted, Welcomed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection, News, raise_if_refused
+from isles.proto.client.connection import Connection, News, raise_if_refused
+from isles.proto.client.protocol import Answered, Hinted, Welcomed
 from isles.proto.messages import Channel, Hello, Message, Progress
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival, Bytes
 

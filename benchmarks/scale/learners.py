@@ -21,12 +21,12 @@ import numpy as np
 from benchmarks.scale.crowd import Crowd, Member, hinted_version
 from benchmarks.scale.processes import Cost, Watch, broker_and_outer, read_cost
 from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
-from isles.proto.agreement import SyncSettings
-from isles.proto.client import Answered
-from isles.proto.connection import News
+from isles.proto.client.connection import News
+from isles.proto.client.protocol import Answered
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Accepted, Error, Offer
+from isles.proto.run_record import SyncSettings
 
 FRAGMENTS: Final = 4
 VALUES_PER_FRAGMENT: Final = 65_536

@@ -24,7 +24,7 @@ import numpy as np
 
 from benchmarks.scale.processes import GIB, STOP_SECONDS, Watch, broker_and_outer, folder_bytes
 from benchmarks.scale.synthetic import make_manifest
-from isles.ops.children import child_environment
+from isles.ops.launcher.child_process import child_environment
 
 LEASE_SECONDS: Final = 120.0
 """A synthetic learner whose process is busy must stay live, or the quorum would sink."""

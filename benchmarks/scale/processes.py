@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.children import ChildProcess, child_environment
+from isles.ops.launcher.child_process import ChildProcess, child_environment
 
 SAMPLE_SECONDS: Final = 0.2
 """Between two looks at /proc; the peak is the kernel's own, only the sum over processes is sampled."""

@@ -17,9 +17,9 @@ import numpy as np
 
 from benchmarks.scale.crowd import Crowd, Member, expect
 from benchmarks.scale.synthetic import ASK_SECONDS, block_shapes, contribution, delta, make_manifest, start_run
-from isles.proto.agreement import SyncSettings
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Accepted, AskHistory, Contribution, History, Leave, Offer
+from isles.proto.run_record import SyncSettings
 
 LOOK_SECONDS: Final = 1.0
 """Between two looks at whether a version is out."""
@@ -130,7 +130,7 @@ def follow(arguments: argparse.Namespace) -> dict[str, Any]:
     import torch
     from torch import nn
 
-    from isles.proto.logs import make_logger
+    from isles.proto.observability.logs import make_logger
     from isles.workers.learner import Learner
 
     torch.set_num_threads(1)
@@ -169,10 +169,10 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
     """The learner's anchors must have the digests of the store; under rebase its parameters may round differently."""
     import torch
 
+    from isles.proto.client.route import Route
     from isles.proto.messages import AskStatus, Status
-    from isles.proto.route import Route
-    from isles.workers.parameters import parameters_digest
-    from isles.workers.record import connect
+    from isles.workers.comm.global_parameters import parameters_digest
+    from isles.workers.comm.run_record import connect
 
     connection = connect(Route(arguments.broker), "operator", "scale")
     try:

@@ -12,12 +12,12 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.scale.crowd import Crowd, expect
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
 from isles.proto.codec import encode
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 Vector = npt.NDArray[np.float32]
 

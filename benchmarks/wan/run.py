@@ -34,9 +34,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # for `benchmarks`
 
 from benchmarks.measure.host import announce
 from benchmarks.wan.links import Shape, Sites, address, fault, route
-from isles.ops.children import child_environment, isles_command
-from isles.ops.key_folder import KeyFolder
-from isles.proto.keys import KeyRole
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.launcher.child_process import child_environment, isles_command
+from isles.proto.auth.keys import KeyRole
 
 SHARE_MIN: Final = 0.95
 DATA_PARALLEL_SHARE_MAX: Final = 0.1

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from isles.brokers.core.events import DeleteBlob
+from isles.brokers.core.replies import log, named
+from isles.brokers.relay.events import BlobMapped, BlobUnmappable, DropOffer, Instruction, MapBlob
 from isles.brokers.relay.outbox import SENT_MAX, Parcel
 from isles.brokers.relay.state import RelayState
-from isles.brokers.relay.vocabulary import BlobMapped, BlobUnmappable, DropOffer, Instruction, MapBlob
-from isles.brokers.replies import log, named
-from isles.brokers.vocabulary import DeleteBlob
-from isles.proto.client import Answered
+from isles.proto.client.protocol import Answered
 from isles.proto.messages import Error, Fenced, Message, Offer, Upload
 
 

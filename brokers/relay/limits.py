@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from isles.brokers.limits import Bytes, RoutingSettings
+from isles.brokers.core.limits import Bytes, RoutingSettings
 from isles.proto.ids import Name, NameOrNone
 
 

@@ -6,20 +6,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.doors import Doors
-from isles.brokers.downloads import Downloads
-from isles.brokers.quotas import Flight, OfferRates
+from isles.brokers.auth.access import Doors
+from isles.brokers.core.events import AbandonUpload, Bytes, DeleteBlob, Send
+from isles.brokers.core.replies import log
+from isles.brokers.core.sessions import Session, Sessions
 from isles.brokers.relay.cache import Cache
+from isles.brokers.relay.events import Instruction
 from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.outbox import Asker, Outbox
-from isles.brokers.relay.passing import Passing
+from isles.brokers.relay.pending_fetches import Wanted
+from isles.brokers.relay.proxy import Passing
 from isles.brokers.relay.upstream import Links, make_links
-from isles.brokers.relay.vocabulary import Instruction
-from isles.brokers.relay.wanted import Wanted
-from isles.brokers.replies import log
-from isles.brokers.sessions import Session, Sessions
-from isles.brokers.uploads import Upload, Uploads
-from isles.brokers.vocabulary import AbandonUpload, Bytes, DeleteBlob, Send
+from isles.brokers.transfer.downloads import Downloads
+from isles.brokers.transfer.quotas import Flight, OfferRates
+from isles.brokers.transfer.uploads import Upload, Uploads
 from isles.proto.ids import Name, Token
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from isles.brokers.relay.vocabulary import Instruction, SendUp
-from isles.brokers.vocabulary import Bytes
-from isles.proto import client
-from isles.proto.client import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Send, Welcomed
+from isles.brokers.core.events import Bytes
+from isles.brokers.relay.events import Instruction, SendUp
+from isles.proto.client import protocol
+from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Send, Welcomed
 from isles.proto.ids import NAME_LENGTH_MAX, Name, Token
 from isles.proto.messages import BlobRef, Chunk, Hello
 
@@ -28,7 +28,7 @@ class Links:
     bytes_up: int = 0
     bytes_down: int = 0
 
-    def split(self, link: int, instructions: list[client.Instruction]) -> tuple[list[Instruction], list[News]]:
+    def split(self, link: int, instructions: list[protocol.Instruction]) -> tuple[list[Instruction], list[News]]:
         """What is to be sent on a link, and the news that came of it."""
         orders: list[Instruction] = []
         news: list[News] = []

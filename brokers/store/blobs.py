@@ -11,10 +11,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final, Protocol
 
-from isles.brokers.store.files import DiskFiles, Files
-from isles.brokers.store.fullness import FULL_ERRORS, store_error
-from isles.brokers.store.spares import Spares
-from isles.brokers.vocabulary import Bytes
+from isles.brokers.core.events import Bytes
+from isles.brokers.store.errors import FULL_ERRORS, store_error
+from isles.brokers.store.local.files import DiskFiles, Files
+from isles.brokers.store.local.recycling import Spares
 from isles.proto.digests import Digesting, begin_digest, digest_of
 from isles.proto.errors import IslesError, PayloadError, StoreError
 from isles.proto.messages import BlobRef

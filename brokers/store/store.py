@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Final, Self
 
 from isles.brokers.store.blobs import BlobStore, FolderBlobs, MemoryBlobs
-from isles.brokers.store.files import DiskFiles
-from isles.brokers.store.fullness import store_error
+from isles.brokers.store.errors import store_error
 from isles.brokers.store.index import Index
-from isles.brokers.store.lock import StoreLock
-from isles.brokers.store.opened import mark_closed, mark_open, refuse_exchanged
-from isles.brokers.store.spares import SPARE_BYTES_MAX
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.local.files import DiskFiles
+from isles.brokers.store.local.lock import StoreLock
+from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.sqlite.restore_guard import mark_closed, mark_open, refuse_exchanged
 from isles.proto.errors import StoreError, UsageError
 
 INDEX_NAME = "index.sqlite"

@@ -12,11 +12,11 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from isles.ops.chaos.campaign import Process
-from isles.ops.chaos.checker import Finding
+from isles.ops.audit.invariants import Finding
 from isles.ops.chaos.plan import NETWORK_ROLES
+from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of, check_machine, role_of
-from isles.ops.logbook import Line, parse, unix_of
+from isles.ops.monitor.logs import Line, parse, unix_of
 from isles.proto.errors import UsageError
 
 DOCKER_SECONDS: Final = 20.0

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeVar
 
-from isles.ops.chaos.campaign import CLEAR, LinkShape
+from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
 

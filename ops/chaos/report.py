@@ -10,15 +10,15 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from isles.ops.chaos.checker import Finding, check, is_kept
-from isles.ops.chaos.facts import read_facts
-from isles.ops.chaos.measures import Effect, FaultRecord, Line, Measures, measure
+from isles.ops.audit.collect import read_facts
+from isles.ops.audit.invariants import Finding, check, is_kept
+from isles.ops.chaos.descriptions import names
+from isles.ops.chaos.metrics import Effect, FaultRecord, Line, Measures, measure
 from isles.ops.chaos.plan import Plan
-from isles.ops.chaos.showing import names
-from isles.ops.logbook import LogReader, unix_of
-from isles.ops.run_folder import RunFolder, write_whole
-from isles.ops.wording import amount, rate, seconds_text
-from isles.proto.logs import Logger
+from isles.ops.launcher.run_dir import RunFolder, write_whole
+from isles.ops.monitor.logs import LogReader, unix_of
+from isles.ops.terminal.format import amount, rate, seconds_text
+from isles.proto.observability.logs import Logger
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

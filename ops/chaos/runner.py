@@ -10,7 +10,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from isles.ops.chaos.campaign import (
+from isles.ops.chaos.descriptions import begun, happened, over, shown
+from isles.ops.chaos.disk_faults import Ballast, corrupt_blob, lose_folder
+from isles.ops.chaos.metrics import FaultRecord
+from isles.ops.chaos.plan import Plan
+from isles.ops.chaos.proxy import Network
+from isles.ops.chaos.scheduler import (
     Begun,
     Campaign,
     Corrupt,
@@ -32,17 +37,12 @@ from isles.ops.chaos.campaign import (
     Thaw,
     Tick,
 )
-from isles.ops.chaos.damage import Ballast, corrupt_blob, lose_folder
-from isles.ops.chaos.measures import FaultRecord
-from isles.ops.chaos.plan import Plan
-from isles.ops.chaos.proxy import Network
-from isles.ops.chaos.showing import begun, happened, over, shown
 from isles.ops.chaos.targets import Targets, ThawGuard, send_signal
-from isles.ops.fault_view import FaultsShown
-from isles.ops.wording import counted
-from isles.proto.clock import Clock
+from isles.ops.terminal.faults import FaultsShown
+from isles.ops.terminal.format import counted
 from isles.proto.errors import IslesError, UsageError
-from isles.proto.logs import Logger
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.clock import Clock
 
 POLL_SECONDS: Final = 0.05
 """Between two looks at the clock: a fault is never later than this."""

@@ -13,10 +13,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, Protocol
 
-from isles.ops.chaos.campaign import Process
 from isles.ops.chaos.plan import Role
-from isles.ops.logbook import LogReader
-from isles.ops.run_folder import RunFolder
+from isles.ops.chaos.scheduler import Process
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.monitor.logs import LogReader
 from isles.proto.errors import UsageError
 
 PROCESSES: Final = Path("/proc/self")

@@ -19,9 +19,9 @@ from typing import IO, Final
 
 import click
 
-from isles.ops.children import threads_per_process
-from isles.ops.main import EXIT_USAGE, run
-from isles.proto.config import variable_name
+from isles.ops.cli.main import EXIT_USAGE, run
+from isles.ops.launcher.child_process import threads_per_process
+from isles.proto.config.loader import variable_name
 from isles.workers.settings import RANK_VARIABLE
 
 INPUT_DIR: Final = Path("/input")

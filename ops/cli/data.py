@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 import click
 from pydantic import ValidationError
 
-from isles.ops.options import Number
+from isles.ops.cli.options import Number
 from isles.proto.errors import UsageError
 from isles.workers.data.settings import DataSettings
 

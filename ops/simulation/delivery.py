@@ -6,12 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from isles.brokers import vocabulary as broker
-from isles.ops.simulation.laws import ALLOWING, CreditBook
+from isles.brokers.core import events as broker
+from isles.ops.simulation.event_queue import Timeline
+from isles.ops.simulation.invariants import ALLOWING, CreditBook
 from isles.ops.simulation.network import Network
-from isles.ops.simulation.processes import Process
-from isles.ops.simulation.timeline import Timeline
-from isles.proto.client import Send
+from isles.ops.simulation.nodes.process import Process
+from isles.proto.client.protocol import Send
 from isles.proto.messages import Channel, Chunk, Hint, Message
 
 

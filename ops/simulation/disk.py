@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final, Literal, cast
 
-from isles.brokers.vocabulary import Bytes
+from isles.brokers.core.events import Bytes
 
 FOLDER: Final = Path("blobs")
 """The only one."""
@@ -48,7 +48,7 @@ class _Handle(io.BytesIO):
 
 @dataclass
 class SimulatedFiles:
-    """`isles.brokers.store.files.Files` of one machine, in one folder."""
+    """`isles.brokers.store.local.files.Files` of one machine, in one folder."""
 
     chance: random.Random
     free: int = FREE_BYTES

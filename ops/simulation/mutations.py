@@ -15,22 +15,23 @@ from dataclasses import replace
 from types import ModuleType
 from typing import Any, Final
 
-from isles.brokers import retained, versions
-from isles.brokers.downloads import Download as Sending
-from isles.brokers.downloads import Downloads
-from isles.brokers.leases import Leases
-from isles.brokers.relay import offering
+from isles.brokers.core import ledger, retention
+from isles.brokers.core.leases import Leases
+from isles.brokers.relay import upload_handlers
 from isles.brokers.relay.outbox import Outbox
 from isles.brokers.store.blobs import FolderBlobs
-from isles.brokers.store.sqlite_index import SqliteIndex
+from isles.brokers.store.sqlite.index import SqliteIndex
+from isles.brokers.transfer.downloads import Download as Sending
+from isles.brokers.transfer.downloads import Downloads
 from isles.ops.simulation.disk import SimulatedFiles
-from isles.outer import quorum, services
-from isles.outer.keeper import Keeper
+from isles.outer import context
+from isles.outer.rounds import quorum
+from isles.outer.state.head import Keeper
+from isles.proto.client.transfers import Download as Receiving
+from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted
-from isles.proto.transfers import Download as Receiving
-from isles.proto.transfers import Upload
-from isles.workers import session
-from isles.workers.session import Session
+from isles.workers.sync import state_machine
+from isles.workers.sync.state_machine import Session
 
 Patch = Callable[[object, str, Any], None]
 """Replaces an attribute."""
@@ -43,7 +44,7 @@ def without_leases(patch: Patch) -> None:
 
 
 def _without_the_fence(patch: Patch) -> None:
-    patch(retained, "is_retired", lambda *args: False)
+    patch(ledger, "is_retired", lambda *args: False)
 
 
 def _comparing_numbers_at_restart(patch: Patch) -> None:
@@ -55,42 +56,42 @@ def _comparing_numbers_at_restart(patch: Patch) -> None:
             return "go on"
         return "drop open" if number == (None if books.last is None else books.last.number) else "start over"
 
-    patch(session, "compare_at_restart", compare)
+    patch(state_machine, "compare_at_restart", compare)
 
 
 def _without_comparing_ids_at_restart(patch: Patch) -> None:
     def compare(books: Any, row: Any) -> str:
         return "start over" if books.base is None else "go on"
 
-    patch(session, "compare_at_restart", compare)
+    patch(state_machine, "compare_at_restart", compare)
 
 
 def _forgetting_rows_that_are_settled(patch: Patch) -> None:
-    original = retained.is_answered
+    original = ledger.is_answered
 
     def is_answered(index: Any, contribution_id: Any) -> bool:
         row = index.row(contribution_id.learner, contribution_id.fragment)
         return row is not None and row.state == "pending" and original(index, contribution_id)
 
-    patch(retained, "is_answered", is_answered)
+    patch(ledger, "is_answered", is_answered)
 
 
 def _without_the_row_in_the_version_reply(patch: Patch) -> None:
-    original = versions.version_reply
+    original = retention.version_reply
 
     def version_reply(*args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs).model_copy(update={"row": None})
 
-    patch(versions, "version_reply", version_reply)
+    patch(retention, "version_reply", version_reply)
 
 
 def _without_the_states_in_commit(patch: Patch) -> None:
     without_leases(patch)
-    patch(retained, "row_fault", lambda *args: None)
+    patch(ledger, "row_fault", lambda *args: None)
 
 
 def _without_settle(patch: Patch) -> None:
-    patch(retained, "settle", lambda index, message: [])
+    patch(ledger, "settle", lambda index, message: [])
 
 
 def _without_reset(patch: Patch) -> None:
@@ -117,14 +118,14 @@ def _subtracting_before_the_version_is_applied(patch: Patch) -> None:
     def is_merged(row: Any, open_one: Any, version: int) -> bool:
         return row is not None and open_one and row.id == open_one.id
 
-    patch(session, "is_merged", is_merged)
+    patch(state_machine, "is_merged", is_merged)
 
 
 def _letting_payloads_go_before_a_checkpoint_covers_them(patch: Patch) -> None:
     def keep_from(*args: Any, versions_kept: int, **kwargs: Any) -> int:
         return max(0, int(args[2]) - versions_kept)
 
-    patch(versions, "keep_from", keep_from)
+    patch(retention, "keep_from", keep_from)
 
 
 def _letting_payloads_go_as_they_are_merged(patch: Patch) -> None:
@@ -132,15 +133,15 @@ def _letting_payloads_go_as_they_are_merged(patch: Patch) -> None:
 
 
 def _leaving_an_old_checkpoint_before_there_is_a_later_one(patch: Patch) -> None:
-    original = versions.let_go
+    original = retention.let_go
 
     def let_go(index: Any, fragment: int, head: int, **kwargs: Any) -> None:
         original(index, fragment, head, **kwargs)
-        first = versions.keep_from(index, fragment, head, **kwargs)
+        first = retention.keep_from(index, fragment, head, **kwargs)
         if first:
-            index.drop_references(versions._state_owner(fragment, first))
+            index.drop_references(retention._state_owner(fragment, first))
 
-    patch(versions, "let_go", let_go)
+    patch(retention, "let_go", let_go)
 
 
 def _without_the_fsync(patch: Patch) -> None:
@@ -157,7 +158,7 @@ def _without_digests(patch: Patch) -> None:
 
 
 def _waiting_for_payloads_that_are_gone(patch: Patch) -> None:
-    patch(services, "LOST_CODES", frozenset())
+    patch(context, "LOST_CODES", frozenset())
 
 
 def _without_credit_of_uploads(patch: Patch) -> None:
@@ -175,13 +176,13 @@ def _without_credit_of_downloads(patch: Patch) -> None:
 
 
 def _taking_a_receipt_for_acceptance(patch: Patch) -> None:
-    original: Any = offering._receipt
+    original: Any = upload_handlers._receipt
 
     def receipt(*args: Any) -> Any:
         orders = original(*args)
         return [replace(order, message=_accepted(order.message)) for order in orders]
 
-    patch(offering, "_receipt", receipt)
+    patch(upload_handlers, "_receipt", receipt)
 
 
 def _accepted(receipt: Any) -> Accepted:
@@ -197,7 +198,7 @@ def _keeping_states_that_were_replaced(patch: Patch) -> None:
 
 
 def _waiting_for_a_round_where_no_way_leads_to_the_head(patch: Patch) -> None:
-    patch(versions, "has_way", lambda *args: True)
+    patch(retention, "has_way", lambda *args: True)
 
 
 MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {

@@ -12,8 +12,8 @@ from typing import Final, Self
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError
-from isles.proto.fast_values import value
 from isles.proto.messages import BlobRef
+from isles.proto.runtime.dataclass import value
 
 Lane = int
 """One data item of one learner: the place of its digit."""
@@ -69,7 +69,7 @@ def missing(wanted: int, lanes: int) -> list[Lane]:
 
 @value
 class Pair:
-    """An exact vector for `isles.workers.account`."""
+    """An exact vector for `isles.workers.sync.delta`."""
 
     x: int
     lanes: int = 0

@@ -7,8 +7,8 @@ for tensors and is imported by name, so that this package needs no torch.
 from __future__ import annotations
 
 from isles.proto.codec.frame import Encoded, PayloadHeader, bound_bytes, inspect
-from isles.proto.codec.reference import decode, encode, encode_with_stats
-from isles.proto.codec.table import BLOCK_VALUES, CODEC_NAMES
+from isles.proto.codec.numpy_codec import decode, encode, encode_with_stats
+from isles.proto.codec.registry import BLOCK_VALUES, CODEC_NAMES
 
 __all__ = [
     "BLOCK_VALUES",

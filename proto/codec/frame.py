@@ -29,7 +29,7 @@ from typing import Final
 
 import zstandard
 
-from isles.proto.codec.table import (
+from isles.proto.codec.registry import (
     CODECS_BY_ID,
     STEP_CODEC_ID,
     STEP_CODEC_VERSION,

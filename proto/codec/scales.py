@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.frame import SCALE_EXPONENT_MIN, PayloadHeader, refusal
-from isles.proto.codec.table import SCALE_BYTES, STEP_BLOCK_VALUES, STEP_SCALE_BITS, BlockCodec, Codec, StepCodec
+from isles.proto.codec.registry import SCALE_BYTES, STEP_BLOCK_VALUES, STEP_SCALE_BITS, BlockCodec, Codec, StepCodec
 from isles.proto.errors import NonFiniteError, RangeError
 
 MAGNITUDE_MAX: Final = 2.0**127
@@ -117,7 +117,7 @@ def choose_step_scales(codec: StepCodec, peaks: Vector, energies: npt.NDArray[np
 
 
 def choose_sparse_scales(codec: StepCodec, peaks: Vector, means: Vector) -> Vector:
-    """Scales [blocks] where levels are coded as runs: `means`, rounded, of what `isles.proto.codec.sparse` found.
+    """Scales [blocks] where levels are coded as runs: `means`, rounded, of what `isles.proto.codec.numpy_sparse` found.
 
     As above, a value is cut to no less than half, and a scale below the normal singles becomes 0.
     """

@@ -1,6 +1,6 @@
 """The codecs in torch: the same payloads, quantised and packed on the device where the values live.
 
-Payloads equal those of `isles.proto.codec.reference` byte for byte, decoded values bit for bit: scales are chosen on
+Payloads equal those of `isles.proto.codec.numpy_codec` byte for byte, decoded values bit for bit: scales are chosen on
 the host by the same code, and everything else is one correctly rounded operation at a time.
 """
 
@@ -12,12 +12,11 @@ from typing import Final
 import numpy as np
 import torch
 
-from isles.proto.codec import steps
+from isles.proto.codec import numpy_quantise
 from isles.proto.codec.chunks import Fill, fill_nothing, spans
 from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, pack, refusal, unpack
-from isles.proto.codec.reference import CHUNK_BLOCKS, is_zero_magnitude, read_codes
-from isles.proto.codec.scales import check_magnitudes, choose_scales, read_scales
-from isles.proto.codec.table import (
+from isles.proto.codec.numpy_codec import CHUNK_BLOCKS, is_zero_magnitude, read_codes
+from isles.proto.codec.registry import (
     BLOCK_VALUES,
     SCALE_BYTES,
     VALUE_BYTES,
@@ -26,8 +25,9 @@ from isles.proto.codec.table import (
     StepCodec,
     codec_named,
 )
+from isles.proto.codec.scales import check_magnitudes, choose_scales, read_scales
 from isles.proto.codec.torch_chunks import rows
-from isles.proto.codec.torch_steps import decode_steps, encode_steps
+from isles.proto.codec.torch_quantise import decode_steps, encode_steps
 
 DEVICE_CHUNK_BLOCKS: Final = 1 << 15
 """Blocks handled at a time on an accelerator: 16 MiB of values, large enough to hide the launch of a kernel."""
@@ -101,7 +101,7 @@ def decode_parts(payload: Buffer, *, num_values: int) -> Iterator[tuple[int, tor
     header, raw = unpack(payload, num_values=num_values)
     codec = codec_named(header.codec)
     if isinstance(codec, StepCodec) and not codec.has_runs:
-        yield from ((start, torch.from_numpy(part)) for start, part in steps.decode_parts(codec, header, raw))
+        yield from ((start, torch.from_numpy(part)) for start, part in numpy_quantise.decode_parts(codec, header, raw))
     else:
         yield 0, decode(payload, num_values=num_values)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from isles.proto.key_files import read_client_key
+from isles.proto.auth.key_files import read_client_key
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient
 

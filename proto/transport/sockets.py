@@ -11,10 +11,10 @@ from typing import Final
 
 import zmq
 
+from isles.proto.config.timeouts import HEARTBEAT_SECONDS, HEARTBEAT_TIMEOUT_SECONDS
 from isles.proto.messages import Channel
-from isles.proto.timeouts import HEARTBEAT_SECONDS, HEARTBEAT_TIMEOUT_SECONDS
-from isles.proto.transport import backlog
-from isles.proto.transport.exchange import Ready
+from isles.proto.transport import connection_limits
+from isles.proto.transport.connection_monitor import Ready
 from isles.proto.transport.interface import Arrival, Bytes
 
 HEARTBEAT_MILLISECONDS: Final = round(1000 * HEARTBEAT_SECONDS)
@@ -48,9 +48,9 @@ class Sockets(ABC):
     def _open(self, channel: Channel, kind: int) -> zmq.Socket[bytes]:
         socket: zmq.Socket[bytes] = self._context.socket(kind)
         socket.linger = 0
-        socket.setsockopt(zmq.MAXMSGSIZE, backlog.FRAME_BYTES_MAX)
-        socket.setsockopt(zmq.RCVHWM, backlog.RECEIVE_HIGH_WATER)
-        socket.setsockopt(zmq.SNDHWM, backlog.SEND_HIGH_WATER)
+        socket.setsockopt(zmq.MAXMSGSIZE, connection_limits.FRAME_BYTES_MAX)
+        socket.setsockopt(zmq.RCVHWM, connection_limits.RECEIVE_HIGH_WATER)
+        socket.setsockopt(zmq.SNDHWM, connection_limits.SEND_HIGH_WATER)
         socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MILLISECONDS)
         socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MILLISECONDS)
         socket.setsockopt(zmq.HEARTBEAT_TTL, HEARTBEAT_TIMEOUT_MILLISECONDS)
@@ -78,7 +78,9 @@ class Sockets(ABC):
         arrivals: list[Arrival] = []
         for channel, socket in self._channels.items():
             if socket in ready:
-                num_max = backlog.SUBSCRIPTIONS_MAX if channel is Channel.EVENTS else backlog.ARRIVALS_MAX
+                num_max = (
+                    connection_limits.SUBSCRIPTIONS_MAX if channel is Channel.EVENTS else connection_limits.ARRIVALS_MAX
+                )
                 read = (self._read(channel, frames) for frames in self._receive(socket, num_max))
                 arrivals += [arrival for arrival in read if arrival is not None]
         self._attend(ready)
@@ -96,11 +98,13 @@ class Sockets(ABC):
         """Does what is due besides reading messages."""
 
     @staticmethod
-    def _receive(socket: zmq.Socket[bytes], num_max: int = backlog.ARRIVALS_MAX) -> Iterator[list[zmq.Frame]]:
+    def _receive(socket: zmq.Socket[bytes], num_max: int = connection_limits.ARRIVALS_MAX) -> Iterator[list[zmq.Frame]]:
         """What waits on one socket. It is asked first: the exception for an empty one costs as much as a message."""
         num_bytes = 0
         for _ in range(num_max):
-            if num_bytes >= backlog.ARRIVAL_BYTES_MAX or not int(socket.getsockopt(zmq.EVENTS)) & int(zmq.POLLIN):
+            if num_bytes >= connection_limits.ARRIVAL_BYTES_MAX or not int(socket.getsockopt(zmq.EVENTS)) & int(
+                zmq.POLLIN
+            ):
                 return
             try:
                 frames = socket.recv_multipart(zmq.DONTWAIT, copy=False)

@@ -15,15 +15,15 @@ from typing import Final
 
 import zmq
 
+from isles.proto.auth.key_files import KeyWatch
+from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.errors import ConfigError
-from isles.proto.key_files import KeyWatch
-from isles.proto.keys import BrokerKey, ClientKey
 from isles.proto.messages import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, Channel
-from isles.proto.transport import backlog
+from isles.proto.transport import connection_limits
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve import Doors, Monitor, Probe, check_pair, prove_closed, show_key
-from isles.proto.transport.dialling import Dialling
-from isles.proto.transport.exchange import Exchange, Ready
+from isles.proto.transport.connection_monitor import Exchange, Ready
+from isles.proto.transport.curve_auth import Doors, Monitor, Probe, check_pair, prove_closed, show_key
+from isles.proto.transport.handshake import Dialling
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.sockets import Sockets
 
@@ -163,8 +163,8 @@ class ZmqBroker(Sockets):
         keys: BrokerKey | None = None,
         is_allowed: Callable[[str], bool | None] = lambda _public: False,
         chunk_bytes: int = CHUNK_BYTES_MAX,
-        waiting_bytes_max: int = backlog.WAITING_BYTES_MAX,
-        connections_per_key_max: int = backlog.CONNECTIONS_PER_KEY_MAX,
+        waiting_bytes_max: int = connection_limits.WAITING_BYTES_MAX,
+        connections_per_key_max: int = connection_limits.CONNECTIONS_PER_KEY_MAX,
     ) -> None:
         """Binds at once; port 0 takes a free one. With `keys`, only a client whose public key (z85) `is_allowed`
         comes in (None = wait), and that strangers do not is tried out here. A chunk has at most `chunk_bytes` bytes.
@@ -185,12 +185,13 @@ class ZmqBroker(Sockets):
         )
         # A stranger may fill one frame before its handshake fails: no socket takes a longer one than it must.
         self._frame_bytes = {
-            Channel.CONTROL: HEADER_BYTES_MAX + backlog.FRAME_BYTES_SPARE,
-            Channel.BULK: 2 * chunk_bytes + backlog.FRAME_BYTES_SPARE,
-            Channel.EVENTS: backlog.SUBSCRIPTION_BYTES_MAX,
+            Channel.CONTROL: HEADER_BYTES_MAX + connection_limits.FRAME_BYTES_SPARE,
+            Channel.BULK: 2 * chunk_bytes + connection_limits.FRAME_BYTES_SPARE,
+            Channel.EVENTS: connection_limits.SUBSCRIPTION_BYTES_MAX,
         }
         self._bulk_send_high_water = max(
-            backlog.BULK_SEND_HIGH_WATER_MIN, min(backlog.SEND_HIGH_WATER, backlog.BULK_SEND_BYTES_MAX // chunk_bytes)
+            connection_limits.BULK_SEND_HIGH_WATER_MIN,
+            min(connection_limits.SEND_HIGH_WATER, connection_limits.BULK_SEND_BYTES_MAX // chunk_bytes),
         )
         try:
             if keys is not None:
@@ -214,10 +215,10 @@ class ZmqBroker(Sockets):
         if kind == zmq.ROUTER:
             socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         if channel is Channel.CONTROL:
-            socket.setsockopt(zmq.SNDHWM, backlog.CONTROL_SEND_HIGH_WATER)
+            socket.setsockopt(zmq.SNDHWM, connection_limits.CONTROL_SEND_HIGH_WATER)
         if channel is Channel.BULK:
             socket.setsockopt(zmq.SNDHWM, self._bulk_send_high_water)
-        socket.setsockopt(zmq.MAXMSGSIZE, min(backlog.FRAME_BYTES_MAX, self._frame_bytes[channel]))
+        socket.setsockopt(zmq.MAXMSGSIZE, min(connection_limits.FRAME_BYTES_MAX, self._frame_bytes[channel]))
         if self._doors is not None:
             self._doors.guard(socket)
         self._exchange.watch(channel, socket)
@@ -302,7 +303,7 @@ class ZmqBroker(Sockets):
         self._exchange.attend()
         if self._reopened_at is not None:
             self._reopen()
-        elif self._subscribed_bytes > backlog.SUBSCRIBED_BYTES_MAX:
+        elif self._subscribed_bytes > connection_limits.SUBSCRIBED_BYTES_MAX:
             self._renew_events()
 
     def _close_others(self) -> None:

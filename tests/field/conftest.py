@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers import broker
+from isles.brokers import service
 from isles.brokers.settings import BrokerSettings
 from isles.ops.settings import section_models
-from isles.outer import outer
+from isles.outer import service as outer
 from isles.outer.settings import OuterSettings
-from isles.proto.config import Config, Stated, resolve
-from isles.proto.logs import ListLogger
-from isles.workers import evaluator, trainer
+from isles.proto.config.loader import Config, Stated, resolve
+from isles.proto.observability.logs import ListLogger
+from isles.workers.training import evaluator, trainer
 
 
 class StopAfter(threading.Event):
@@ -35,7 +35,7 @@ def address(tmp_path: Path) -> Iterator[str]:
     """Of a broker that has no run yet."""
     stop, settings = threading.Event(), BrokerSettings(store=tmp_path / "store", port=0)
     keywords = {"logger": ListLogger(), "should_stop": stop}
-    thread = threading.Thread(target=broker.serve, args=(settings,), kwargs=keywords)
+    thread = threading.Thread(target=service.serve, args=(settings,), kwargs=keywords)
     thread.start()
     path = settings.store / "address"
     while not path.exists():

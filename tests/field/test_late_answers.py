@@ -7,18 +7,18 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.brokers.stage import Stage
-from isles.brokers.vocabulary import MessageArrived, Send
-from isles.ops.doctor_link import Link
-from isles.ops.watch import StatusWatch
-from isles.proto.clock import ManualClock
-from isles.proto.connection import Connection
+from isles.brokers.core.events import MessageArrived, Send
+from isles.ops.doctor.link import Link
+from isles.ops.monitor.status_poller import StatusWatch
+from isles.proto.client.connection import Connection
+from isles.proto.client.failover import Way
+from isles.proto.client.route import Route
 from isles.proto.errors import UnreachableError
 from isles.proto.messages import AskStatus, Channel, Hello, Hint, Status, pack, unpack
-from isles.proto.route import Route
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
-from isles.proto.ways import Way
-from isles.workers.record import read_run_record
+from isles.workers.comm.run_record import read_run_record
+from support.broker_harness import Stage
 
 HINT = pack(Hint(broker_incarnation="ee" * 8, seq=1, kind="beat"))
 TIMEOUT_SECONDS = 20.0

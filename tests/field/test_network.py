@@ -10,14 +10,12 @@ from typing import Any
 
 import pytest
 
-from isles.ops import main
-from isles.ops.chaos.campaign import CLEAR, LinkShape
 from isles.ops.chaos.proxy import Network
-from isles.proto.clock import ManualClock, SystemClock
-from isles.proto.config import Config
-from isles.proto.connection import Connection
+from isles.ops.chaos.scheduler import CLEAR, LinkShape
+from isles.ops.cli import main
+from isles.proto.client.connection import Connection
+from isles.proto.config.loader import Config
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
-from isles.proto.logs import ListLogger
 from isles.proto.messages import (
     AskHeads,
     BlobRef,
@@ -32,13 +30,15 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.backlog import ARRIVALS_MAX, SEND_HIGH_WATER
+from isles.proto.transport.connection_limits import ARRIVALS_MAX, SEND_HIGH_WATER
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
-from isles.workers.parameters import ask
-from isles.workers.record import say_hello
+from isles.workers.comm.global_parameters import ask
+from isles.workers.comm.run_record import say_hello
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
@@ -49,7 +49,7 @@ HINT = "is it running there, and do"
 
 LISTENERS = {
     "ops/chaos/proxy.py": "the links that stand in for a bad network",
-    "ops/run_folder.py": "looks whether a port is free",
+    "ops/launcher/run_dir.py": "looks whether a port is free",
     "proto/transport/sockets.py": "inproc, by which a thread that waits is woken",
     "proto/transport/zmq_transport.py": "the broker's three sockets",
 }
@@ -58,9 +58,9 @@ LISTENERS = {
 STARTERS = {
     "ops/chaos/compose.py": "asks docker",
     "ops/chaos/targets.py": "thaws what was frozen, should the one who froze it die",
-    "ops/children.py": "everything that `isles up` supervises, with a log of its own",
-    "ops/simulate.py": "asks git which commit this is",
-    "ops/simulation/exploration.py": "seeds side by side",
+    "ops/launcher/child_process.py": "everything that `isles up` supervises, with a log of its own",
+    "ops/cli/simulate.py": "asks git which commit this is",
+    "ops/simulation/seeds.py": "seeds side by side",
 }
 """Whatever may start processes, and why: no training process has a hidden helper."""
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.ops import main
-from isles.proto.config import Config
-from isles.proto.logs import ListLogger
+from isles.ops.cli import main
+from isles.proto.config.loader import Config
+from isles.proto.observability.logs import ListLogger
 from isles.proto.transport.zmq_transport import ZmqClient
 
 NOBODY = "tcp://127.0.0.1:1"

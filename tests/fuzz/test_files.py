@@ -15,26 +15,26 @@ from pydantic import ValidationError
 from safetensors.torch import load_file, save
 
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.sqlite_schema import decode, decode_version, encode, encode_version
-from isles.ops.chaos.options import read_file as read_plan_file
-from isles.proto.agreement import RunRecord, SyncSettings
-from isles.proto.config import FreeSettings, Stated, resolve
-from isles.proto.digests import digest_of
-from isles.proto.errors import MessageError, UsageError
-from isles.proto.ids import ContributionId
-from isles.proto.key_files import (
+from isles.brokers.store.sqlite.schema import decode, decode_version, encode, encode_version
+from isles.ops.cli.chaos_options import read_file as read_plan_file
+from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,
     read_allow_list,
     read_client_key,
     write_allow_list,
     write_client_key,
 )
-from isles.proto.keys import AllowedKey, AllowList, ClientKey
-from isles.proto.logs import ListLogger
+from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey
+from isles.proto.config.loader import FreeSettings, Stated, resolve
+from isles.proto.digests import digest_of
+from isles.proto.errors import MessageError, UsageError
+from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Contribution, Message, Offer, VersionInfo, VersionReply
-from isles.workers.books import FragmentBooks, OpenContribution
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import RunRecord, SyncSettings
 from isles.workers.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, write_checkpoint
+from isles.workers.sync.fragment_state import FragmentBooks, OpenContribution
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Spoiler

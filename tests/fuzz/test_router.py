@@ -9,13 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import GarbageArrived, MessageArrived, ReadChunk, WriteChunk
-from isles.proto.agreement import RunRecord
+from isles.brokers.core.events import GarbageArrived, MessageArrived, ReadChunk, WriteChunk
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
-from isles.proto.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.messages import (
     Accepted,
     BlobRef,
@@ -42,6 +40,8 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run_record import RunRecord
+from support.broker_harness import Member, Stage, blob_of
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Spoiler

@@ -16,12 +16,9 @@ from typing import Any
 import pytest
 import zmq
 
-from isles.brokers.stage import blob_of
 from isles.brokers.store.store import Store
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Answered, Fetched, FetchFailed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
@@ -46,8 +43,11 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient
+from support.broker_harness import blob_of
 
 NUM_FRAGMENTS = 8
 NUM_KILLS = 10
@@ -371,7 +371,7 @@ def test_a_broker_that_is_told_to_stop_ends_cleanly_and_keeps_its_counters(
 
 def test_the_broker_loads_no_tensor_library() -> None:
     program = (
-        "import sys, isles.brokers.broker, isles.brokers.settings, isles.proto.transport.zmq_transport\n"
+        "import sys, isles.brokers.service, isles.brokers.settings, isles.proto.transport.zmq_transport\n"
         "assert not {'torch', 'numpy'} & set(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-P", "-c", program], check=True, timeout=WAIT_SECONDS)

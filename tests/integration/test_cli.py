@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from safetensors.torch import save_file
 
-from isles.ops.main import COMMANDS
-from isles.ops.options import SHORT_FLAGS
+from isles.ops.cli.main import COMMANDS
+from isles.ops.cli.options import SHORT_FLAGS
 from isles.ops.settings import section_models
-from isles.proto.config import flag_name
-from isles.workers.task import load_task
+from isles.proto.config.loader import flag_name
+from isles.workers.tasks.base import load_task
 
 ISLES = Path(sys.executable).with_name("isles")
 CPU_SECONDS_MAX = 0.3
@@ -58,7 +58,7 @@ def test_help_costs_little_cpu_time() -> None:
 
 def test_help_imports_nothing_of_weight() -> None:
     program = (
-        "import sys\nfrom isles.ops.main import run\ncode = run(['--help'])\n"
+        "import sys\nfrom isles.ops.cli.main import run\ncode = run(['--help'])\n"
         "heavy = {'pydantic', 'torch', 'numpy', 'zmq', 'structlog', 'rich', 'msgpack'} & set(sys.modules)\n"
         "assert not heavy, heavy\nsys.exit(code)"
     )
@@ -68,7 +68,7 @@ def test_help_imports_nothing_of_weight() -> None:
 @pytest.mark.parametrize("command", sorted(COMMANDS))
 def test_the_help_of_a_command_needs_no_tensor_library(command: str) -> None:
     program = (
-        f"import sys\nfrom isles.ops.main import run\ncode = run(['{command}', '--help'])\n"
+        f"import sys\nfrom isles.ops.cli.main import run\ncode = run(['{command}', '--help'])\n"
         "heavy = {'torch', 'numpy', 'zmq', 'structlog'} & set(sys.modules)\n"
         "assert not heavy, heavy\nsys.exit(code)"
     )

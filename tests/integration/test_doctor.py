@@ -12,20 +12,20 @@ from typing import Any
 import pytest
 import zmq
 
-from isles.brokers.broker import serve
+from isles.brokers.service import serve
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.stage import blob_of
-from isles.ops import main
-from isles.ops.key_folder import KeyFolder
-from isles.ops.watch import operator_hello
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
-from isles.proto.logs import ListLogger
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli import main
+from isles.ops.monitor.status_poller import operator_hello
+from isles.proto.client.connection import Connection
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, Initialised, Upload, VersionInfo
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient
+from support.broker_harness import blob_of
 
 HOST = "127.0.0.1"
 TIMEOUT = "1"

@@ -12,15 +12,15 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.codec.torch_codec import decode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
-from isles.workers.account import Account
-from isles.workers.description import describe
-from isles.workers.encoding import Encode
-from isles.workers.flat import FlatModel
-from isles.workers.orders import TakeAccount
+from isles.proto.run_record import SyncSettings
+from isles.workers.comm.delta_encoding import Encode
+from isles.workers.sync.delta import Account
+from isles.workers.sync.events import TakeAccount
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "benchmarks" / "hostile_demo.py"

@@ -10,20 +10,20 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.broker import serve
+from isles.brokers.service import serve
 from isles.brokers.settings import BrokerSettings
-from isles.ops.key_folder import KeyFolder
-from isles.ops.main import run as isles
-from isles.proto.client import Answered, Refused, Welcomed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli.main import run as isles
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Refused, Welcomed
+from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, RefusedError, UsageError
-from isles.proto.logs import ListLogger
 from isles.proto.messages import AskHeads, Hello, Role
-from isles.proto.route import Route
+from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
-from isles.workers.claim import IDENTITY_NAME, Claim, claim_given
-from isles.workers.record import asking_for_id
+from isles.workers.comm.run_record import asking_for_id
+from isles.workers.training.identity import IDENTITY_NAME, Claim, claim_given
 
 WAIT_SECONDS = 30.0
 """Bound of every wait here; nothing takes a tenth of it unless it is broken."""

@@ -9,7 +9,7 @@ import pytest
 
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
-from isles.proto.config import resolve
+from isles.proto.config.loader import resolve
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 
 

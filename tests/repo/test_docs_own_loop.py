@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.run_folder import choose_address
+from isles.ops.launcher.run_dir import choose_address
 
-ISLES = [sys.executable, "-P", "-m", "isles.ops.main"]
+ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
 END_SECONDS = 20.0
 RUN_SECONDS = 100.0
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError
-from isles.workers.description import describe
+from isles.workers.tensors.inspection import describe
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/own-model.md"
 

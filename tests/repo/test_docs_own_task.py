@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.workers.task import Task, load_task
+from isles.workers.tasks.base import Task, load_task
 
 
 @pytest.fixture

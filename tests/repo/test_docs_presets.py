@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import get_args
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.run_record import SyncSettings
 
 
 def written_table(page: str) -> list[list[str]]:

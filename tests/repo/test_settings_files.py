@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.settings import section_models
-from isles.proto.config import Stated, resolve, variable_name
+from isles.proto.config.loader import Stated, resolve, variable_name
 from isles.proto.errors import ConfigError
 
 OTHER_TOML_FILES = {"cases.toml", "event_texts.toml", "pyproject.toml"}

@@ -11,14 +11,14 @@ import pytest
 BARE_PROGRAM = """
 import sys
 sys.modules |= dict.fromkeys(["numpy", "safetensors", "torch", "zstandard"])
-from isles.ops.main import run
+from isles.ops.cli.main import run
 sys.exit(run(sys.argv[1:]))
 """
 """As on a machine where only what a broker needs is installed."""
 
 PROGRAM = """
 import sys
-from isles.ops.main import run
+from isles.ops.cli.main import run
 code = run(sys.argv[1:])
 print(*sys.modules, file=sys.stderr, sep="\\n")
 sys.exit(code)

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from isles.ops.simulation.conservation import LawBrokenError, World
 from isles.ops.simulation.mutations import MUTATIONS, OF_DISK_AND_LINKS, without, without_leases
-from isles.proto.agreement import ApplyRule
+from isles.proto.run_record import ApplyRule
+from support.small_simulator import LawBrokenError, World
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 SEEDS_PER_BLOCK = 10
@@ -73,6 +73,6 @@ def test_commits_are_safe_without_leases_which_only_save_work(monkeypatch: pytes
 @pytest.mark.timeout(400)  # what a rule is for may come up in one world of a hundred
 @pytest.mark.parametrize("rule", sorted(MUTATIONS.keys() - OF_DISK_AND_LINKS))
 def test_the_law_breaks_without_a_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.ops.simulation.conservation.TURNS_CALM_MAX", 200)
+    monkeypatch.setattr("support.small_simulator.TURNS_CALM_MAX", 200)
     with without(rule), pytest.raises((LawBrokenError, AssertionError, KeyError)):
         run_seeds((LATE_SEEDS.get(rule, 0), *range(SEEDS_PER_MUTATION)))

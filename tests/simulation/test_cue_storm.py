@@ -13,10 +13,10 @@ from typing import Any, Final, get_args
 
 import pytest
 
-from isles.ops.simulation.timeline import Timeline
-from isles.outer import orders as outer_orders
-from isles.outer.rounds import Rounds
-from isles.proto.agreement import Budget, SyncSettings
+from isles.ops.simulation.event_queue import Timeline
+from isles.outer.rounds import events as outer_orders
+from isles.outer.rounds.state_machine import Rounds
+from isles.proto.config.timeouts import cue_doubt
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -30,9 +30,9 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.presets import QUORUM_MAX, Preset
-from isles.proto.timeouts import cue_doubt
-from isles.workers import orders
-from isles.workers.session import Session
+from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.sync import events
+from isles.workers.sync.state_machine import Session
 
 INCARNATION: Final = "ab" * 8
 STEP_SECONDS: Final = 1.0
@@ -88,7 +88,7 @@ class Fragment:
         self.rows[learner] = Row(id=contribution.id, state="pending")
         for other, session in self.world.learners.items():
             if other != learner:
-                self.world.later(MESSAGE_SECONDS, session.handle, orders.Cued(self.number, self.head.version), 0.0)
+                self.world.later(MESSAGE_SECONDS, session.handle, events.Cued(self.number, self.head.version), 0.0)
         self.tell(outer_orders.Hinted())
 
     def commit(self, plan: outer_orders.Plan) -> None:
@@ -106,7 +106,7 @@ class Fragment:
 
     def publish(self, learner: str, version: int) -> None:
         self.world.learners[learner].handle(
-            orders.VersionArrived(self.number, version, self.rows.get(learner)), self.world.timeline.now
+            events.VersionArrived(self.number, version, self.rows.get(learner)), self.world.timeline.now
         )
 
 
@@ -120,10 +120,10 @@ class World:
         self.learners = {name: Session(self.sync, name, INCARNATION) for name in NAMES}
         self.fragments = [Fragment(number, self) for number in range(self.sync.num_fragments)]
         for session in self.learners.values():
-            session.handle(orders.Welcomed([Head(fragment=one.number, version=0) for one in self.fragments], []), 0.0)
+            session.handle(events.Welcomed([Head(fragment=one.number, version=0) for one in self.fragments], []), 0.0)
             for one in self.fragments:
-                session.handle(orders.VersionArrived(one.number, 0, None), 0.0)
-            session.handle(orders.Boundary(), 0.0)
+                session.handle(events.VersionArrived(one.number, 0, None), 0.0)
+            session.handle(events.Boundary(), 0.0)
             seconds = STEP_SECONDS * chance.uniform(1 - SPREAD, 1 + SPREAD)
             self.later(chance.random() * seconds, self.step, session, seconds)
         for one in self.fragments:
@@ -134,9 +134,9 @@ class World:
 
     def step(self, session: Session, seconds: float) -> None:
         self.later(seconds, self.step, session, seconds)
-        for order in session.handle(orders.StepTaken(10, seconds), self.timeline.now):
-            if isinstance(order, orders.TakeAccount):
-                session.handle(orders.PayloadEncoded(order.id), self.timeline.now)
+        for order in session.handle(events.StepTaken(10, seconds), self.timeline.now):
+            if isinstance(order, events.TakeAccount):
+                session.handle(events.PayloadEncoded(order.id), self.timeline.now)
                 self.later(TRANSFER_SECONDS, self.fragments[order.fragment].take, contribution_of(order))
 
     def run(self) -> tuple[float, float]:
@@ -162,7 +162,7 @@ INFOS: Final = tuple(
 )
 
 
-def contribution_of(order: orders.TakeAccount) -> Contribution:
+def contribution_of(order: events.TakeAccount) -> Contribution:
     name: ContributionId = order.id
     return Contribution(
         id=name,

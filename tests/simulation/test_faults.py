@@ -14,12 +14,12 @@ from collections.abc import Iterable
 
 import pytest
 
-from isles.ops.main import run
-from isles.ops.simulate import code_version
-from isles.ops.simulation.exploration import run_seed
-from isles.ops.simulation.fault_world import FaultWorld, Report
+from isles.ops.cli.main import run
+from isles.ops.cli.simulate import code_version
 from isles.ops.simulation.faults import BLOWS, DELIVERIES_MIN, FAULTS_MIN, KINDS, TRAITS, VERSIONS_MIN, WEATHERS, Faults
 from isles.ops.simulation.mutations import MUTATIONS
+from isles.ops.simulation.seeds import run_seed
+from isles.ops.simulation.simulator import FaultWorld, Report
 
 SEEDS_PER_BLOCK = 5
 BLOCKS = 8
@@ -83,7 +83,7 @@ def test_thousands_of_runs_lose_nothing(block: int) -> None:
 
 
 def test_a_seed_makes_the_same_history_in_every_process() -> None:
-    command = [sys.executable, "-P", "-c", "from isles.ops.simulation.exploration import run_seed as r; print(r(5))"]
+    command = [sys.executable, "-P", "-c", "from isles.ops.simulation.seeds import run_seed as r; print(r(5))"]
     printed = {
         subprocess.run(
             command,
@@ -103,7 +103,7 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
     said = capsys.readouterr().out
     assert f"seed 0 of {code_version()} fails" in said
     [words] = re.findall("replay it with: isles (.*)", said)
-    code = f"import sys; from isles.ops.main import run; sys.exit(run({words.split()}))"
+    code = f"import sys; from isles.ops.cli.main import run; sys.exit(run({words.split()}))"
     command = [sys.executable, "-P", "-c", code]
     replayed = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert replayed.returncode == 1

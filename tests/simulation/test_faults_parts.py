@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.stage import blob_of
 from isles.brokers.store.blobs import FolderBlobs, MissingBlobError
 from isles.ops.simulation.disk import FOLDER, ROTS, PowerLostError, SimulatedFiles
-from isles.ops.simulation.laws import CreditBook
+from isles.ops.simulation.invariants import CreditBook
 from isles.ops.simulation.network import Episode, Network
 from isles.ops.simulation.values import Pair, counted, is_once_each, lane_of, missing, once
 from isles.proto.errors import PayloadError
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Grant
+from support.broker_harness import blob_of
 
 DATA = b"Hello World"
 BLOB = blob_of(DATA)

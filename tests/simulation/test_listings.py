@@ -7,11 +7,10 @@ from collections.abc import Collection
 
 import pytest
 
-from isles.brokers.membership import Membership
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
-from isles.outer import orders
-from isles.outer.rounds import Rounds
-from isles.proto.agreement import Budget, SyncSettings
+from isles.brokers.core.membership import Membership
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
+from isles.outer.rounds import events
+from isles.outer.rounds.state_machine import Rounds
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -25,6 +24,7 @@ from isles.proto.messages import (
     Recipe,
     VersionInfo,
 )
+from isles.proto.run_record import Budget, SyncSettings
 
 INCARNATION = "ab" * 8
 UNIX = 1_700_000_000.0
@@ -78,14 +78,14 @@ def head(names: Collection[str]) -> VersionInfo:
     return VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, recipe=recipe)
 
 
-def decisions(rounds: Rounds, listing: Listing, now: float) -> list[orders.Instruction]:
+def decisions(rounds: Rounds, listing: Listing, now: float) -> list[events.Instruction]:
     """All that an outer does about a listing until it merges or has nothing to wait for."""
-    out = rounds.handle(orders.LeaseGranted(1), now)
-    out += rounds.handle(orders.Listed(listing), now)
+    out = rounds.handle(events.LeaseGranted(1), now)
+    out += rounds.handle(events.Listed(listing), now)
     for pending in listing.pending:
-        out += rounds.handle(orders.PayloadScreened(pending.id, norm=1.0), now)
+        out += rounds.handle(events.PayloadScreened(pending.id, norm=1.0), now)
     for tenth in range(30):
-        out += rounds.handle(orders.TimerFired(), now + tenth / 10)
+        out += rounds.handle(events.TimerFired(), now + tenth / 10)
     return out
 
 
@@ -111,6 +111,6 @@ def test_an_outer_decides_the_same_as_if_it_were_told_of_everybody(first_seed: i
             )
             assert short == whole, f"seed {seed}"
             num_left_out += len(everybody) - len(told)
-            num_merged += any(isinstance(order, orders.Merge) for order in whole)
+            num_merged += any(isinstance(order, events.Merge) for order in whole)
     assert num_left_out > 100
     assert num_merged > 100

@@ -9,22 +9,22 @@ from typing import Any
 
 import pytest
 
-from isles.brokers import vocabulary as broker
-from isles.brokers.stage import blob_of
+from isles.brokers.core import events as broker
 from isles.brokers.store.blobs import FolderBlobs
-from isles.ops.simulation.circumstances import Circumstances
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, SimulatedFiles
-from isles.ops.simulation.fault_world import RELAY_BLOWS as STRIKES
-from isles.ops.simulation.fault_world import FaultWorld
+from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import RELAY_BLOWS
-from isles.ops.simulation.laws import CreditBook
+from isles.ops.simulation.invariants import CreditBook
 from isles.ops.simulation.network import LAN, Network
-from isles.ops.simulation.processes import Clock, Process
-from isles.ops.simulation.relaying import SITES, Relaying
-from isles.ops.simulation.timeline import Timeline
-from isles.proto.client import Send
+from isles.ops.simulation.nodes.process import Clock, Process
+from isles.ops.simulation.relay_scenario import SITES, Relaying
+from isles.ops.simulation.scenario import Circumstances
+from isles.ops.simulation.simulator import RELAY_BLOWS as STRIKES
+from isles.ops.simulation.simulator import FaultWorld
+from isles.proto.client.protocol import Send
 from isles.proto.messages import Channel, Done, Hint, Message
+from support.broker_harness import blob_of
 
 WITH_RELAYS_IN_TWO_REGIONS = 20
 WITH_A_WAY_HOME = 45

@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim import AdamW, Optimizer
 
-from isles.proto.agreement import Scalar
 from isles.proto.errors import ConfigError
+from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.schedule import LearningRateSchedule
-from isles.workers.task import Batches, TaskSettings
+from isles.workers.tasks.base import Batches, TaskSettings
 from isles.workers.tasks.sharing import recorded
+from isles.workers.training.lr_schedule import LearningRateSchedule
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData

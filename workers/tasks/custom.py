@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Subset, default_collate
 
-from isles.proto.agreement import Scalar
 from isles.proto.errors import UsageError
+from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.schedule import LearningRateSchedule
-from isles.workers.task import Batches, defines, parse_settings
+from isles.workers.tasks.base import Batches, defines, parse_settings
 from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
+from isles.workers.training.lr_schedule import LearningRateSchedule
 
 HELD_OUT_FRACTION: Final = 0.05
 TRAINING_SETTINGS: Final = (ALWAYS_RECORDED - GPT_ONLY - {"context"}) | {"private_data"}

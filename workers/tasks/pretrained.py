@@ -15,14 +15,14 @@ from PIL import Image, ImageOps
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.proto.agreement import Scalar
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.run_record import Scalar
 from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
 from isles.workers.data.dataset import PreparedData, load_images, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.lora import add_lora
 from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.task import TaskSettings, parse_settings
+from isles.workers.tasks.base import TaskSettings, parse_settings
 from isles.workers.tasks.configured import Batch, DataTask, TextTask
 from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
 

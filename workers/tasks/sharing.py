@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from isles.proto.agreement import Scalar
 from isles.proto.errors import ConfigError, RefusedError
-from isles.workers.task import TaskSettings
+from isles.proto.run_record import Scalar
+from isles.workers.tasks.base import TaskSettings
 
 HUB_PREFIX: Final = "hf://"
 SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}

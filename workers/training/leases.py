@@ -6,8 +6,8 @@ import math
 import zlib
 from typing import Final
 
-from isles.proto.clock import Clock
 from isles.proto.messages import COUNT_MAX
+from isles.proto.runtime.clock import Clock
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from isles.proto.agreement import Budget, SyncSettings
-from isles.proto.config import Config, RunSettings
+from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ConfigError
-from isles.workers.record import task_name
+from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.comm.run_record import task_name
 from isles.workers.settings import WorkerSettings
-from isles.workers.task import PRETRAINED, Task
+from isles.workers.tasks.base import PRETRAINED, Task
 
 ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""

@@ -14,9 +14,9 @@ from safetensors.torch import save_file
 from torch import nn
 
 from isles.proto.errors import UsageError
-from isles.proto.whole_files import replacing
-from isles.workers.parameters import GlobalParameters
-from isles.workers.task import METADATA_KEY
+from isles.proto.runtime.atomic_files import replacing
+from isles.workers.comm.global_parameters import GlobalParameters
+from isles.workers.tasks.base import METADATA_KEY
 
 LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.workers.settings import Precision, WorkerSettings
-from isles.workers.task import Batches, Task
+from isles.workers.tasks.base import Batches, Task
 
 AUTOCAST_DTYPES: Final = {"bf16": torch.bfloat16, "fp16": torch.float16}
 

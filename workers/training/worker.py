@@ -14,16 +14,12 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import SystemClock
-from isles.proto.config import Config, RunSettings
+from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
-from isles.proto.logs import Logger
-from isles.workers.claim import Claim, Identity, claim_given, claim_learner
-from isles.workers.data.sampler import ExampleSampler
-from isles.workers.device import choose_device, log_device
-from isles.workers.learner import Learner
-from isles.workers.record import (
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
+from isles.workers.comm.run_record import (
     asking_for_id,
     data_messages,
     make_task,
@@ -33,12 +29,16 @@ from isles.workers.record import (
     statements,
     task_name,
 )
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
-from isles.workers.task import Batches, Task
-from isles.workers.trainer import Trainer
+from isles.workers.tasks.base import Batches, Task
+from isles.workers.tensors.device import choose_device, log_device
+from isles.workers.training.identity import Claim, Identity, claim_given, claim_learner
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.run_plan import plan_budget, plan_sync
 from isles.workers.training.step import choose_precision
+from isles.workers.training.trainer import Trainer
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:

@@ -18,13 +18,14 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
-from isles.proto.client import Client
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Client
+from isles.proto.client.route import Route
 from isles.proto.errors import IslesError
 from isles.proto.messages import Welcome
-from isles.proto.route import Route
 from isles.proto.transport.zmq_transport import ZmqClient
-from isles.workers import claim, record
+from isles.workers.comm import run_record
+from isles.workers.training import identity
 
 WAIT_SECONDS = 60.0
 
@@ -61,7 +62,7 @@ def die_at(point: str) -> None:
 
     match point:
         case "before it has asked":
-            record.say_hello = die
+            run_record.say_hello = die
         case "when it has asked":
             ZmqClient.send = then_die(ZmqClient.send)  # type: ignore[method-assign]
         case "when it is answered":
@@ -79,13 +80,13 @@ def die_at(point: str) -> None:
 def work(address: str, key: str, folder: str, point: str) -> None:
     die_at(point)
 
-    def ask(incarnation: str) -> AbstractContextManager[claim.Identity]:
-        return record.asking_for_id(
+    def ask(incarnation: str) -> AbstractContextManager[identity.Identity]:
+        return run_record.asking_for_id(
             Route(address, Path(key)), "local", WAIT_SECONDS, incarnation=incarnation, should_stop=lambda: False
         )
 
     try:
-        with claim.claim_given(Path(folder), ask) as claimed:
+        with identity.claim_given(Path(folder), ask) as claimed:
             say(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
             signal.pause()
     except IslesError as error:

@@ -15,11 +15,11 @@ from typing import IO, Any, Final
 
 import pytest
 
-from isles.ops.key_folder import KeyFolder
-from isles.proto.client import Answered, Refused, Welcomed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection, News
+from isles.ops.admin.key_dir import KeyFolder
+from isles.proto.client.connection import Connection, News
+from isles.proto.client.protocol import Answered, Refused, Welcomed
 from isles.proto.messages import AskStatus, Hello, Message, Role, Status, Welcome
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 
 WAIT_SECONDS: Final = 90.0

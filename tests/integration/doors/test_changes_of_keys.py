@@ -12,21 +12,21 @@ import pytest
 import torch
 from torch import nn
 
-from isles.brokers.stage import blob_of
-from isles.ops.main import run as isles
-from isles.outer.outer import Outer
+from isles.ops.cli.main import run as isles
+from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
-from isles.proto.agreement import Budget, SyncSettings
-from isles.proto.client import Answered, Refused
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
+from isles.proto.auth.key_files import read_client_key
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Refused
 from isles.proto.errors import RefusedError
-from isles.proto.key_files import read_client_key
-from isles.proto.logs import ListLogger, SilentLogger
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message, Stored, Upload, pack
+from isles.proto.observability.logs import ListLogger, SilentLogger
+from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport import zmq_transport
 from isles.proto.transport.dial import dial
 from isles.workers import Learner
+from support.broker_harness import blob_of
 
 if TYPE_CHECKING:
     from tests.integration.doors.conftest import House

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from isles.ops.settings import section_models
-from isles.proto.config import Stated, resolve
+from isles.proto.config.loader import Stated, resolve
 from isles.proto.errors import RefusedError
-from isles.proto.logs import SilentLogger
-from isles.workers.claim import IDENTITY_NAME
+from isles.proto.observability.logs import SilentLogger
+from isles.workers.training.identity import IDENTITY_NAME
 from isles.workers.training.worker import serve
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import zmq
 
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
-from isles.proto.key_files import read_client_key
+from isles.proto.auth.key_files import read_client_key
+from isles.proto.client.connection import Connection
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message, pack
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve import show_key
+from isles.proto.transport.curve_auth import show_key
 from isles.proto.transport.zmq_transport import ZmqClient
 
 if TYPE_CHECKING:

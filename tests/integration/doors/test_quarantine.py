@@ -10,13 +10,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.ops.main import run as isles
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Answered, Refused
+from isles.ops.cli.main import run as isles
+from isles.proto.client.protocol import Answered, Refused
 from isles.proto.codec import encode
 from isles.proto.codec.frame import pack
-from isles.proto.codec.table import codec_named
+from isles.proto.codec.registry import codec_named
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
@@ -34,6 +32,8 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from support.broker_harness import blob_of
 
 if TYPE_CHECKING:
     from tests.integration.doors.conftest import House

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.campaign import CLEAR, LinkShape
 from isles.ops.chaos.proxy import Network
-from isles.proto import ways
-from isles.proto.client import Refused, Welcomed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection, News
+from isles.ops.chaos.scheduler import CLEAR, LinkShape
+from isles.proto.auth.key_files import read_client_key, write_client_key
+from isles.proto.client import failover
+from isles.proto.client.connection import Connection, News
+from isles.proto.client.protocol import Refused, Welcomed
+from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError
-from isles.proto.key_files import read_client_key, write_client_key
 from isles.proto.messages import AskHeads, Heads, Hello, Progress
-from isles.proto.route import Route
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 
 WAIT_SECONDS = 90.0
@@ -87,7 +87,7 @@ class Worker:
 def test_a_relay_that_is_gone_is_replaced_by_the_home_broker_and_comes_back(
     house: House, link: Network, key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ways, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(failover, "LOOK_SECONDS", 2.0)
     relay = str(link.addresses["relay"])
     with closing(Worker(Route(house.address, key, relay, RELAY_TIMEOUT_SECONDS))) as worker:
         session = worker.enter()

@@ -14,15 +14,12 @@ import pytest
 import torch
 from torch import nn
 
-from isles.brokers.broker import Broker
+from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
-from isles.outer.outer import Outer
+from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
-from isles.proto.logs import SilentLogger
+from isles.proto.client.connection import Connection
 from isles.proto.messages import (
     AskHistory,
     AskStatus,
@@ -39,9 +36,12 @@ from isles.proto.messages import (
     Settle,
     Status,
 )
+from isles.proto.observability.logs import SilentLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
-from isles.workers.parameters import GlobalParameters, ParameterFetcher
+from isles.workers.comm.global_parameters import GlobalParameters, ParameterFetcher
 
 WAIT_SECONDS = 30.0
 """Bound of every wait here; nothing takes a hundredth of it unless it is broken."""

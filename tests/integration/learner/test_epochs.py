@@ -8,17 +8,17 @@ from threading import Barrier
 import pytest
 import torch
 
-from isles.proto.agreement import Budget
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
-from isles.proto.logs import SilentLogger
+from isles.proto.client.connection import Connection
 from isles.proto.messages import Progress, Shards
-from isles.workers import courier
+from isles.proto.observability.logs import SilentLogger
+from isles.proto.run_record import Budget
+from isles.proto.runtime.clock import SystemClock
+from isles.workers.comm import thread
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import ShardPlan, ShardReader
-from isles.workers.schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
-from isles.workers.trainer import Trainer
+from isles.workers.training.lr_schedule import LearningRateSchedule
+from isles.workers.training.trainer import Trainer
 
 WAIT_SECONDS = 60
 
@@ -136,7 +136,7 @@ def test_the_lost_work_of_a_dead_worker_is_replaced(make_world):
 
 
 def test_a_disconnected_worker_goes_on(make_world, monkeypatch):
-    monkeypatch.setattr(courier, "LOST_SECONDS", 0.3)
+    monkeypatch.setattr(thread, "LOST_SECONDS", 0.3)
     world = make_world()
     worker = Worker(world, "a", 40)
     events = {4: world.kill_broker, 28: world.start_broker}

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.agreement import Budget
 from isles.proto.errors import ManifestError, ManifestMismatchError
-from isles.proto.logs import ListLogger
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget
 
 
 class Everything(nn.Module):

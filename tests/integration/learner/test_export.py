@@ -14,14 +14,14 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import nn
 
-from isles.ops import export
-from isles.ops.export import broker_of, fetch_parameters, read_description, write_parameters
-from isles.ops.reach import Reach
-from isles.ops.run_folder import RunFolder
-from isles.ops.watch import operator_hello
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
+from isles.ops.cli import export
+from isles.ops.cli.export import broker_of, fetch_parameters, read_description, write_parameters
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.monitor.client import Reach
+from isles.ops.monitor.status_poller import operator_hello
+from isles.proto.client.connection import Connection
 from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.runtime.clock import SystemClock
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.agreement import Budget, SyncSettings
 from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedError, UnreachableError
-from isles.workers import joining
+from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.comm import join
 
 
 def test_a_fresh_learner_never_overwrites_an_existing_run(world: Any) -> None:
@@ -117,7 +117,7 @@ def test_a_learner_whose_first_version_came_too_late_and_that_is_refused_is_not_
         first.learner.start()
         return ""
 
-    monkeypatch.setattr(joining, "offer_first_version", come_too_late)
+    monkeypatch.setattr(join, "offer_first_version", come_too_late)
     with pytest.raises(RefusedError, match=r"sync\.interval_steps"):
         world.make("us-1", stated={"sync.interval_steps": 99}).learner.start()
     assert {learner.learner: learner.is_live for learner in world.status().learners} == {"us-0": True, "us-1": False}

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.workers import courier, joining
+from isles.workers.comm import join
+from isles.workers.comm import thread as courier
 
 
 @pytest.fixture
@@ -15,7 +16,7 @@ def deaf_world(world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Nobody hears a hint, not the first ones after subscribing and no later one; all who look again do so soon."""
     world.transport.publish = lambda header: None
     monkeypatch.setattr(courier, "REFRESH_SECONDS", 0.1)
-    monkeypatch.setattr(joining, "LOOK_AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(join, "LOOK_AGAIN_SECONDS", 0.1)
     return world
 
 

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.proto.logs import ListLogger
 from isles.proto.manifest import Manifest, Role
 from isles.proto.messages import AskHistory, History, Recipe
-from isles.workers.parameters import GlobalParameters
+from isles.proto.observability.logs import ListLogger
+from isles.workers.comm.global_parameters import GlobalParameters
 
 NUM_STEPS = 3
 MOMENTUM, RATE = 0.5, 0.7

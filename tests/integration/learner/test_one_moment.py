@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from isles.proto.agreement import Budget
 from isles.proto.errors import RefusedError
-from isles.proto.logs import ListLogger
-from isles.workers.schedule import LearningRateSchedule
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget
+from isles.workers.training.lr_schedule import LearningRateSchedule
 
 SHARD = 3
 PATIENCE_SECONDS = 30.0

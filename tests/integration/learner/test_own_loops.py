@@ -18,8 +18,8 @@ from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageErr
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
 from isles.workers import Learner
-from isles.workers.copies import Copies
-from isles.workers.courier import Courier
+from isles.workers.comm.thread import Courier
+from isles.workers.tensors.snapshots import Copies
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from isles.proto.errors import ConfigError
-from isles.proto.logs import ListLogger
+from isles.proto.observability.logs import ListLogger
 
 
 def test_a_restarted_learner_goes_on_where_its_checkpoint_left_it(world: Any, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from isles.proto.agreement import Budget
+from isles.proto.run_record import Budget
 from isles.workers.learner import Learner
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/own-loop.md"

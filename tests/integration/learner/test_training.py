@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.agreement import Budget
 from isles.proto.errors import FencedError, UsageError
-from isles.proto.logs import ListLogger
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget
 
 
 def test_a_learner_trains_hands_in_everything_and_leaves(world: Any) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from isles.proto.client import Refused
+from isles.proto.client.protocol import Refused
 from isles.proto.errors import RefusedError
 from isles.workers.checkpoint import origin_of
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.agreement import Budget
+from isles.proto.run_record import Budget
 
 
 class WithUnusedHead(nn.Module):

@@ -11,21 +11,18 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from isles.brokers.broker import Broker
+from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.disk import InlineDisk
+from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
-from isles.outer.outer import Outer
+from isles.outer.merge.compute import produce
+from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
-from isles.outer.workshop import produce
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Answered, Fetched, FetchFailed, Welcomed
-from isles.proto.clock import ManualClock
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Welcomed
 from isles.proto.codec import encode
-from isles.proto.connection import Connection
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
-from isles.proto.logs import ListLogger
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHeads,
@@ -44,6 +41,9 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 
 Vector = npt.NDArray[np.float32]

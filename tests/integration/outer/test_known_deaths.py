@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.messages import Done, Leave
+from isles.proto.run_record import SyncSettings
 
 LIST_SECONDS = 2.0
 """The outer's default: longest time between two looks at who is there."""

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.optimizer import FragmentState, make_version, parameters_digest
+from isles.outer.optim.nesterov import FragmentState, make_version, parameters_digest
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
-from isles.proto.codec.table import codec_named
+from isles.proto.codec.registry import codec_named
 
 
 def not_finite(num_values: int) -> bytes:

@@ -11,14 +11,14 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from isles.outer.orders import Merge, Plan
-from isles.outer.outer import Outer
-from isles.outer.replay import Replay, find_stretch
-from isles.proto.agreement import SyncSettings
+from isles.outer.rounds.events import Merge, Plan
+from isles.outer.service import Outer
+from isles.outer.state.replay import Replay, find_stretch
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
-from isles.proto.codec.table import codec_named
+from isles.proto.codec.registry import codec_named
 from isles.proto.messages import COUNT_MAX, AskHistory, BlobRef, History, Message, Progress, VersionInfo
+from isles.proto.run_record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from isles.outer.optimizer import FragmentState, make_version
-from isles.proto.clock import ManualClock
+from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.proto.codec import decode, encode
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, BlobRef, Commit, Committed, List, Listing, Status
+from isles.proto.runtime.clock import ManualClock
 
 
 def merged(learner: Any) -> bool:

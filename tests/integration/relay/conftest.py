@@ -14,16 +14,14 @@ from typing import IO, Any, Final
 
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.ops.chaos.campaign import CLEAR, LinkShape
+from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.chaos.proxy import Network
-from isles.ops.key_folder import KeyFolder
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Answered, Fetched, FetchFailed
-from isles.proto.clock import SystemClock
-from isles.proto.connection import News
+from isles.ops.chaos.scheduler import CLEAR, LinkShape
+from isles.proto.auth.key_files import client_file
+from isles.proto.client.connection import News
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed
+from isles.proto.client.route import Route
 from isles.proto.ids import ContributionId
-from isles.proto.key_files import client_file
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskStatus,
@@ -46,8 +44,10 @@ from isles.proto.messages import (
     VersionInfo,
     Welcome,
 )
-from isles.proto.route import Route
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
+from support.broker_harness import blob_of
 
 WAIT_SECONDS: Final = 90.0
 """Bound of every wait here; nothing takes a tenth of it unless it is broken."""

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.ops import main
-from isles.proto.key_files import client_file
+from isles.ops.cli import main
+from isles.proto.auth.key_files import client_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 

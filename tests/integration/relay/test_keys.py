@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.proto.client import Refused
+from isles.proto.client.protocol import Refused
 from isles.proto.messages import Accepted, Offer, pack, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]

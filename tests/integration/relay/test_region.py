@@ -11,8 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.proto.client import Answered
+from isles.proto.client.protocol import Answered
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -22,6 +21,7 @@ from isles.proto.messages import (
     Status,
     VersionReply,
 )
+from support.broker_harness import blob_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 PAYLOAD_BYTES: Final = 4 << 20

@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
+from isles.brokers.core.limits import RoutingSettings
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
@@ -28,6 +26,8 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from support.broker_harness import Member, Stage, blob_of
 
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)
 

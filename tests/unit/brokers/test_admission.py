@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.proto.agreement import RunRecord
-from isles.proto.client import Client, Refused
+from isles.proto.client.protocol import Client, Refused
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -35,6 +33,8 @@ from isles.proto.messages import (
     VersionReply,
     Welcome,
 )
+from isles.proto.run_record import RunRecord
+from support.broker_harness import Member, Stage, blob_of
 
 Initialise = Callable[[Member], Initialised]
 

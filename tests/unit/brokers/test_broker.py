@@ -10,18 +10,14 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.broker import Broker, _write_address
+from isles.brokers.service import Broker, _write_address
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.stage import blob_of
-from isles.brokers.store.disk import InlineDisk
+from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
-from isles.proto.agreement import RunRecord
-from isles.proto.client import Answered, Fetched, Refused
-from isles.proto.clock import ManualClock, SystemClock
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Fetched, Refused
 from isles.proto.errors import StoreError, StoreFullError
 from isles.proto.ids import ContributionId
-from isles.proto.logs import ListLogger
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -52,7 +48,11 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import RunRecord
+from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.memory import MemoryBroker
+from support.broker_harness import blob_of
 
 
 class House:
@@ -198,7 +198,7 @@ def test_an_address_that_finds_no_room_is_one_sentence(tmp_path: Path, monkeypat
     def refuse(*_: object, **__: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("isles.brokers.broker.write_whole", refuse)
+    monkeypatch.setattr("isles.brokers.service.write_whole", refuse)
     with pytest.raises(StoreFullError, match="is full"):
         _write_address(tmp_path / "address", "tcp://127.0.0.1:7700")
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.stage import Member, Stage, blob_of
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -32,6 +31,7 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Make = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]

@@ -8,10 +8,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from isles.brokers.stage import Member, Stage
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.sqlite_index import SqliteIndex
+from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.messages import AskHistory, History, Report
+from support.broker_harness import Member, Stage
 
 Read = Callable[[SqliteIndex], Any]
 

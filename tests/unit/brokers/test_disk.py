@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
-from isles.brokers.store.disk import DiskThreads, InlineDisk
-from isles.brokers.vocabulary import (
+from isles.brokers.core.events import (
     AbandonUpload,
     ChunkRead,
     ChunkWritten,
@@ -24,7 +21,10 @@ from isles.brokers.vocabulary import (
     UploadFailed,
     WriteChunk,
 )
+from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
+from isles.brokers.store.io_pool import DiskThreads, InlineDisk
 from isles.proto.errors import StoreError
+from support.broker_harness import blob_of
 
 DATA = bytes(range(256)) * 64
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.store.files import SYNC_AHEAD_BYTES, DiskFiles
+from isles.brokers.store.local.files import SYNC_AHEAD_BYTES, DiskFiles
 
 PIECE = bytes(SYNC_AHEAD_BYTES // 4)
 PATIENCE_SECONDS = 20.0

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers import reading, versions
-from isles.brokers.stage import Member, Stage
+from isles.brokers.core import retention
+from isles.brokers.handlers import queries
 from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import (
     COUNT_MAX,
@@ -26,6 +26,7 @@ from isles.proto.messages import (
     VersionReply,
     pack,
 )
+from support.broker_harness import Member, Stage
 
 Advance = Callable[[int, int], None]
 
@@ -49,7 +50,7 @@ def test_a_long_history_comes_in_parts_that_fit_a_header(
     whole = outer.ask(AskHistory(fragment=0, first=1))
     assert isinstance(whole, History)
     assert len(whole.versions) == 6
-    monkeypatch.setattr(reading, "HISTORY_BYTES_MAX", len(pack(whole)) // 2)
+    monkeypatch.setattr(queries, "HISTORY_BYTES_MAX", len(pack(whole)) // 2)
     found: list[int] = []
     while len(found) < 6:
         part = outer.ask(AskHistory(fragment=0, first=len(found) + 1))
@@ -58,7 +59,7 @@ def test_a_long_history_comes_in_parts_that_fit_a_header(
         assert len(pack(part)) < len(pack(whole)) * 0.6
         found += [info.version for info in part.versions]
     assert found == [1, 2, 3, 4, 5, 6]
-    monkeypatch.setattr(reading, "HISTORY_BYTES_MAX", 1)
+    monkeypatch.setattr(queries, "HISTORY_BYTES_MAX", 1)
     one = outer.ask(AskHistory(fragment=0, first=3))
     assert isinstance(one, History)
     assert [info.version for info in one.versions] == [3], "never none, or the asker would ask for ever"
@@ -96,5 +97,5 @@ def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() ->
     longest = len(
         pack(History(versions=(VersionInfo(fragment=0, version=1, parameters_digest="5e" * 32, recipe=recipe),)))
     )
-    assert longest + reading.HISTORY_BYTES_MAX < HEADER_BYTES_MAX
-    assert versions.UPDATES_MAX <= 4096, "as many as a VERSION reply may have"
+    assert longest + queries.HISTORY_BYTES_MAX < HEADER_BYTES_MAX
+    assert retention.UPDATES_MAX <= 4096, "as many as a VERSION reply may have"

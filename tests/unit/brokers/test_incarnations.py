@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 
 OLD, NEW = "aa" * 8, "bb" * 8
 

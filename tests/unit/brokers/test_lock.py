@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.store.lock import StoreLock
+from isles.brokers.store.local.lock import StoreLock
 from isles.proto.errors import StoreError, StoreLockedError
 
 

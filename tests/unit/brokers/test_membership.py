@@ -6,9 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.membership import Membership
-from isles.brokers.stage import Member, Stage
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
+from isles.brokers.core.membership import Membership
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.messages import (
     COUNT_MAX,
     Alive,
@@ -21,6 +20,7 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
+from support.broker_harness import Member, Stage
 
 Make = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]

@@ -10,7 +10,7 @@ import pytest
 
 CHUNKS = """
 import resource
-from isles.brokers.memory import keep_freed_memory
+from isles.brokers.allocator import keep_freed_memory
 keep_freed_memory()
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers import retained
-from isles.brokers.stage import Member, Stage, blob_of
+from isles.brokers.core import ledger
 from isles.proto.messages import (
     AskVersion,
     Commit,
@@ -28,6 +27,7 @@ from isles.proto.messages import (
     Upload,
     VersionReply,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Make = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]
@@ -151,7 +151,7 @@ def test_a_repeated_settle_changes_nothing(stage: Stage, outer: Member, offered:
     settle = Settle(fragment=0, epoch=1, rejections=(Rejection(id=offered(0).id, reason="too large"),))
     assert isinstance(outer.ask(settle), Settled)
     assert isinstance(outer.ask(settle), Settled)
-    assert stage.index.counter(retained.REJECTED_COUNTER) == 1
+    assert stage.index.counter(ledger.REJECTED_COUNTER) == 1
     assert [hint.kind for hint in stage.hints].count("settled") == 1
 
 
@@ -184,7 +184,7 @@ def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_come
         member = stage.member("worker", name)
         member.join()
         member.send(Offer(contribution=contribute(member, 0, base=base)), payload(member, 0))
-    monkeypatch.setattr(retained, "LISTING_BYTES_MAX", 2 * retained.CONTRIBUTION_BYTES_MAX)
+    monkeypatch.setattr(ledger, "LISTING_BYTES_MAX", 2 * ledger.CONTRIBUTION_BYTES_MAX)
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
     assert [one.id.learner for one in listing.pending] == ["eu-2", "us-9"]

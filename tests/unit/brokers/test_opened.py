@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.store.opened import mark_open
-from isles.brokers.store.sqlite_index import SqliteIndex
+from isles.brokers.store.sqlite.index import SqliteIndex
+from isles.brokers.store.sqlite.restore_guard import mark_open
 from isles.brokers.store.store import Store
 from isles.proto.errors import UsageError
 

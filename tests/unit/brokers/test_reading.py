@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import ChunkRead, GarbageArrived, ReadFailed
+from isles.brokers.core.events import ChunkRead, GarbageArrived, ReadFailed
 from isles.proto.messages import (
     AskStatus,
     AskVersion,
@@ -27,6 +26,7 @@ from isles.proto.messages import (
     Upload,
     VersionReply,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 BIG = bytes(range(256)) * 100
 
@@ -173,12 +173,12 @@ def test_of_more_reports_than_fit_the_oldest_or_the_newest_are_told(
         assert isinstance(status, Status)
         return [report.seq for report in status.reports]
 
-    monkeypatch.setattr("isles.brokers.status.REPORTS_MAX", 3)
+    monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_MAX", 3)
     assert told() == [1, 2, 3]
     assert told(wants_newest=True) == [5, 6, 7]
     assert told(reports_after=6, wants_newest=True) == [7]
     assert told(reports_after=7, wants_newest=True) == []
-    monkeypatch.setattr("isles.brokers.status.REPORTS_BYTES_MAX", 1)
+    monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_BYTES_MAX", 1)
     assert told() == [1]
     assert told(wants_newest=True) == [7]
 

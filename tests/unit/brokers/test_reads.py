@@ -7,10 +7,9 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 
-from isles.brokers.membership import DORMANT_SECONDS
-from isles.brokers.stage import Member, Stage
+from isles.brokers.core.membership import DORMANT_SECONDS
 from isles.brokers.store.index import Commitment, Sums
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
@@ -27,6 +26,7 @@ from isles.proto.messages import (
     Settle,
     VersionInfo,
 )
+from support.broker_harness import Member, Stage
 
 GROWING = ("accepted", "answered", "incarnations", "learners", "reports", "rows", "versions", "work")
 """Tables that grow as long as a run lasts."""

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import Send
+from isles.brokers.core.events import Send
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.client.window import FIRST_BYTES, PIECE_BYTES_MIN
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Initialised, Stored, Upload
-from isles.proto.window import FIRST_BYTES, PIECE_BYTES_MIN
+from support.broker_harness import Member, Stage, blob_of
 
 DATA = [bytes([number]) * (1 << 20) for number in range(6)]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.stage import blob_of
 from isles.brokers.store.blobs import FolderBlobs
-from isles.brokers.store.files import DiskFiles
+from isles.brokers.store.local.files import DiskFiles
+from support.broker_harness import blob_of
 
 SIZE = 10_000
 SPARE_BYTES_MAX = 3 * SIZE

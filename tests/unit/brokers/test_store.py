@@ -12,20 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MemoryBlobs, MissingBlobError
-from isles.brokers.store.disk import perform
-from isles.brokers.store.fullness import is_full
-from isles.brokers.store.index import Commitment, StoredLease
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
-from isles.brokers.store.store import Store
-from isles.brokers.vocabulary import (
+from isles.brokers.core.events import (
     ChunkRead,
     ReadChunk,
     ReadFailed,
 )
+from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MemoryBlobs, MissingBlobError
+from isles.brokers.store.errors import is_full
+from isles.brokers.store.index import Commitment, StoredLease
+from isles.brokers.store.io_pool import perform
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.store import Store
 from isles.proto.errors import PayloadError, StoreError, StoreLockedError, UsageError
 from isles.proto.messages import VersionInfo
+from support.broker_harness import blob_of
 
 DATA = bytes(range(256)) * 64
 

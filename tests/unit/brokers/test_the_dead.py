@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import DeleteBlob
+from isles.brokers.core.events import DeleteBlob
 from isles.proto.messages import (
     Alive,
     AskHeads,
@@ -32,6 +31,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Make = Callable[..., Contribution]
 

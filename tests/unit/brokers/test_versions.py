@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers import retained
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.proto.agreement import RunRecord
+from isles.brokers.core import ledger
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
@@ -36,6 +34,8 @@ from isles.proto.messages import (
     VersionInfo,
     VersionReply,
 )
+from isles.proto.run_record import RunRecord
+from support.broker_harness import Member, Stage, blob_of
 
 Make = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]
@@ -176,7 +176,7 @@ def test_commits_wait_for_a_checkpoint_before_nobody_could_join_any_more(
     checkpoint: MakeCheckpoint,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(retained, "UPDATES_MAX", 2)
+    monkeypatch.setattr(ledger, "UPDATES_MAX", 2)
     advance(0, 2)
     contribution = offered(2)
     answer = merge(outer, [contribution], base=2)

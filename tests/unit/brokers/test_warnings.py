@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage
-from isles.brokers.vocabulary import Log
-from isles.brokers.warnings import (
+from isles.brokers.core.events import Log
+from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.monitoring.alerts import (
     ALONE_CYCLES,
     DISK_FACTOR,
     EXPIRED_IN_A_ROW,
@@ -19,10 +18,11 @@ from isles.brokers.warnings import (
     WARNINGS_MAX,
     Warnings,
 )
-from isles.proto.agreement import SyncSettings
-from isles.proto.events import EVENTS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Welcome
+from isles.proto.observability.events import EVENTS
+from isles.proto.run_record import SyncSettings
+from support.broker_harness import Member, Stage
 
 SYNC = SyncSettings(num_fragments=2)
 EVERYBODY = ("a", "b", "c")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops import main
+from isles.ops.cli import main
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.retained import RUN_RECORD
+from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.store import Store
-from isles.ops.changes import (
+from isles.ops.admin.reconfigure import (
     changed,
     check_budget,
     differences,
@@ -19,9 +19,9 @@ from isles.ops.changes import (
     words,
     write_record,
 )
-from isles.proto.agreement import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
-from isles.proto.config import Config, RunSettings, Stated, resolve
+from isles.proto.config.loader import Config, RunSettings, Stated, resolve
 from isles.proto.errors import ConfigError, StoreError, StoreLockedError
+from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 MODELS = {"run": RunSettings, "sync": SyncSettings}
 RECORD = RunRecord(

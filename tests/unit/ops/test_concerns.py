@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from isles.ops.concerns import concern_lines
-from isles.ops.display import View, progress_line
-from isles.ops.display import render as render_view
-from isles.ops.status import as_json, render
-from isles.proto.agreement import Budget
+from isles.ops.cli.status import as_json, render
+from isles.ops.terminal.alerts import concern_lines
+from isles.ops.terminal.live import View, progress_line
+from isles.ops.terminal.live import render as render_view
 from isles.proto.messages import LearnerInfo, RelayFacts, RelayInfo, Status, StoreInfo, WarningInfo
+from isles.proto.run_record import Budget
 
 
 def warning(name: str, subject: str = "") -> WarningInfo:

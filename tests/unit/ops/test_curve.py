@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.curve import POINTS_MAX, Curve
+from isles.ops.monitor.loss_curve import POINTS_MAX, Curve
 from isles.proto.messages import ReportInfo
 
 

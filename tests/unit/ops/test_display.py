@@ -9,8 +9,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.ops.curve import Curve
-from isles.ops.display import (
+from isles.ops.launcher.restart_policy import Child
+from isles.ops.launcher.summary import summarise
+from isles.ops.monitor.logs import Warned
+from isles.ops.monitor.loss_curve import Curve
+from isles.ops.terminal.faults import FaultShown, FaultsShown
+from isles.ops.terminal.live import (
     LINE_SECONDS,
     LineDisplay,
     LiveDisplay,
@@ -21,13 +25,9 @@ from isles.ops.display import (
     progress_line,
     render,
 )
-from isles.ops.fault_view import FaultShown, FaultsShown
-from isles.ops.logbook import Warned
-from isles.ops.summary import summarise
-from isles.ops.summary_view import render_summary
-from isles.ops.supervision import Child
-from isles.proto.agreement import Budget
+from isles.ops.terminal.summary import render_summary
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
+from isles.proto.run_record import Budget
 
 TRAINED: dict[str, Any] = {"task": "gpt", "num_fragments": 1}
 

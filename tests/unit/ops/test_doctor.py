@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from isles.ops.doctor import MEMORY_INFO, _number_in, look_here
-from isles.ops.doctor_findings import (
+from isles.ops.cli.doctor import MEMORY_INFO, _number_in, look_here
+from isles.ops.doctor.findings import (
     Finding,
     Place,
     is_well,
@@ -21,8 +21,8 @@ from isles.ops.doctor_findings import (
     judge_store,
     judge_versions,
 )
-from isles.ops.doctor_link import Measured, Meter
-from isles.ops.doctor_ports import PortSeen, Resolved
+from isles.ops.doctor.link import Measured, Meter
+from isles.ops.doctor.ports import PortSeen, Resolved
 from isles.proto.messages import Channel, Head, Limits, Status, StoreInfo, WarningInfo, Welcome
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.brokers.retained import REJECTED_COUNTER, RUN_RECORD
+from isles.brokers.core.ledger import REJECTED_COUNTER, RUN_RECORD
 from isles.brokers.store.index import Commitment, StoredLearner, StoredRow
 from isles.brokers.store.store import Store
-from isles.ops.changes import read_record
-from isles.ops.history import (
+from isles.ops.admin.reconfigure import read_record
+from isles.ops.cli.history import (
     NAMES_SHOWN,
     as_json,
     clip_lines,
@@ -28,15 +28,15 @@ from isles.ops.history import (
     rejection_lines,
     render,
 )
-from isles.ops.reach import Reach
-from isles.ops.rejections import find_rejections
-from isles.ops.replay import exit_code, sentence
-from isles.ops.tape import StoreTape, check_index, index_snapshot, open_tape, store_of
-from isles.outer.replay import Difference, Replayed
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
+from isles.ops.cli.replay import exit_code, sentence
+from isles.ops.monitor.client import Reach
+from isles.ops.monitor.history_reader import StoreTape, check_index, index_snapshot, open_tape, store_of
+from isles.ops.monitor.rejections import find_rejections
+from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, Ingredient, Recipe, VersionInfo
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 OLD, NEW = SyncSettings(num_fragments=1), SyncSettings(num_fragments=1, interval_steps=9, codec_up="int8")
 RECORD = RunRecord(

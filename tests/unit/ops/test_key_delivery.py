@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.key_delivery import Delivery, deliver
-from isles.ops.key_folder import KeyFolder
-from isles.ops.main import run
-from isles.ops.run_keys import ROLES, make_run_keys
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli.keys_deliver import Delivery, deliver
+from isles.ops.cli.main import run
+from isles.ops.launcher.keys import ROLES, make_run_keys
+from isles.proto.auth.key_files import client_file, read_broker_key, read_client_key
 from isles.proto.errors import ConfigError
-from isles.proto.key_files import client_file, read_broker_key, read_client_key
 
 
 @pytest.fixture

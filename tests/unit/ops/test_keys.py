@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from isles.ops import key_folder
-from isles.ops.key_folder import KEYS_PER_NAME_MAX, KeyFolder
+from isles.ops.admin import key_dir
+from isles.ops.admin.key_dir import KEYS_PER_NAME_MAX, KeyFolder
+from isles.proto.auth.key_files import client_file, read_allow_list, read_broker_key, read_client_key
+from isles.proto.auth.keys import BROKER_KEYS_MAX, KeyRole
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.key_files import client_file, read_allow_list, read_broker_key, read_client_key
-from isles.proto.keys import BROKER_KEYS_MAX, KeyRole
 
 Isles = Callable[..., str]
 
@@ -203,7 +203,7 @@ def test_a_new_key_that_was_cut_off_can_be_had_afterwards(
         raise ConfigError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(key_folder, write, fail)
+        patch.setattr(key_dir, write, fail)
         try:
             add(tmp_path)
         except ConfigError:

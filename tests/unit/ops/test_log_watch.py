@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from isles.ops.logbook import CHARACTERS_MAX, LogWatch, Warned
+from isles.ops.monitor.logs import CHARACTERS_MAX, LogWatch, Warned
 
 
 @pytest.fixture

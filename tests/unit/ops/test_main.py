@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 import pytest
 
-from isles.ops import main
-from isles.ops.options import Number
+from isles.ops.cli import main
+from isles.ops.cli.options import Number
 from isles.proto.errors import FencedError, IslesError, RefusedError, StoreLockedError, UnreachableError, UsageError
 
 

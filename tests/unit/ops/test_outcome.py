@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.outcome import next_steps
-from isles.ops.run_folder import RunFolder
-from isles.proto.agreement import Budget
+from isles.ops.launcher.report import next_steps
+from isles.ops.launcher.run_dir import RunFolder
+from isles.proto.run_record import Budget
 
 
 @pytest.mark.parametrize(

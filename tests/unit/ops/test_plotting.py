@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops import plotting
-from isles.ops.main import run
+from isles.ops.cli.main import run
+from isles.ops.terminal import plotting
 
 FLEETS = ["simulate", "goodput", "--chips", "20k,40k", "--learners", "2", "--days", "1"]
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from isles.brokers.settings import BrokerSettings
-from isles.ops.key_folder import KeyFolder
-from isles.ops.options import load_config
-from isles.ops.processes import PROCESSES, _named, build
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli.options import load_config
+from isles.ops.cli.services import PROCESSES, _named, build
 from isles.outer.settings import OuterSettings
-from isles.proto.config import Stated
+from isles.proto.auth.key_files import client_file
+from isles.proto.config.loader import Stated
 from isles.proto.errors import ConfigError
-from isles.proto.key_files import client_file
 from isles.workers.settings import WorkerSettings
 
 
@@ -69,7 +69,7 @@ def test_a_relay_without_a_name_has_that_of_its_key_or_its_region(tmp_path: Path
 
 TWO_SIGNALS_AT_ONCE = """
 import signal, threading
-from isles.ops.processes import _stop_on_signals
+from isles.ops.cli.services import _stop_on_signals
 
 def interrupt(condition):
     threading.Condition.notify_all = notify_all
@@ -91,7 +91,7 @@ def test_a_second_signal_while_the_first_is_handled_stops_nobody_from_stopping()
 
 CHILD_OF_A_LIBRARY = """
 import multiprocessing, signal
-from isles.ops.processes import _stop_on_signals
+from isles.ops.cli.services import _stop_on_signals
 
 def work():
     has_begun.set()
@@ -117,7 +117,7 @@ def test_what_is_forked_to_load_data_can_be_terminated_or_its_parent_would_never
 
 CHILD_WITHOUT_THREADS = """
 import signal, threading
-from isles.ops.processes import _exit_with_parent
+from isles.ops.cli.services import _exit_with_parent
 
 def refuse(thread):
     raise RuntimeError("can't start new thread")

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops import key_folder
-from isles.ops.key_folder import KeyFolder
+from isles.ops.admin import key_dir
+from isles.ops.admin.key_dir import KeyFolder
+from isles.proto.auth.key_files import KeyWatch, client_file, read_client_key, write_client_key
+from isles.proto.auth.keys import RELAY_KEYS_MAX
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.key_files import KeyWatch, client_file, read_client_key, write_client_key
-from isles.proto.keys import RELAY_KEYS_MAX
 
 Isles = Callable[..., str]
 
@@ -77,7 +77,7 @@ def test_the_files_name_the_next_key_before_the_relay_has_it(keys: KeyFolder, mo
         written.append(path.stem)
         write_client_key(path, key)
 
-    monkeypatch.setattr(key_folder, "write_client_key", note)
+    monkeypatch.setattr(key_dir, "write_client_key", note)
     keys.rotate("relay-us", 2)
     assert written == ["us-0", "watch", "relay-us"]
 

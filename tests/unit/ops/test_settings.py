@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.ops.settings import SECTIONS, UpSettings, parse_workers, section_models
-from isles.proto.config import FreeSettings
+from isles.proto.config.loader import FreeSettings
 
 
 def test_workers_are_numbered_within_their_region() -> None:

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from isles.ops import simulate
-from isles.ops.main import run
-from isles.ops.simulation.fault_world import FaultWorld, Report
+from isles.ops.cli import simulate
+from isles.ops.cli.main import run
+from isles.ops.simulation.simulator import FaultWorld, Report
 
 
 def report(seed: int, fault: str = "") -> Report:

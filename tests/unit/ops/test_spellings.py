@@ -5,12 +5,12 @@ from pathlib import Path
 import click
 import pytest
 
+from isles.ops.cli.extras import missing_library
+from isles.ops.cli.main import isles, run
+from isles.ops.cli.options import Number, stated_flags
 from isles.ops.cli.spellings import add_spellings
-from isles.ops.libraries import missing_library
-from isles.ops.main import isles, run
-from isles.ops.options import Number, stated_flags
 from isles.ops.settings import parse_workers, section_models
-from isles.proto.config import Stated, resolve, variable_name
+from isles.proto.config.loader import Stated, resolve, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.transport.address import Address
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from isles.ops import main
-from isles.ops.reach import running_broker
-from isles.ops.run_folder import RunFolder, State
-from isles.ops.status import as_json, render
+from isles.ops.cli import main
+from isles.ops.cli.status import as_json, render
+from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.monitor.client import running_broker
 from isles.proto.errors import UsageError
 from isles.proto.messages import (
     LearnerInfo,
@@ -147,7 +147,7 @@ def test_the_newest_figures_are_asked_for(
         asked.append(wants_newest)
         return Watch()
 
-    monkeypatch.setattr("isles.ops.watch.watch", watch)
+    monkeypatch.setattr("isles.ops.monitor.status_poller.watch", watch)
     assert main.run(["status", "--broker", "tcp://127.0.0.1:7700", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["reports"][0]["value"] == 2.5
     assert asked == [True]

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from isles.ops.curve import Curve
-from isles.ops.summary import (
+from isles.ops.launcher.summary import (
     LOSSES_MAX,
     bits_down,
     bits_up,
     chosen_evenly,
     summarise,
 )
+from isles.ops.monitor.loss_curve import Curve
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
 
 KEYS = {

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from isles.ops.supervision import (
+from isles.ops.launcher.restart_policy import (
     BACKOFF_SECONDS,
     CRASHES_MAX,
     FAILED_DRAIN_SECONDS,

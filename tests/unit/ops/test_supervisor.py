@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from isles.ops.conclusion import STATUS_SECONDS, Conclusion
-from isles.ops.curve import Curve
-from isles.ops.display import SilentDisplay, View
-from isles.ops.fault_view import FaultsShown
-from isles.ops.reach import Reach
-from isles.ops.run_folder import RunFolder, State
-from isles.ops.supervision import Supervision, Tick
-from isles.ops.supervisor import Signals, Supervisor
-from isles.proto.agreement import Budget
-from isles.proto.client import Refused
-from isles.proto.clock import ManualClock
-from isles.proto.logs import ListLogger
+from isles.ops.launcher.finalize import STATUS_SECONDS, Conclusion
+from isles.ops.launcher.restart_policy import Supervision, Tick
+from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.launcher.supervisor import Signals, Supervisor
+from isles.ops.monitor.client import Reach
+from isles.ops.monitor.loss_curve import Curve
+from isles.ops.terminal.faults import FaultsShown
+from isles.ops.terminal.live import SilentDisplay, View
+from isles.proto.client.protocol import Refused
 from isles.proto.messages import LearnerInfo, ReportInfo, Status
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget
+from isles.proto.runtime.clock import ManualClock
 
 
 class House:
@@ -159,7 +159,7 @@ def test_each_child_is_told_its_place_on_the_machine_by_which_it_takes_a_gpu(
         told.append(environment["LOCAL_RANK"])
         return SimpleNamespace(pid=1)
 
-    monkeypatch.setattr("isles.ops.supervisor.ChildProcess", begin)
+    monkeypatch.setattr("isles.ops.launcher.supervisor.ChildProcess", begin)
     house.supervisor._commands = {"broker": ["broker"], "evaluator": ["evaluate"]}
     house.supervisor._commands |= {name: ["worker"] for name in ("us-0", "us-1", "eu-0")}
     for child in ("eu-0", "us-0", "us-1", "eu-0", "evaluator"):

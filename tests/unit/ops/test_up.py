@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.retained import RUN_RECORD
+from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.store import Store
-from isles.ops import main
-from isles.ops.options import load_config
-from isles.ops.run_folder import RunFolder
+from isles.ops.cli import main
+from isles.ops.cli.options import load_config
+from isles.ops.cli.up import _merge
+from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
-from isles.ops.up import _merge
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.config import Config, RunSettings, Stated
+from isles.proto.config.loader import Config, RunSettings, Stated
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 
 def asked_for(**run_or_up: str) -> Config:

@@ -2,11 +2,11 @@
 
 import pytest
 
+from isles.ops.cli.up import _merge, _with_derived
 from isles.ops.launcher.prepare import derived_keys, with_absolute_paths
-from isles.ops.run_folder import RunFolder
+from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.settings import section_models
-from isles.ops.up import _merge, _with_derived
-from isles.proto.config import from_assignment, resolve
+from isles.proto.config.loader import from_assignment, resolve
 
 
 def config_of(text):

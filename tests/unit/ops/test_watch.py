@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from isles.ops.watch import StatusWatch
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import RETRY_SECONDS_MAX
-from isles.proto.clock import ManualClock
+from isles.ops.monitor.status_poller import StatusWatch
+from isles.proto.client.protocol import RETRY_SECONDS_MAX
 from isles.proto.errors import RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, Channel, Limits, ReportInfo, Status, Welcome, pack, unpack
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from isles.outer.payload_cache import Payload, PayloadCache
-from isles.outer.services import Stock, Unavailable
-from isles.outer.state_cache import StateCache
-from isles.proto.clock import ManualClock
+from isles.outer.context import Stock, Unavailable
+from isles.outer.screening.payload_cache import Payload, PayloadCache
+from isles.outer.state.cache import StateCache
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Listing, Message, VersionInfo
+from isles.proto.runtime.clock import ManualClock
 
 INCARNATION = "ab" * 8
 

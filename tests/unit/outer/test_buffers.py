@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pytest
 
-from isles.outer.ledger import make_recipe
-from isles.outer.optimizer import FragmentState, make_version
-from isles.proto.agreement import SyncSettings
+from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.rounds.merge_record import make_recipe
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
+from isles.proto.run_record import SyncSettings
 
 VARIANCE = 0.05
 """What every learner measures; the buffer starts at 1."""

@@ -7,18 +7,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.checkpointer import Checkpointer
-from isles.outer.optimizer import FragmentState
-from isles.outer.recovery import StatePoint
-from isles.outer.services import Stock
-from isles.outer.state_cache import StateCache
-from isles.outer.tensors import TensorArithmetic
-from isles.outer.workshop import Held
-from isles.proto.agreement import SyncSettings
+from isles.outer.context import Stock
+from isles.outer.merge.compute import Held
+from isles.outer.merge.numpy_backend import TensorArithmetic
+from isles.outer.optim.nesterov import FragmentState
+from isles.outer.state.cache import StateCache
+from isles.outer.state.checkpointer import Checkpointer
+from isles.outer.state.recovery import StatePoint
 from isles.proto.codec import decode
-from isles.proto.logs import ListLogger
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Checkpoint, Done, Error, Fenced, Message, Stored, Upload
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import SyncSettings
 
 ARITHMETIC = TensorArithmetic([TensorSlice("a", 0, 4, (4,))], SyncSettings())
 STORED = Stored(digest="0" * 64)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.conduct import SLACK_SECONDS, STRETCH_SECONDS_MAX, USUAL, Candidate, judge_round
+from isles.outer.screening.outliers import SLACK_SECONDS, STRETCH_SECONDS_MAX, USUAL, Candidate, judge_round
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Recipe, VersionInfo
 

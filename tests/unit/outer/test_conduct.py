@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.conduct import (
+from isles.outer.rounds.weights import median_of_known
+from isles.outer.screening.outliers import (
     GROWTH_MAX,
     HABIT_VERSIONS,
     HABITS_MAX,
@@ -23,7 +24,6 @@ from isles.outer.conduct import (
     judge,
     next_conduct,
 )
-from isles.outer.weights import median_of_known
 from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Conduct, Contribution
 
@@ -84,7 +84,7 @@ def test_learners_of_many_paces_are_judged_by_a_few_medians(monkeypatch: pytest.
         num_medians += 1
         return median_of_known(values)
 
-    monkeypatch.setattr("isles.outer.conduct.median_of_known", count)
+    monkeypatch.setattr("isles.outer.screening.outliers.median_of_known", count)
     candidates = [candidate(f"h{number}", 1 + number / 500, steps=number) for number in range(1, 500)]
     candidates.append(candidate("far", 1000.0, steps=1000))
     assert kinds(judge(candidates, NOTHING, USUAL, unix=UNIX)) == ["norm"]

@@ -8,19 +8,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer import orders
-from isles.outer.desk import FAILURES_MAX, QUIET_SECONDS, Desk
-from isles.outer.optimizer import parameters_digest
-from isles.outer.payload_cache import Payload, PayloadCache
-from isles.outer.rounds import RETRY_SECONDS
-from isles.outer.services import Stock, Unavailable
+from isles.outer.context import Stock, Unavailable
+from isles.outer.fragment_driver import FAILURES_MAX, QUIET_SECONDS, Desk
+from isles.outer.merge.numpy_backend import TensorArithmetic
+from isles.outer.optim.nesterov import parameters_digest
+from isles.outer.rounds import events
+from isles.outer.rounds.state_machine import RETRY_SECONDS
+from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import CHECKPOINT_VERSIONS_MAX, OuterSettings
-from isles.outer.state_cache import StateCache
-from isles.outer.tensors import TensorArithmetic
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
+from isles.outer.state.cache import StateCache
 from isles.proto.codec import encode
 from isles.proto.errors import RefusedError, StoreError
-from isles.proto.logs import ListLogger
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
@@ -40,6 +38,8 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 SYNC = SyncSettings(num_fragments=1, merge_rule="mean", codec_up="fp32", grace_max_seconds=0.0)
 PARAMETERS = np.ones(6, np.float32)
@@ -73,7 +73,7 @@ class Place:
         self.stock = Stock(self.states, PayloadCache(payload_cache_bytes))
         arithmetic = TensorArithmetic(manifest.slices(0), SYNC)
         self.desk = Desk(0, record, manifest, settings, self.services, self.stock, arithmetic, self.logger)
-        self.desk.handle(orders.LeaseGranted(1))
+        self.desk.handle(events.LeaseGranted(1))
         self.services.answer(List, listing)
 
     def deliver_state(self, payload: Payload | Unavailable = STATE) -> None:
@@ -218,7 +218,7 @@ def test_a_payload_that_is_gone_is_rejected_and_one_that_is_put_off_is_asked_for
 
 def test_the_verdict_on_a_payload_that_nobody_wants_any_more_is_dropped(place: Place) -> None:
     place.deliver_state()
-    place.desk.handle(orders.LeaseLost())
+    place.desk.handle(events.LeaseLost())
     place.deliver_delta()
     assert place.services.fetched == []
     assert place.services.asks(Upload) == 0
@@ -228,7 +228,7 @@ def test_the_verdict_on_a_payload_that_nobody_wants_any_more_is_dropped(place: P
 
 def test_a_merge_of_a_lost_lease_is_dropped_whatever_arrives(place: Place) -> None:
     place.deliver_delta()
-    place.desk.handle(orders.LeaseLost())
+    place.desk.handle(events.LeaseLost())
     place.deliver_state()
     assert place.services.asks(Upload) == 0
     assert place.bytes_held == 0
@@ -238,7 +238,7 @@ def test_a_merge_of_a_lost_lease_is_dropped_whatever_arrives(place: Place) -> No
 def test_a_version_that_was_made_and_not_committed_takes_no_memory_once_the_lease_is_gone(place: Place) -> None:
     place.make_version()
     assert place.bytes_held == 24 + 72
-    place.desk.handle(orders.LeaseLost())
+    place.desk.handle(events.LeaseLost())
     assert place.bytes_held == 24
     place.services.answer(Commit, Committed(fragment=0, version=1))
     assert place.bytes_held == 24
@@ -253,7 +253,7 @@ def test_a_stale_commit_lets_go_of_what_was_made(place: Place) -> None:
 
 def test_an_answer_to_an_older_lease_means_nothing(place: Place) -> None:
     place.deliver_delta(GONE)
-    place.desk.handle(orders.LeaseGranted(2))
+    place.desk.handle(events.LeaseGranted(2))
     place.services.answer(Settle, Fenced(epoch=2))
     assert not place.desk.rounds.is_standing_by
 
@@ -401,11 +401,11 @@ def test_a_head_that_has_been_quiet_gets_a_checkpoint_as_nobody_may_be_able_to_j
 
 @pytest.mark.parametrize(
     ("event", "head_version"),
-    [(orders.LeaseGranted(3), 2), (orders.Rejoined(), 0)],
+    [(events.LeaseGranted(3), 2), (events.Rejoined(), 0)],
     ids=["another outer went on meanwhile", "the store was replaced by an older copy"],
 )
 def test_a_state_that_may_not_be_on_the_tape_any_more_is_not_checkpointed(
-    event: orders.Event, head_version: int, place: Place
+    event: events.Event, head_version: int, place: Place
 ) -> None:
     """The broker cannot tell whose state it is given: a wrong one would make the fragment unusable for ever."""
     place.make_version()
@@ -444,7 +444,7 @@ def test_a_desk_that_loses_its_lease_while_it_stops_drops_its_checkpoint(place: 
     place.services.answer(Commit, Committed(fragment=0, version=1))
     place.desk.stop()
     assert place.desk.is_busy
-    place.desk.handle(orders.LeaseLost())
+    place.desk.handle(events.LeaseLost())
     assert not place.desk.is_busy
     place.services.answer(Upload, Stored(digest="0" * 64))
     assert place.services.asks(Upload) == place.services.asks(Checkpoint) == 0

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.directions import COMPANY_MIN, SKETCH_VALUES, oppositions
-from isles.outer.sketch import ROWS_AT_ONCE, sketch
+from isles.outer.screening.directions import COMPANY_MIN, SKETCH_VALUES, oppositions
+from isles.outer.screening.sketch import ROWS_AT_ONCE, sketch
 
 Vector = npt.NDArray[np.float32]
 

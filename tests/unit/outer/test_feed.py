@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.accumulators import Vector
-from isles.outer.feed import AHEAD_MAX, AT_ONCE_MAX, Feed, FeedFailure
-from isles.outer.payload_cache import Payload
-from isles.outer.services import Unavailable
-from isles.outer.tensors import Adder
+from isles.outer.context import Unavailable
+from isles.outer.merge.numpy_backend import Adder
+from isles.outer.merge.prefetch import AHEAD_MAX, AT_ONCE_MAX, Feed, FeedFailure
+from isles.outer.merge.rules import Vector
+from isles.outer.screening.payload_cache import Payload
 from isles.proto.codec import encode
 from isles.proto.messages import BlobRef
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from isles.outer.ledger import make_recipe, recipe_fault
-from isles.proto.agreement import SyncSettings
+from isles.outer.rounds.merge_record import make_recipe, recipe_fault
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
+from isles.proto.run_record import SyncSettings
 
 SYNC = SyncSettings(merge_rule="mean")
 TIMES: dict[str, Any] = {

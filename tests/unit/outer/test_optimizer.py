@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.accumulators import CHUNK_VALUES
-from isles.outer.optimizer import (
+from isles.outer.merge.rules import CHUNK_VALUES
+from isles.outer.optim.nesterov import (
     FragmentState,
     NewVersion,
     finish_version,
@@ -20,13 +20,13 @@ from isles.outer.optimizer import (
     optimizer_digest,
     parameters_digest,
 )
-from isles.proto.agreement import SyncSettings
 from isles.proto.codec import decode
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Ingredient, Recipe
+from isles.proto.run_record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 EXACT = SyncSettings(codec_up="fp32", codec_down="fp32", merge_rule="mean", outer_learning_rate=0.7, outer_momentum=0.9)

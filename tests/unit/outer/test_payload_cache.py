@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.payload_cache import PayloadCache
+from isles.outer.screening.payload_cache import PayloadCache
 from isles.proto.ids import ContributionId
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from isles.outer.quorum import able_learners, has_everyone, has_quorum, live_learners, num_needed
+from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_needed
 from isles.proto.messages import LearnerInfo
 
 

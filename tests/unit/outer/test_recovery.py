@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optimizer import FragmentState, Vector, make_version, optimizer_digest, parameters_digest
-from isles.outer.recovery import (
+from isles.outer.optim.nesterov import FragmentState, Vector, make_version, optimizer_digest, parameters_digest
+from isles.outer.state.recovery import (
     TAPE_VERSIONS_MAX,
     AskTape,
     Event,
@@ -27,11 +27,11 @@ from isles.outer.recovery import (
     StatePoint,
     TapeRead,
 )
-from isles.proto.agreement import SyncSettings
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
+from isles.proto.run_record import SyncSettings
 
 NUM_VALUES = 24
 SLICES = Manifest.build([TensorSpec("a", (NUM_VALUES,), "float32", "parameter")], {}, 1).slices(0)

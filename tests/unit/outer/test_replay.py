@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optimizer import FragmentState, make_version, optimizer_digest, parameters_digest
-from isles.outer.replay import MOVES_MAX, Difference, Kind, Replay, Replayed, find_stretch
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
+from isles.outer.optim.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
+from isles.outer.state.replay import MOVES_MAX, Difference, Kind, Replay, Replayed, find_stretch
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Ingredient, Recipe, VersionInfo
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 NUM_VALUES = 300
 FASTER = "the run moves on faster than this machine recomputes: stop it first, or raise broker.versions_kept"

@@ -8,9 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.outer import orders
-from isles.outer.rounds import Rounds, State
-from isles.proto.agreement import Budget, SyncSettings
+from isles.outer.rounds import events
+from isles.outer.rounds.state_machine import Rounds, State
 from isles.proto.messages import (
     BlobRef,
     Committed,
@@ -23,9 +22,10 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
+from isles.proto.run_record import Budget, SyncSettings
 
 NUM_LEARNERS = 4
-BLOBS = orders.NewBlobs(
+BLOBS = events.NewBlobs(
     parameters_digest="1" * 64, optimizer_digest="3" * 64, update=BlobRef(digest="2" * 64, size_bytes=10)
 )
 
@@ -45,7 +45,7 @@ class FakeStore:
         pending = tuple(sorted(self.pending.values(), key=lambda contribution: contribution.id))
         return Listing(head=self.head, pending=pending, learners=tuple(self.learners))
 
-    def settle(self, order: orders.Settle) -> Message:
+    def settle(self, order: events.Settle) -> Message:
         if order.epoch != self.epoch:
             return Fenced(epoch=self.epoch)
         for rejection in order.rejections:
@@ -54,7 +54,7 @@ class FakeStore:
                 self.rejected.append(self.pending.pop(rejection.id.learner))
         return Settled(fragment=0)
 
-    def commit(self, plan: orders.Plan) -> Message:
+    def commit(self, plan: events.Plan) -> Message:
         if plan.epoch < self.epoch:
             return Fenced(epoch=self.epoch)
         if self.head.version != plan.head.version:
@@ -78,29 +78,29 @@ class Schedule:
         self.timer_at: float | None = None
         self.number = 0
         self.poisoned: set[str] = set()
-        self.under_way: list[orders.Event] = []
+        self.under_way: list[events.Event] = []
         quorum = self.random.randint(1, NUM_LEARNERS + 1)
         self.rounds = Rounds(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), Budget(rounds=100))
-        self.tell(orders.LeaseGranted(1))
+        self.tell(events.LeaseGranted(1))
 
-    def tell(self, event: orders.Event) -> None:
+    def tell(self, event: events.Event) -> None:
         for order in self.rounds.handle(event, self.now):
             match order:
-                case orders.List():
-                    self.under_way.append(orders.Listed(self.store.list()))
-                case orders.FetchPayloads():
+                case events.List():
+                    self.under_way.append(events.Listed(self.store.list()))
+                case events.FetchPayloads():
                     for row in order.contributions:
                         reason = "poison" if str(row.id) in self.poisoned else ""
-                        self.under_way.append(orders.PayloadScreened(row.id, reason))
-                case orders.Settle():
+                        self.under_way.append(events.PayloadScreened(row.id, reason))
+                case events.Settle():
                     self.under_way.append(self.store.settle(order))  # type: ignore[arg-type]
-                case orders.Merge():
+                case events.Merge():
                     assert self.rounds.state is State.MERGING
                     assert not any(str(row.id) in self.poisoned for row in order.plan.contributions)
-                    self.under_way.append(orders.Merged(order.plan, BLOBS))
-                case orders.Commit():
+                    self.under_way.append(events.Merged(order.plan, BLOBS))
+                case events.Commit():
                     self.under_way.append(self.store.commit(order.plan))  # type: ignore[arg-type]
-                case orders.SetTimer():
+                case events.SetTimer():
                     self.timer_at = order.at
 
     def contribute(self, learner: str, *, may_be_poison: bool = True) -> None:
@@ -112,13 +112,13 @@ class Schedule:
         if may_be_poison and self.random.random() < 0.3:
             self.poisoned.add(str(row.id))
         if self.random.random() < 0.7:
-            self.tell(orders.Hinted())
+            self.tell(events.Hinted())
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
         if self.timer_at is not None and self.now >= self.timer_at:
             self.timer_at = None
-            self.tell(orders.TimerFired())
+            self.tell(events.TimerFired())
 
     def rival(self) -> None:
         """Another outer is quicker: with this epoch, or with a newer one."""
@@ -146,11 +146,11 @@ class Schedule:
             case 5 if self.random.random() < 0.3:
                 self.liveness()
             case 6 if self.random.random() < 0.1:
-                self.tell(orders.Rejoined())
+                self.tell(events.Rejoined())
             case 7 if self.random.random() < 0.2:
-                self.tell(orders.LeaseLost())
+                self.tell(events.LeaseLost())
             case 8:
-                self.tell(orders.LeaseGranted(self.store.epoch))
+                self.tell(events.LeaseGranted(self.store.epoch))
             case _ if self.under_way:
                 self.tell(self.under_way.pop(self.random.randrange(len(self.under_way))))
 
@@ -159,7 +159,7 @@ class Schedule:
         self.store.learners = [info.model_copy(update={"is_draining": True}) for info in self.store.learners]
         for _ in range(200):
             if self.rounds.is_standing_by:
-                self.tell(orders.LeaseGranted(self.store.epoch))
+                self.tell(events.LeaseGranted(self.store.epoch))
             while self.under_way:
                 self.tell(self.under_way.pop(0))
             self.pass_time(0.5)

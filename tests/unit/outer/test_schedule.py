@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.schedule import WARMUP_START_SHARE, fragment_progress, outer_rate
-from isles.proto.agreement import Budget, OuterSchedule, SyncSettings
+from isles.outer.optim.schedule import WARMUP_START_SHARE, fragment_progress, outer_rate
 from isles.proto.messages import VersionInfo
+from isles.proto.run_record import Budget, OuterSchedule, SyncSettings
 
 
 def sync_of(schedule: OuterSchedule, warmup: float = 0.0, final: float = 0.1, rate: float = 0.7) -> SyncSettings:

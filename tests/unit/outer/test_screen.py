@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.screen import screen_books
-from isles.outer.tensors import screen_payload
-from isles.proto.agreement import SyncSettings
+from isles.outer.merge.numpy_backend import screen_payload
+from isles.outer.screening.metadata import screen_books
 from isles.proto.codec import encode
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
+from isles.proto.run_record import SyncSettings
 
 SLICES = (TensorSlice("a.weight", 0, 6, (2, 3)), TensorSlice("b.bias", 6, 10, (4,)))
 SYNC = SyncSettings(codec_up="fp32", merge_rule="mean")
@@ -36,7 +36,7 @@ def payload_with(value: float, place: int) -> bytes:
 def _encode_not_finite(value: float, place: int) -> bytes:
     """What no encoder of ours writes: a well-formed fp32 payload with a value that is not finite."""
     from isles.proto.codec.frame import pack
-    from isles.proto.codec.table import codec_named
+    from isles.proto.codec.registry import codec_named
 
     vector = np.ones(10, np.float32)
     vector[place] = value

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optimizer import FragmentState
-from isles.outer.services import Slot
-from isles.outer.state_cache import StateCache
+from isles.outer.context import Slot
+from isles.outer.optim.nesterov import FragmentState
+from isles.outer.state.cache import StateCache
 from isles.proto.errors import StoreError, UsageError
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.turns import Leave, Turns
+from isles.outer.concurrency import Leave, Turns
 
 
 class Guests:

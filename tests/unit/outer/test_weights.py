@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.weights import (
+from isles.outer.rounds.weights import (
     RATE_MARGIN,
     credited_tokens,
     discounted_share,

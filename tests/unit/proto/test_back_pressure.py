@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from isles.proto.messages import Channel
-from isles.proto.transport import backlog, exchange, sockets, tcp
+from isles.proto.transport import connection_limits, connection_monitor, sockets, tcp_info
 from isles.proto.transport.address import Address
-from isles.proto.transport.backlog import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
+from isles.proto.transport.connection_limits import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
 CHUNK = 1 << 20
@@ -64,7 +64,7 @@ def test_libzmq_never_stops_reading_a_connection(broker: ZmqBroker) -> None:
 def test_one_turn_takes_in_a_bounded_number_of_bytes(
     broker: ZmqBroker, peer: zmq.Socket[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "ARRIVAL_BYTES_MAX", 3 * CHUNK)
+    monkeypatch.setattr(connection_limits, "ARRIVAL_BYTES_MAX", 3 * CHUNK)
     num_sent = flood(peer, 12)
     counts: list[int] = []
     while sum(counts) < num_sent:
@@ -100,8 +100,8 @@ def test_a_broker_beats_no_heart_of_its_own(broker: ZmqBroker) -> None:
 
 def test_what_peers_do_not_take_is_bounded_for_all_of_them_together(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ATTEND_SECONDS", "LOOK_SECONDS"):
-        monkeypatch.setattr(exchange, name, 0.0)
-    monkeypatch.setattr(exchange, "SEEN_SHARE", -1.0)
+        monkeypatch.setattr(connection_monitor, name, 0.0)
+    monkeypatch.setattr(connection_monitor, "SEEN_SHARE", -1.0)
     broker = ZmqBroker("127.0.0.1", chunk_bytes=CHUNK, waiting_bytes_max=40 * CHUNK)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     peers = []
@@ -136,14 +136,14 @@ def test_what_was_read_and_given_is_what_the_kernel_has_counted(broker: ZmqBroke
         assert broker.send(Channel.BULK, arrival.connection, b"header", bytes(size))
         peer.recv_multipart()
     [(place, line)] = broker._exchange._backlog.lines.items()
-    counts = tcp.count(place.descriptor)
+    counts = tcp_info.count(place.descriptor)
     assert counts is not None
     greeting = 64 + len(b"\x04\x29\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00")
     assert abs(counts.received - line.read - greeting) < 32
     assert abs(counts.sent - line.given - greeting) < 32
     while counts.acknowledged < counts.sent:
         broker.poll(0.01)
-        counts = tcp.count(place.descriptor) or counts
+        counts = tcp_info.count(place.descriptor) or counts
 
 
 def test_who_closes_its_sockets_waits_for_no_thread_of_libzmq_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from isles.proto.messages import Channel
-from isles.proto.transport import backlog
-from isles.proto.transport.backlog import (
+from isles.proto.transport import connection_limits
+from isles.proto.transport.connection_limits import (
     GREETED_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
     Backlog,
@@ -69,7 +69,7 @@ def test_without_keys_nobody_is_a_stranger() -> None:
 
 
 def test_of_too_many_handshakes_those_go_that_have_been_longest_at_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "HANDSHAKES_MAX", 3)
+    monkeypatch.setattr(connection_limits, "HANDSHAKES_MAX", 3)
     watched = Watched()
     places = [watched.knock(number, 100) for number in range(5)]
     for number in range(10, 20):
@@ -78,7 +78,7 @@ def test_of_too_many_handshakes_those_go_that_have_been_longest_at_it(monkeypatc
 
 
 def test_of_too_many_that_are_silent_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "SILENT_MAX", 3)
+    monkeypatch.setattr(connection_limits, "SILENT_MAX", 3)
     watched = Watched()
     places = [watched.open(number) for number in range(4)]
     assert watched.excess() == {places[0]: Reason.SURPLUS}

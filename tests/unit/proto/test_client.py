@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.proto.client import (
+from isles.proto.client.protocol import (
     RETRY_SECONDS,
     STALL_SECONDS,
     Answered,

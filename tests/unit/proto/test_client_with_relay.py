@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.proto.client import RECEIPT_SECONDS, RETRY_SECONDS, STALL_SECONDS, Answered, Client, Refused, Send
+from isles.proto.client.protocol import RECEIPT_SECONDS, RETRY_SECONDS, STALL_SECONDS, Answered, Client, Refused, Send
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,

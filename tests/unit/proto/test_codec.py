@@ -16,9 +16,9 @@ from hypothesis.extra import numpy as hnp
 
 from isles.proto import codec
 from isles.proto.codec import torch_codec
-from isles.proto.codec.reference import CHUNK_VALUES
+from isles.proto.codec.numpy_codec import CHUNK_VALUES
+from isles.proto.codec.registry import STEP_BLOCK_VALUES
 from isles.proto.codec.scales import STEP_MAGNITUDE_MAX
-from isles.proto.codec.table import STEP_BLOCK_VALUES
 from isles.proto.errors import ConfigError, NonFiniteError, RangeError
 
 Vector = npt.NDArray[np.float32]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from isles.proto.agreement import SyncSettings
-from isles.proto.codec.table import codec_named, step_codec
+from isles.proto.codec.registry import codec_named, step_codec
 from isles.proto.codec_names import CodecName, canonical_name, step_hundredths
-from isles.proto.config import allowed_values
+from isles.proto.config.loader import allowed_values
 from isles.proto.errors import ConfigError
+from isles.proto.run_record import SyncSettings
 
 
 @pytest.mark.parametrize(

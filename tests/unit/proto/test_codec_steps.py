@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.proto import codec
-from isles.proto.codec import sparse, steps, torch_codec, torch_steps
+from isles.proto.codec import numpy_quantise, numpy_sparse, torch_codec, torch_quantise
 from isles.proto.codec.frame import unpack
-from isles.proto.codec.runs import RunWriter, read_runs
+from isles.proto.codec.registry import RUN_LEVELS, STEP_BLOCK_VALUES, StepCodec, codec_named, step_codec
+from isles.proto.codec.rle import RunWriter, read_runs
 from isles.proto.codec.scales import choose_step_scales, read_step_scales
-from isles.proto.codec.table import RUN_LEVELS, STEP_BLOCK_VALUES, StepCodec, codec_named, step_codec
 
 Vector = npt.NDArray[np.float32]
 
@@ -133,18 +133,18 @@ def test_both_implementations_give_the_same_codes_for_the_same_scales_and_the_sa
     random = np.random.default_rng(seed)
     values = gaussian(size, seed) * (random.random(size) < random.random()).astype(np.float32)
     if one.has_runs:
-        largest, scales, runs = sparse.quantise_vector(one, values)
+        largest, scales, runs = numpy_sparse.quantise_vector(one, values)
         codes = b"".join(runs)
-        by_torch = torch_steps.quantise_sparsely(torch.from_numpy(values), scales, largest.leasts)
+        by_torch = torch_quantise.quantise_sparsely(torch.from_numpy(values), scales, largest.leasts)
     else:
-        scales = choose_step_scales(one, *steps.measure(values), size)
-        codes = b"".join(steps.quantise_vector(one, values, scales))
-        by_torch = torch_steps.quantise_vector(one, torch.from_numpy(values), scales)
+        scales = choose_step_scales(one, *numpy_quantise.measure(values), size)
+        codes = b"".join(numpy_quantise.quantise_vector(one, values, scales))
+        by_torch = torch_quantise.quantise_vector(one, torch.from_numpy(values), scales)
     assert b"".join(by_torch) == codes
     payload = codec.encode(one.name, values)
     header, raw = unpack(payload, num_values=size)
     out = torch.full((size,), 7.0)
-    torch_steps.decode_on_device(one, header, raw, out=out)
+    torch_quantise.decode_on_device(one, header, raw, out=out)
     assert out.numpy().tobytes() == codec.decode(payload, num_values=size).tobytes()
 
 
@@ -153,7 +153,7 @@ def test_both_implementations_write_the_same_payload_where_no_scale_is_on_a_bord
     values = gaussian(50_001, 3) * np.exp2(np.arange(50_001) // 700).astype(np.float32)
     values[40_000:] = 0
     name = step_codec(hundredths).name
-    assert torch_steps.encode_on_device(step_codec(hundredths), torch.from_numpy(values)) == (
+    assert torch_quantise.encode_on_device(step_codec(hundredths), torch.from_numpy(values)) == (
         codec.encode_with_stats(name, values)
     )
 
@@ -219,7 +219,7 @@ def test_a_block_too_small_beside_another_is_sent_as_zeros(hundredths: int) -> N
     found = decoded(step_codec(hundredths).name, values)
     assert (found.scales > 0).tolist() == [True, False, True, True]
     assert not found.values[STEP_BLOCK_VALUES : 2 * STEP_BLOCK_VALUES].any()
-    assert torch_steps.encode_on_device(step_codec(hundredths), torch.from_numpy(values)).payload == (
+    assert torch_quantise.encode_on_device(step_codec(hundredths), torch.from_numpy(values)).payload == (
         codec.encode(step_codec(hundredths).name, values)
     )
 
@@ -255,7 +255,7 @@ def levels_in(chunk: npt.NDArray[np.int8]) -> tuple[npt.NDArray[np.intp], npt.ND
 )
 def test_runs_give_back_the_levels_that_they_were_made_of(chunks: list[npt.NDArray[np.int8]], zeros: int) -> None:
     chunks = [chunks[0], np.zeros(zeros + 1, np.int8), *chunks[1:]]
-    writer, by_torch = RunWriter(), torch_steps.RunWriter()
+    writer, by_torch = RunWriter(), torch_quantise.RunWriter()
     runs = np.concatenate([writer.write(*levels_in(chunk), chunk.size) for chunk in chunks])
     also = np.concatenate([by_torch.write(torch.from_numpy(chunk)).numpy() for chunk in chunks])
     levels = np.concatenate(chunks)

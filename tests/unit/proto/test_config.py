@@ -12,8 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from isles.proto.agreement import SyncSettings
-from isles.proto.config import (
+from isles.proto.config.loader import (
     DEFAULT_TOKENS,
     FORMER_SETTINGS,
     Config,
@@ -29,6 +28,7 @@ from isles.proto.config import (
 )
 from isles.proto.errors import ConfigError
 from isles.proto.ids import Name, NameOrNone
+from isles.proto.run_record import SyncSettings
 
 NAME_TEXT = "up to 64 lower-case letters, digits, dots, dashes and underscores, beginning and ending without a mark"
 

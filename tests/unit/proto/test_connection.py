@@ -6,9 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.proto.client import Answered, Hinted, Welcomed
-from isles.proto.clock import ManualClock, SystemClock
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Answered, Hinted, Welcomed
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import (
     AskHeads,
@@ -25,6 +24,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker, MemoryClient
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from isles.proto.key_files import generate_pair
-from isles.proto.keys import BROKER_KEYS_MAX, ClientKey
+from isles.proto.auth.key_files import generate_pair
+from isles.proto.auth.keys import BROKER_KEYS_MAX, ClientKey
 from isles.proto.messages import Channel
-from isles.proto.transport.dialling import (
+from isles.proto.transport.handshake import (
     CUT_SECONDS_MAX,
     GIVEN_UP_SECONDS,
     MISSES_MAX,

@@ -13,9 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from isles.proto import keys
-from isles.proto.errors import ConfigError
-from isles.proto.key_files import (
+from isles.proto.auth import keys
+from isles.proto.auth.key_files import (
     KeyWatch,
     client_file,
     generate_pair,
@@ -26,7 +25,7 @@ from isles.proto.key_files import (
     write_broker_key,
     write_client_key,
 )
-from isles.proto.keys import (
+from isles.proto.auth.keys import (
     ALLOWED_MAX,
     AllowedKey,
     AllowList,
@@ -34,6 +33,7 @@ from isles.proto.keys import (
     ClientKey,
     is_key,
 )
+from isles.proto.errors import ConfigError
 
 
 def make_client_key() -> ClientKey:

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from isles.proto.errors import ConfigError
-from isles.proto.events import EVENTS
-from isles.proto.logs import ListLogger, make_logger
+from isles.proto.observability.events import EVENTS
+from isles.proto.observability.logs import ListLogger, make_logger
 
 EVENT_NAME = re.compile(r"^[a-z]+\.[a-z]+(?:_[a-z]+)*$")
 

@@ -15,7 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestError, MessageError
 from isles.proto.manifest import (
@@ -30,6 +29,7 @@ from isles.proto.manifest import (
     TensorSpec,
     codecs_of,
 )
+from isles.proto.run_record import SyncSettings
 
 
 def parameter(name: str, *shape: int, dtype: str = "float32", role: Role = "parameter") -> TensorSpec:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from isles.proto.events import EVENTS
 from isles.proto.manifest import Manifest, TensorSpec, policy
+from isles.proto.observability.events import EVENTS
 
 
 def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:

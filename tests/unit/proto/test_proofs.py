@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from isles.proto.auth.key_files import generate_pair
+from isles.proto.auth.keys import KEY_LENGTH, ClientKey, KeyPair, is_key, key_bytes
+from isles.proto.auth.proofs import Prover, Verifier, hello_words, offer_words
 from isles.proto.errors import ConfigError
 from isles.proto.ids import ContributionId
-from isles.proto.key_files import generate_pair
-from isles.proto.keys import KEY_LENGTH, ClientKey, KeyPair, is_key, key_bytes
 from isles.proto.messages import BlobRef, Contribution, Hello, Leave, Message, Offer, pack, unpack
-from isles.proto.proofs import Prover, Verifier, hello_words, offer_words
 
 STORE = "5a" * 16
 HOME, NEXT, OTHER = (generate_pair() for _ in range(3))
@@ -200,8 +200,8 @@ def test_keys_are_read_as_zeromq_reads_them(data: bytes) -> None:
 def test_without_pynacl_one_sentence_says_what_to_install() -> None:
     program = (
         "import sys; sys.modules['nacl'] = sys.modules['nacl.bindings'] = None\n"
-        "from isles.proto.proofs import Verifier, is_available\n"
-        "from isles.proto.key_files import generate_pair\n"
+        "from isles.proto.auth.proofs import Verifier, is_available\n"
+        "from isles.proto.auth.key_files import generate_pair\n"
         "print(is_available())\n"
         "try: Verifier(generate_pair())\n"
         "except Exception as error: print(type(error).__name__, error)\n"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from isles.proto.client import STALL_SECONDS, Answered, Client, Instruction, Send
+from isles.proto.client.protocol import STALL_SECONDS, Answered, Client, Instruction, Send
+from isles.proto.client.window import FIRST_BYTES
 from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Chunk, Credit, Grant, Hello, Limits, Message, Stored, Upload, Welcome
-from isles.proto.window import FIRST_BYTES
 
 CHUNK_BYTES = 4096
 CREDIT_CHUNKS = 4

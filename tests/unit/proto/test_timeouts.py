@@ -6,10 +6,7 @@ import pytest
 from pydantic import BaseModel
 
 from isles.ops.settings import section_models
-from isles.proto.errors import ConfigError
-from isles.proto.logs import ListLogger
-from isles.proto.messages import Limits
-from isles.proto.timeouts import (
+from isles.proto.config.timeouts import (
     CONSTANTS,
     RELATIONS,
     Relation,
@@ -19,7 +16,10 @@ from isles.proto.timeouts import (
     times_of,
     times_told,
 )
-from isles.workers.courier import LOST_SECONDS
+from isles.proto.errors import ConfigError
+from isles.proto.messages import Limits
+from isles.proto.observability.logs import ListLogger
+from isles.workers.comm.thread import LOST_SECONDS
 
 MUSTS = [relation for relation in RELATIONS if relation.is_must]
 DOUBTS = [relation for relation in RELATIONS if not relation.is_must]

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from isles.proto.client import Answered
-from isles.proto.clock import ManualClock
-from isles.proto.connection import Connection
+from isles.proto.client.connection import Connection
+from isles.proto.client.failover import LOOK_FOR_SECONDS, LOOK_SECONDS, Way, Ways
+from isles.proto.client.protocol import Answered
 from isles.proto.messages import AskStatus, Channel, Error, Hello, Message, Status, Welcome, pack, unpack
+from isles.proto.runtime.clock import ManualClock
+from isles.proto.transport.failover import ASK_SECONDS, TwoWays
 from isles.proto.transport.interface import Arrival, Bytes
-from isles.proto.transport.two_ways import ASK_SECONDS, TwoWays
-from isles.proto.ways import LOOK_FOR_SECONDS, LOOK_SECONDS, Way, Ways
 
 TIMEOUT = 15.0
 STATUS = Status(run="r", broker_incarnation="ab" * 8, uptime_seconds=1.0, progress=0.0)
@@ -241,7 +241,7 @@ def test_a_wake_and_an_end_reach_the_way_that_is_listened_on(world: World) -> No
 
 
 def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
-    from isles.proto.route import _TwoWayConnection
+    from isles.proto.client.route import _TwoWayConnection
 
     told: list[tuple[str, float]] = []
     addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
@@ -272,7 +272,7 @@ def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
 
 
 def test_a_question_without_a_session_is_asked_again_by_the_other_way_and_gets_its_own_answer(world: World) -> None:
-    from isles.proto.route import _TwoWayConnection
+    from isles.proto.client.route import _TwoWayConnection
 
     addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
     hello = Hello(role="operator", id="reader", incarnation="a1" * 8)

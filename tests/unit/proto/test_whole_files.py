@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.proto.whole_files import replacing, write_whole
+from isles.proto.runtime.atomic_files import replacing, write_whole
 
 
 def test_a_file_takes_the_place_of_the_one_before_and_of_what_a_crash_has_left(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.proto.window import LEAST_BYTES, QUEUE_SECONDS, Piece, Window
+from isles.proto.client.window import LEAST_BYTES, QUEUE_SECONDS, Piece, Window
 
 MEGABIT = 125_000.0
 """Bytes a second."""

@@ -10,9 +10,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.proto.agreement import ApplyRule, Books, SyncSettings
 from isles.proto.ids import ContributionId
-from isles.workers.account import Account, Replace, Subtract
+from isles.proto.run_record import ApplyRule, Books, SyncSettings
+from isles.workers.sync.delta import Account, Replace, Subtract
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 EXACT = st.integers(-1000, 1000).map(Fraction)

@@ -10,15 +10,15 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import ApplyRule, Books, SyncSettings
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
-from isles.workers.account import Account, Subtract
-from isles.workers.accounts import Accounts
-from isles.workers.description import describe
-from isles.workers.flat import FlatModel
+from isles.proto.run_record import ApplyRule, Books, SyncSettings
+from isles.workers.sync.delta import Account, Subtract
+from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 OWN = ContributionId("us-0", 0, "aaaaaaaa", 1)
@@ -82,8 +82,8 @@ def check_equal(one: Account[torch.Tensor], other: Account[torch.Tensor]) -> Non
 
 @pytest.fixture(autouse=True)
 def short_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.accounts.CHUNK_VALUES", 8)
-    monkeypatch.setattr("isles.workers.flat.PIECE_VALUES", 1)
+    monkeypatch.setattr("isles.workers.sync.delta_buffers.CHUNK_VALUES", 8)
+    monkeypatch.setattr("isles.workers.tensors.flat.PIECE_VALUES", 1)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -192,7 +192,7 @@ def test_an_account_that_was_left_half_changed_is_known_to_be(monkeypatch: pytes
     def fail(*_: Any, **__: Any) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("isles.workers.accounts.decode_parts", fail)
+    monkeypatch.setattr("isles.workers.sync.delta_buffers.decode_parts", fail)
     world.accounts.lend(OWN)
     with pytest.raises(MemoryError):
         world.take_in(4, is_own=True)
@@ -200,7 +200,7 @@ def test_an_account_that_was_left_half_changed_is_known_to_be(monkeypatch: pytes
 
 
 def test_a_thread_that_holds_an_account_for_ever_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.accounts.WAIT_SECONDS", 0.01)
+    monkeypatch.setattr("isles.workers.sync.delta_buffers.WAIT_SECONDS", 0.01)
     world = World()
     has_begun, may_end = threading.Event(), threading.Event()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from isles.workers.evaluator import Agenda
+from isles.workers.training.evaluator import Agenda
 
 
 def agenda(**settings: float) -> Agenda:

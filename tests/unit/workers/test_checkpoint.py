@@ -14,14 +14,14 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from isles.proto.clock import ManualClock
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
 from isles.proto.ids import ContributionId
-from isles.proto.logs import ListLogger
+from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import ManualClock
 from isles.workers import checkpoint
-from isles.workers.books import FragmentBooks, OpenContribution
 from isles.workers.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
+from isles.workers.sync.fragment_state import FragmentBooks, OpenContribution
 
 OPEN = ContributionId("us-0", 0, "aaaaaaaa", 3)
 LAST = ContributionId("us-0", 1, "bbbbbbbb", 9)

@@ -15,13 +15,13 @@ import torch
 from torch import nn
 from torch.optim import SGD, Optimizer
 
-from isles.proto.clock import ManualClock
 from isles.proto.errors import UnreachableError
 from isles.proto.manifest import Manifest
-from isles.workers import copies
-from isles.workers.copies import Copies, Copy, CopyThread
-from isles.workers.description import describe
-from isles.workers.flat import FlatModel
+from isles.proto.runtime.clock import ManualClock
+from isles.workers.tensors import snapshots as copies
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
+from isles.workers.tensors.snapshots import Copies, Copy, CopyThread
 
 WAIT_SECONDS = 60.0
 
@@ -251,7 +251,7 @@ def test_a_copy_that_does_not_end_is_an_error_that_says_so(
         begun.set()
         assert may_end.wait(WAIT_SECONDS)
 
-    monkeypatch.setattr("isles.workers.copies.COPY_SECONDS", 0.0)
+    monkeypatch.setattr("isles.workers.tensors.snapshots.COPY_SECONDS", 0.0)
     kit = make()
     kit.step()
     kit.take(then=hang)
@@ -295,8 +295,8 @@ def test_nobody_waits_for_a_copy_of_their_own_that_a_signal_interrupted(
                 raise interrupts.pop()
             return is_own
 
-    monkeypatch.setattr("isles.workers.copies.Copy", Interrupted)
-    monkeypatch.setattr("isles.workers.copies.COPY_SECONDS", 0.0)
+    monkeypatch.setattr("isles.workers.tensors.snapshots.Copy", Interrupted)
+    monkeypatch.setattr("isles.workers.tensors.snapshots.COPY_SECONDS", 0.0)
     kit = make(IdleThread())
     kit.step()
     copies, expected = kit.take()
@@ -312,11 +312,11 @@ def test_nobody_waits_for_a_copy_of_their_own_that_a_signal_interrupted(
 FORK = """
 import os, threading
 import torch
-from isles.proto.clock import SystemClock
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.manifest import Manifest
-from isles.workers.copies import Copies
-from isles.workers.description import describe
-from isles.workers.flat import FlatModel
+from isles.workers.tensors.snapshots import Copies
+from isles.workers.tensors.inspection import describe
+from isles.workers.tensors.flat import FlatModel
 
 model = torch.nn.Linear(3, 3)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)

@@ -9,21 +9,21 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import ApplyRule, SyncSettings
-from isles.proto.clock import ManualClock
 from isles.proto.codec.torch_codec import encode
 from isles.proto.ids import ContributionId
-from isles.proto.logs import SilentLogger
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Head, Row
+from isles.proto.observability.logs import SilentLogger
+from isles.proto.run_record import ApplyRule, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
-from isles.workers.description import describe
-from isles.workers.encoding import Encode
-from isles.workers.flat import FlatModel
-from isles.workers.mailbox import Mailbox
-from isles.workers.orders import Boundary, VersionArrived, Welcomed
-from isles.workers.performer import Performer
-from isles.workers.session import Session
+from isles.workers.comm.delta_encoding import Encode
+from isles.workers.comm.queues import Mailbox
+from isles.workers.sync.events import Boundary, VersionArrived, Welcomed
+from isles.workers.sync.executor import Performer
+from isles.workers.sync.state_machine import Session
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 INTERVAL_STEPS = 4
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from isles.proto.errors import ConfigError
-from isles.proto.logs import ListLogger
-from isles.workers.device import choose_device, log_device
+from isles.proto.observability.logs import ListLogger
+from isles.workers.tensors.device import choose_device, log_device
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def test_a_wrong_index_is_rejected(name, words, current):
 )
 def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_path, monkeypatch):
     (tmp_path / file).touch()
-    monkeypatch.setattr("isles.workers.device.DEVICE_FILES", tmp_path)
+    monkeypatch.setattr("isles.workers.tensors.device.DEVICE_FILES", tmp_path)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     logger = ListLogger()

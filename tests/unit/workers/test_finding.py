@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.finding import check_task
+from isles.workers.tasks.discovery import check_task
 
 SOURCE = """
 raise SystemExit("never run")

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import ApplyRule
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest
-from isles.workers.account import Account, Subtract
-from isles.workers.description import describe
-from isles.workers.flat import FlatModel
+from isles.proto.run_record import ApplyRule
+from isles.workers.sync.delta import Account, Subtract
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 
 class Odd(nn.Module):

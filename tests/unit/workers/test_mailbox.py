@@ -8,8 +8,8 @@ import sys
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
-from isles.workers.mailbox import Mailbox
-from isles.workers.orders import Cued, PayloadEncoded, VersionArrived
+from isles.workers.comm.queues import Mailbox
+from isles.workers.sync.events import Cued, PayloadEncoded, VersionArrived
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 
@@ -54,7 +54,7 @@ def test_a_mailbox_keeps_facts_in_order_and_the_first_failure() -> None:
 
 FORK = """
 import os
-from isles.workers.mailbox import Mailbox
+from isles.workers.comm.queues import Mailbox
 
 mailbox = Mailbox()
 mailbox.wait(0.0)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
 from isles.proto.errors import ConfigError
-from isles.workers.record import make_task
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.workers.comm.run_record import make_task
 
 
 def test_a_worker_is_told_that_only_the_loop_can_join_its_run() -> None:

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import ApplyRule
 from isles.proto.manifest import Manifest
-from isles.workers.description import describe
-from isles.workers.flat import FlatModel
+from isles.proto.run_record import ApplyRule
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 
@@ -28,7 +28,7 @@ def make_flat(model: nn.Module) -> FlatModel:
 
 @pytest.mark.parametrize("piece_values", [1, 8, 30])
 def test_pieces_are_whole_tensors_and_cover_a_fragment_once(piece_values: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.flat.PIECE_VALUES", piece_values)
+    monkeypatch.setattr("isles.workers.tensors.flat.PIECE_VALUES", piece_values)
     model = make_model(torch.float32)
     flat, tensors = make_flat(model), describe(model)
     manifest = Manifest.build(tensors.specs, tensors.aliases, 1)

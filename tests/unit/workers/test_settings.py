@@ -12,9 +12,9 @@ from pydantic import ValidationError
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
-from isles.workers.claim import claim_learner, host_name
-from isles.workers.device import choose_device
 from isles.workers.settings import RANK_VARIABLE, EvaluatorSettings, WorkerSettings
+from isles.workers.tensors.device import choose_device
+from isles.workers.training.identity import claim_learner, host_name
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
@@ -113,7 +113,7 @@ def test_a_name_that_another_process_trains_under_is_refused(tmp_path: Path) -> 
 FORK = """
 import os, sys
 from pathlib import Path
-from isles.workers.claim import claim_learner
+from isles.workers.training.identity import claim_learner
 
 claim = claim_learner("us-0", Path(sys.argv[1]), host="node7")
 has_begun, may_end = os.pipe(), os.pipe()

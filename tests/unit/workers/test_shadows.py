@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from isles.workers.shadows import Shadows
+from isles.workers.tensors.optimizer_copies import Shadows
 
 ADDED = 1.0
 

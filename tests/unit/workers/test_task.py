@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.task import BUILT_IN, REQUIRED, Task, TaskSettings, is_task_name, load_task, parse_settings
+from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, TaskSettings, is_task_name, load_task, parse_settings
 
 SMALL = {"layers": 1, "width": 16, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 40}
 
@@ -36,7 +36,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delitem(sys.modules, "own_task_of_a_test", raising=False)
     path = tmp_path / "own_task_of_a_test.py"
     path.write_text(
-        "from isles.workers.task import load_task\n"
+        "from isles.workers.tasks.base import load_task\n"
         "def make(settings):\n    return load_task('gpt', {'layers': 1, **settings})\n"
         "def broken(settings):\n    return 1 / 0\n"
         "def nothing(settings):\n    return None\n"
@@ -46,7 +46,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_settings_and_built_in_task_need_no_tensor_library_until_a_task_is_made() -> None:
-    program = "import isles.workers.task, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
+    program = "import isles.workers.tasks.base, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False, timeout=60).returncode == 0
 
 

@@ -11,9 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import ManualClock
-from isles.proto.config import RunSettings, Stated, resolve
+from isles.proto.config.loader import RunSettings, Stated, resolve
 from isles.proto.errors import (
     ConfigError,
     FencedError,
@@ -22,14 +20,16 @@ from isles.proto.errors import (
     RefusedError,
     UnreachableError,
 )
-from isles.proto.logs import ListLogger
 from isles.proto.messages import Workload
-from isles.workers.claim import Claim
-from isles.workers.record import make_task, shared_task_settings, statements
-from isles.workers.schedule import LearningRateSchedule
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import ManualClock
+from isles.workers.comm.run_record import make_task, shared_task_settings, statements
 from isles.workers.settings import WorkerSettings
-from isles.workers.task import TaskSettings
-from isles.workers.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
+from isles.workers.tasks.base import TaskSettings
+from isles.workers.training.identity import Claim
+from isles.workers.training.lr_schedule import LearningRateSchedule
+from isles.workers.training.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
 from isles.workers.training.worker import _Worker, learner_seed, rate_shares
 
 

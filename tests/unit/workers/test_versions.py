@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.client import Answered, Fetched, FetchFailed
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.digests import digest_of
-from isles.proto.logs import ListLogger
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
-from isles.workers.parameters import parameters_digest
-from isles.workers.versions import FETCHES_AHEAD, Built, Held, VersionBuilder
+from isles.proto.observability.logs import ListLogger
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.comm.version_builder import FETCHES_AHEAD, Built, Held, VersionBuilder
 
 COUNT = 300
 
@@ -287,7 +287,7 @@ def test_news_about_other_things_is_ignored() -> None:
 
 def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkeypatch: pytest.MonkeyPatch) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(3)]
-    monkeypatch.setattr("isles.workers.versions.FETCH_BYTES_MAX", 2 * len(histories[0].updates[1]) + 100)
+    monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 2 * len(histories[0].updates[1]) + 100)
     builder, connection, _ = make({f: Held(0, histories[f].values[0]) for f in range(3)}, count=3)
     for fragment in range(3):
         builder.want(fragment)
@@ -299,7 +299,7 @@ def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkey
 
 def test_a_fragment_over_the_limit_is_fetched_alone_and_a_failure_makes_way(monkeypatch: pytest.MonkeyPatch) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(2)]
-    monkeypatch.setattr("isles.workers.versions.FETCH_BYTES_MAX", 1)
+    monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 1)
     builder, connection, _ = make({f: Held(0, histories[f].values[0]) for f in range(2)}, count=2)
     for fragment in range(2):
         builder.want(fragment)

@@ -10,24 +10,14 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.broker import Broker
+from isles.brokers.core.events import DiskEvent, DiskOrder
+from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.stage import blob_of
 from isles.brokers.store.blobs import FolderBlobs
-from isles.brokers.store.disk import InlineDisk
-from isles.brokers.store.rehearsal import (
-    Note,
-    Promised,
-    RecordingFiles,
-    RecordingIndex,
-)
-from isles.brokers.store.spares import SPARE_BYTES_MAX
+from isles.brokers.store.io_pool import InlineDisk
+from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
-from isles.brokers.vocabulary import DiskEvent, DiskOrder
-from isles.proto.agreement import RunRecord
-from isles.proto.clock import ManualClock
 from isles.proto.ids import ContributionId
-from isles.proto.logs import ListLogger
 from isles.proto.messages import (
     Accepted,
     Channel,
@@ -59,7 +49,17 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import RunRecord
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
+from support.broker_harness import blob_of
+from support.crash_states import (
+    Note,
+    Promised,
+    RecordingFiles,
+    RecordingIndex,
+)
 
 CHUNK = 4096
 CHECKPOINTED = (2, 3, 6)

@@ -12,28 +12,10 @@ from typing import Any
 
 import pytest
 
-from isles.brokers import versions
-from isles.brokers.broker import Broker
-from isles.brokers.stage import blob_of
-from isles.brokers.store.files import DiskFiles
-from isles.brokers.store.rehearsal import (
-    Committed as IndexCommitted,
-)
-from isles.brokers.store.rehearsal import (
-    CrashedDisk,
-    Deleted,
-    Fate,
-    FolderSynced,
-    Note,
-    Promised,
-    RecordingFiles,
-    RecordingIndex,
-    Renamed,
-    Reopened,
-    Synced,
-    crash,
-)
-from isles.brokers.store.spares import SPARE_SUFFIX
+from isles.brokers.core import retention
+from isles.brokers.service import Broker
+from isles.brokers.store.local.files import DiskFiles
+from isles.brokers.store.local.recycling import SPARE_SUFFIX
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
 from isles.proto.errors import IslesError
 from isles.proto.ids import ContributionId
@@ -53,6 +35,24 @@ from isles.proto.messages import (
     Settled,
     Stored,
     VersionReply,
+)
+from support.broker_harness import blob_of
+from support.crash_states import (
+    Committed as IndexCommitted,
+)
+from support.crash_states import (
+    CrashedDisk,
+    Deleted,
+    Fate,
+    FolderSynced,
+    Note,
+    Promised,
+    RecordingFiles,
+    RecordingIndex,
+    Renamed,
+    Reopened,
+    Synced,
+    crash,
 )
 
 BLOCKS = 12
@@ -90,14 +90,14 @@ def check(folder: Path, disk: CrashedDisk) -> None:
 def needed_by_head(store: Store) -> set[str]:
     """What a new outer, a new learner and the next round need, and the origin of the run."""
     index, blobs = store.index, set[BlobRef]()
-    for fragment in (head.fragment for head in versions.heads(index)):
+    for fragment in (head.fragment for head in retention.heads(index)):
         blobs.update(row.contribution.blob for row in index.pending(fragment))
         head = index.head_version(fragment)
         assert head is not None
-        origin, begin = index.version(fragment, 0), versions.newest_checkpoint(index, fragment, head, set())
+        origin, begin = index.version(fragment, 0), retention.newest_checkpoint(index, fragment, head, set())
         assert origin is not None
         assert begin is not None
-        blobs.update([*versions.state_blobs(origin), *versions.state_blobs(begin)])
+        blobs.update([*retention.state_blobs(origin), *retention.state_blobs(begin)])
         later = index.versions(fragment, begin.version + 1, 256, HEADER_BYTES_MAX)
         assert [info.version for info in later] == list(range(begin.version + 1, head + 1))
         for info in later:
@@ -105,7 +105,7 @@ def needed_by_head(store: Store) -> set[str]:
             assert info.recipe is not None
             blobs.add(info.update)
             blobs.update(BlobRef(digest=one.digest, size_bytes=one.size_bytes) for one in info.recipe.ingredients)
-        way = versions.version_reply(index, fragment, None, None)
+        way = retention.version_reply(index, fragment, None, None)
         assert isinstance(way, VersionReply)
         blobs.update(way.updates)
     return {blob.digest for blob in blobs}
@@ -241,7 +241,7 @@ def answering_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def letting_payloads_go_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions, "keep_from", lambda index, fragment, head, **_: max(0, head - 2))
+    monkeypatch.setattr(retention, "keep_from", lambda index, fragment, head, **_: max(0, head - 2))
 
 
 PRECAUTIONS = [

@@ -7,10 +7,10 @@ from itertools import count
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage
-from isles.proto.keys import AllowedKey, AllowList, KeyRole
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.messages import Initialised, Lease, Role, Welcome
+from support.broker_harness import Member, Stage
 
 
 def _public(letter: str) -> str:

@@ -9,19 +9,19 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.allow_list import REMIND_SECONDS, AllowListFile
-from isles.brokers.broker import Broker
+from isles.brokers.auth.allow_list import REMIND_SECONDS, AllowListFile
+from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.disk import InlineDisk
+from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
-from isles.proto.client import Refused, Welcomed
-from isles.proto.clock import ManualClock
-from isles.proto.connection import Connection
+from isles.proto.auth.key_files import ALLOW_LIST_FILE, write_allow_list
+from isles.proto.auth.keys import AllowList
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.errors import ConfigError
-from isles.proto.key_files import ALLOW_LIST_FILE, write_allow_list
-from isles.proto.keys import AllowList
-from isles.proto.logs import ListLogger
 from isles.proto.messages import AskHeads, Hello, Role
+from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 
 Allow = Callable[..., AllowList]

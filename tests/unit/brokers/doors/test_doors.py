@@ -7,12 +7,11 @@ from typing import get_args
 
 import pytest
 
-from isles.brokers.router import VERBS
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import AbandonUpload, GarbageArrived, Send
-from isles.proto.client import Client, Refused
+from isles.brokers.core.events import AbandonUpload, GarbageArrived, Send
+from isles.brokers.core.router import VERBS
+from isles.proto.auth.keys import AllowList
+from isles.proto.client.protocol import Client, Refused
 from isles.proto.ids import ContributionId
-from isles.proto.keys import AllowList
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -51,6 +50,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Come = Callable[..., Member]
 Contribute = Callable[..., Contribution]

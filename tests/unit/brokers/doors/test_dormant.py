@@ -8,11 +8,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from isles.brokers import membership
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.membership import DORMANT_SECONDS
-from isles.brokers.stage import Member, Stage
-from isles.proto.keys import AllowList
+from isles.brokers.core import membership
+from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.membership import DORMANT_SECONDS
+from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -29,6 +28,7 @@ from isles.proto.messages import (
     Status,
     Welcome,
 )
+from support.broker_harness import Member, Stage
 
 Make = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]

@@ -6,11 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.doors import hash_token
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage
-from isles.proto.client import Client
-from isles.proto.keys import AllowList
+from isles.brokers.auth.access import hash_token
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.keys import AllowList
+from isles.proto.client.protocol import Client
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -25,6 +24,7 @@ from isles.proto.messages import (
     Progress,
     Welcome,
 )
+from support.broker_harness import Member, Stage
 
 Given = Callable[..., tuple[Member, Welcome]]
 Public = Callable[[str], str]

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage
-from isles.proto.keys import AllowList
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.keys import AllowList
 from isles.proto.messages import HEADER_BYTES_MAX, AskStatus, Done, Error, Message, Report, Status, Welcome, pack
+from support.broker_harness import Member, Stage
 
 NUM_STARTS = 3
 

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage, blob_of
+from isles.brokers.core.limits import RoutingSettings
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -32,6 +31,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Contribute = Callable[..., Contribution]
 Payload = Callable[[Member, int], bytes]

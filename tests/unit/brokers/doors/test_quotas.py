@@ -8,14 +8,13 @@ from itertools import count
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.quotas import RELAY_SHARES, Flight, OfferRates
-from isles.brokers.sessions import Owner
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import MessageArrived, WriteChunk
-from isles.proto.client import Answered, Client, Fetched, Instruction, Send
+from isles.brokers.core.events import MessageArrived, WriteChunk
+from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.sessions import Owner
+from isles.brokers.transfer.quotas import RELAY_SHARES, Flight, OfferRates
+from isles.proto.auth.keys import AllowList
+from isles.proto.client.protocol import Answered, Client, Fetched, Instruction, Send
 from isles.proto.ids import ContributionId
-from isles.proto.keys import AllowList
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -38,6 +37,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Allow = Callable[..., AllowList]
 Initialise = Callable[[Member], Initialised]

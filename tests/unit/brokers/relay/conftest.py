@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.relay.limits import RelayingSettings
-from isles.brokers.relay.relay import Relay
-from isles.brokers.relay.state import Kept
-from isles.brokers.relay.vocabulary import (
+from isles.brokers.core.events import Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.relay.core import Relay
+from isles.brokers.relay.events import (
     BlobMapped,
     BlobUnmappable,
     DropOffer,
@@ -26,12 +25,12 @@ from isles.brokers.relay.vocabulary import (
     Recheck,
     SendUp,
 )
-from isles.brokers.stage import Stage, blob_of
+from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.relay.state import Kept
 from isles.brokers.store.blobs import MemoryBlobs, MissingBlobError
-from isles.brokers.store.disk import perform
-from isles.brokers.vocabulary import Log, MessageArrived, Publish, Send, Tick
-from isles.proto import client as protocol
-from isles.proto.client import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Welcomed
+from isles.brokers.store.io_pool import perform
+from isles.proto.client import protocol
+from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Welcomed
 from isles.proto.errors import PayloadError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -49,6 +48,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from support.broker_harness import Stage, blob_of
 
 STEP_SECONDS = 0.5
 

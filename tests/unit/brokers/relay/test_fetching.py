@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.stage import blob_of
-from isles.proto.client import FetchFailed, Send
+from isles.proto.client.protocol import FetchFailed, Send
 from isles.proto.messages import (
     AskHeads,
     Channel,
     Fetch,
 )
+from support.broker_harness import blob_of
 
 LONG_SECONDS = 30.0
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)

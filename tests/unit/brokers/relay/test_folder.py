@@ -9,8 +9,8 @@ from typing import IO, Any
 
 import pytest
 
-from isles.brokers.relay.folder import BLOBS_NAME, KEYS_NAME, OFFERS_NAME, RelayFolder
-from isles.brokers.relay.vocabulary import (
+from isles.brokers.core.events import FinishUpload, WriteChunk
+from isles.brokers.relay.events import (
     BlobMapped,
     BlobUnmappable,
     DropOffer,
@@ -19,12 +19,12 @@ from isles.brokers.relay.vocabulary import (
     OfferKept,
     OfferNotKept,
 )
-from isles.brokers.stage import blob_of
-from isles.brokers.store.files import DiskFiles
+from isles.brokers.relay.store import BLOBS_NAME, KEYS_NAME, OFFERS_NAME, RelayFolder
+from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.store import Store
-from isles.brokers.vocabulary import FinishUpload, WriteChunk
 from isles.proto.errors import StoreError, StoreLockedError, UsageError
 from isles.proto.messages import KeyInfo, RelayAlive
+from support.broker_harness import blob_of
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from isles.brokers.relay.outbox import SENT_MAX
-from isles.brokers.stage import blob_of
-from isles.proto.client import Refused
+from isles.proto.client.protocol import Refused
 from isles.proto.messages import (
     Accepted,
     Error,
@@ -18,6 +17,7 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
+from support.broker_harness import blob_of
 
 LONG_SECONDS = 30.0
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)

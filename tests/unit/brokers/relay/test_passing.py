@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from isles.brokers.relay import passing
-from isles.brokers.relay.passing import PASSED_REQUESTS_FROM, PASSED_SECONDS, Passing
-from isles.brokers.vocabulary import MessageArrived
+from isles.brokers.core.events import MessageArrived
+from isles.brokers.relay import proxy
+from isles.brokers.relay.proxy import PASSED_REQUESTS_FROM, PASSED_SECONDS, Passing
 from isles.proto.messages import AskHeads, Channel, Hello, Message
 
 
@@ -47,7 +47,7 @@ def test_what_is_asked_again_is_not_forgotten_and_what_is_not_is() -> None:
 
 
 def test_a_key_that_asks_too_much_is_put_off_and_hinders_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passing, "PASSED_PER_KEY_MAX", 3)
+    monkeypatch.setattr(proxy, "PASSED_PER_KEY_MAX", 3)
     waiting = Passing()
     taken = [waiting.pass_on(arrival(number), "us-1", 0.0) for number in range(5)]
     assert [message is not None for message in taken] == [True, True, True, False, False]
@@ -58,7 +58,7 @@ def test_a_key_that_asks_too_much_is_put_off_and_hinders_no_other(monkeypatch: p
 
 
 def test_long_questions_have_a_limit_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passing, "PASSED_BYTES_MAX", 10_000)
+    monkeypatch.setattr(proxy, "PASSED_BYTES_MAX", 10_000)
     waiting = Passing()
     hello = Hello(role="worker", id="us-1", incarnation="ab" * 8, stated={"key": "x" * 1900})
     taken = [waiting.pass_on(arrival(number, message=hello), "", 0.0) for number in range(8)]

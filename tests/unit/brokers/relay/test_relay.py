@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.relay.passing import PASSED_REQUESTS_FROM
-from isles.proto.client import Hinted, Refused, Send, Welcomed
+from isles.brokers.relay.proxy import PASSED_REQUESTS_FROM
+from isles.proto.client.protocol import Hinted, Refused, Send, Welcomed
 from isles.proto.messages import (
     Accepted,
     Alive,

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from isles.brokers.relay.limits import RelayingSettings
-from isles.brokers.stage import Stage
-from isles.proto.client import Refused, Welcomed
+from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
+from isles.proto.auth.proofs import hello_words, offer_words
+from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.digests import digest_of
-from isles.proto.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.messages import Accepted, AskHeads, Error, Hello, Init, Message, Offer, Proof, RelayBeat
-from isles.proto.proofs import hello_words, offer_words
+from support.broker_harness import Stage
 
 ROLES: dict[str, KeyRole] = {"us-1": "worker", "us-2": "worker", "admin": "operator", "relay-us": "relay"}
 KEYS = {name: f"{number}" * 40 for number, name in enumerate(ROLES)}

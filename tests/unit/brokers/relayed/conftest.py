@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.stage import Member, Stage
-from isles.proto.key_files import generate_pair
-from isles.proto.keys import AllowedKey, AllowList, ClientKey, KeyRole
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.key_files import generate_pair
+from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey, KeyRole
+from isles.proto.auth.proofs import Prover, Verifier
 from isles.proto.messages import Contribution, Error, Hello, Initialised, Message, Offer, Role, Welcome
-from isles.proto.proofs import Prover, Verifier
+from support.broker_harness import Member, Stage
 
 HOME = generate_pair()
 ROLES: dict[str, KeyRole] = {

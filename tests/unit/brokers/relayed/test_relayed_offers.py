@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.limits import RoutingSettings
-from isles.brokers.quarantine import _begin
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import AbandonUpload
-from isles.proto.keys import ClientKey
+from isles.brokers.auth.quarantine import _begin
+from isles.brokers.core.events import AbandonUpload
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.auth.keys import ClientKey
+from isles.proto.auth.proofs import Prover
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -33,7 +33,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.proofs import Prover
+from support.broker_harness import Member, Stage, blob_of
 
 Behinds = Callable[..., Any]
 Come = Callable[..., Member]

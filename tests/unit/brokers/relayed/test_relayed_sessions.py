@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.stage import Member, Stage, blob_of
-from isles.brokers.vocabulary import AbandonUpload
-from isles.proto.keys import AllowList, ClientKey
+from isles.brokers.core.events import AbandonUpload
+from isles.proto.auth.keys import AllowList, ClientKey
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -35,6 +34,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from support.broker_harness import Member, Stage, blob_of
 
 Behinds = Callable[..., Any]
 Come = Callable[..., Member]

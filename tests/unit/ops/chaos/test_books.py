@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.chaos.checker import Books, Facts, VersionFact, check
+from isles.ops.audit.invariants import Books, Facts, VersionFact, check
 from isles.proto.ids import ContributionId
 
 NUM_LEARNERS = 8

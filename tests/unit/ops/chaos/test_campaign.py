@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.campaign import (
+from isles.ops.chaos.plan import Fault, Plan
+from isles.ops.chaos.scheduler import (
     CLEAR,
     GONE,
     Begun,
@@ -32,8 +33,7 @@ from isles.ops.chaos.campaign import (
     Tick,
     link_to_relay,
 )
-from isles.ops.chaos.plan import Fault, Plan
-from isles.proto.clock import ManualClock
+from isles.proto.runtime.clock import ManualClock
 
 BROKER = Process("broker", "broker", "", 1)
 OUTER = Process("outer", "outer", "", 2)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from isles.ops.chaos.checker import (
+from isles.ops.audit.invariants import (
     Facts,
     HeldFact,
     RelayedFact,

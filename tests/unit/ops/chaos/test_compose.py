@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.campaign import Process
-from isles.ops.chaos.checker import Finding
+from isles.ops.audit.invariants import Finding
 from isles.ops.chaos.compose import Project, as_of_a_run, container_process
-from isles.ops.chaos.measures import FaultRecord, measure
+from isles.ops.chaos.metrics import FaultRecord, measure
+from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of
-from isles.ops.main import run
+from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
 
 DOCKER = """#!/bin/sh

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.chaos.damage import BALLAST_NAME, Ballast, corrupt_blob, lose_folder
+from isles.ops.chaos.disk_faults import BALLAST_NAME, Ballast, corrupt_blob, lose_folder
 from isles.proto.errors import UsageError
 
 NAMES = ("a" * 64, "b" * 64)

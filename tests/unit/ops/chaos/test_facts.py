@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.check import read_lines
-from isles.ops.chaos.checker import HeldFact, RelayedFact
-from isles.ops.chaos.facts import _replayed, logged, logged_in
+from isles.ops.audit.collect import _replayed, logged, logged_in
+from isles.ops.audit.invariants import HeldFact, RelayedFact
 from isles.ops.chaos.report import damaged_before, read_logs
-from isles.ops.logbook import LogReader, parse, unix_of
-from isles.ops.run_folder import RunFolder, State
-from isles.outer.replay import Difference, Replayed
+from isles.ops.cli.check import read_lines
+from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.monitor.logs import LogReader, parse, unix_of
+from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.measures import FaultRecord, Rounds, measure
+from isles.ops.chaos.metrics import FaultRecord, Rounds, measure
 
 
 def at(unix: float, event: str, **fields: Any) -> dict[str, Any]:

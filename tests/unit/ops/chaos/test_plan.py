@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.options import RANDOM, read_plan
 from isles.ops.chaos.plan import (
     KINDS,
     NETWORK_KINDS,
@@ -20,7 +19,8 @@ from isles.ops.chaos.plan import (
     parse_kinds,
     validate,
 )
-from isles.ops.chaos.roster import Member, Roster, roster_of
+from isles.ops.chaos.target_list import Member, Roster, roster_of
+from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.settings import UpSettings
 from isles.proto.errors import ConfigError, UsageError
 

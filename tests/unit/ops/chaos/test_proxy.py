@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from isles.ops.chaos.campaign import CLEAR, LinkShape
 from isles.ops.chaos.proxy import Network
+from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
 

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from isles.ops.chaos.campaign import Process
-from isles.ops.chaos.options import RANDOM, read_plan
 from isles.ops.chaos.plan import NETWORK_KINDS, RANDOM_KINDS_WITH_LINKS, Plan, validate
-from isles.ops.chaos.roster import Member, Roster, roster_of, roster_of_project
-from isles.ops.options import load_config
-from isles.ops.run_folder import RunFolder, State
+from isles.ops.chaos.scheduler import Process
+from isles.ops.chaos.target_list import Member, Roster, roster_of, roster_of_project
+from isles.ops.cli.chaos_options import RANDOM, read_plan
+from isles.ops.cli.options import load_config
+from isles.ops.launcher.launch import commands
+from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
-from isles.ops.start import commands
-from isles.proto.config import Stated
+from isles.proto.config.loader import Stated
 from isles.proto.errors import ConfigError
 
 SETTINGS = UpSettings(workers="us=1,eu=2", outers=2, has_evaluator=False)

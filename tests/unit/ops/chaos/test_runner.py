@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 import pytest
 
 from isles.ops.chaos import runner
-from isles.ops.chaos.campaign import Process
 from isles.ops.chaos.plan import Fault, Plan
 from isles.ops.chaos.runner import Runner
-from isles.proto.clock import ManualClock
+from isles.ops.chaos.scheduler import Process
 from isles.proto.errors import UsageError
-from isles.proto.logs import ListLogger
+from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import ManualClock
 
 
 class Room:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from isles.ops.chaos.campaign import Begun, Campaign, Failed, Process, Seen
+from isles.ops.chaos.descriptions import begun, happened, names, shown
 from isles.ops.chaos.plan import KINDS, MOMENTARY_KINDS, WIDE_KINDS, Fault, Plan
-from isles.ops.chaos.showing import begun, happened, names, shown
-from isles.ops.fault_view import FaultShown
+from isles.ops.chaos.scheduler import Begun, Campaign, Failed, Process, Seen
+from isles.ops.terminal.faults import FaultShown
 
 PROCESSES = (
     Process("broker", "broker", "", 1),

@@ -14,9 +14,9 @@ from typing import Final
 import pytest
 
 from isles.ops.chaos import targets
-from isles.ops.chaos.campaign import Process
+from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import FolderTargets, birth_of, send_signal
-from isles.ops.run_folder import RunFolder
+from isles.ops.launcher.run_dir import RunFolder
 from isles.proto.errors import UsageError
 
 
@@ -118,7 +118,7 @@ def test_the_outer_that_has_the_lease_is_known(sleeper: subprocess.Popen[bytes],
 
 FREEZER: Final = """
 import os, signal, sys
-from isles.ops.chaos.campaign import Process
+from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import ThawGuard, send_signal
 
 frozen = Process("us-0", "worker", "us", int(sys.argv[1]))

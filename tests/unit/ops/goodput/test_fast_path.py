@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from isles.ops.goodput.fast import simulate
-from isles.ops.goodput.outcome import Outcome
-from isles.ops.goodput.scenario import Scenario, System
-from isles.ops.goodput.trace import Stop, Trace, draw
-from isles.ops.goodput.world import World
+from isles.ops.planning.goodput.event_driven import World
+from isles.ops.planning.goodput.results import Outcome
+from isles.ops.planning.goodput.scenario import Scenario, System
+from isles.ops.planning.goodput.trace import Stop, Trace, draw
+from isles.ops.planning.goodput.vectorised import simulate
 
 BUSY = {
     "chips": 2_000,

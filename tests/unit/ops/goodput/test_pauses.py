@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.goodput.pauses import (
+from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.planning.goodput.vectorised_pauses import (
     Clock,
     Pauses,
     all_still_seconds,
@@ -15,7 +16,6 @@ from isles.ops.goodput.pauses import (
     lock_step_pauses,
     missing_seconds,
 )
-from isles.ops.goodput.scenario import Scenario
 
 SCENARIO = Scenario(
     days=10_000 / 86_400, scale_down_seconds=20, scale_up_seconds=15, return_wait_seconds=120, restart_seconds=75

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from isles.ops.goodput.fast import simulate
-from isles.ops.goodput.outcome import Outcome
-from isles.ops.goodput.published import CHIPS, PUBLISHED, differences, published
-from isles.ops.goodput.scenario import Scenario
-from isles.ops.goodput.trace import draw
+from isles.ops.planning.goodput.published import CHIPS, PUBLISHED, differences, published
+from isles.ops.planning.goodput.results import Outcome
+from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.planning.goodput.trace import draw
+from isles.ops.planning.goodput.vectorised import simulate
 
 
 @pytest.fixture(scope="module")

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from isles.ops.goodput.fast import simulate
-from isles.ops.goodput.outcome import Outcome, Rounds
-from isles.ops.goodput.scenario import Scenario
-from isles.ops.goodput.synchronised import moved
-from isles.ops.goodput.trace import draw
-from isles.outer.grace import updated
+from isles.ops.planning.goodput.results import Outcome, Rounds
+from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.planning.goodput.trace import draw
+from isles.ops.planning.goodput.vectorised import simulate
+from isles.ops.planning.goodput.vectorised_rounds import moved
+from isles.outer.rounds.grace_window import updated
 from isles.proto.messages import Averages
 
 FLEET = {"chips": 600_000, "learners": 8, "days": 1.0}

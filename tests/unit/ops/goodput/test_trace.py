@@ -7,8 +7,8 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from isles.ops.goodput.scenario import Scenario
-from isles.ops.goodput.trace import draw, lock_step_share, step_seconds
+from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.planning.goodput.trace import draw, lock_step_share, step_seconds
 
 
 def scenario(**given: object) -> Scenario:

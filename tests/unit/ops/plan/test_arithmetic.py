@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.brokers.store.index import Commitment
-from isles.brokers.store.sqlite_index import IN_MEMORY, SqliteIndex
-from isles.ops.plan.arithmetic import (
+from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
+from isles.ops.planning.capacity.model import (
     Process,
     data_parallel_gbit,
     decoupled_gbit,
@@ -21,8 +21,8 @@ from isles.ops.plan.arithmetic import (
     published_gbit,
     recipe_bytes,
 )
-from isles.ops.plan.settings import PUBLISHED_GBIT, PlanSettings
-from isles.outer.conduct import HABITS_MAX
+from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PlanSettings
+from isles.outer.screening.outliers import HABITS_MAX
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, BlobRef, Conduct, Habit, Ingredient, Recipe, VersionInfo
 

@@ -7,9 +7,9 @@ import json
 import numpy as np
 import pytest
 
-from isles.ops.main import run
-from isles.ops.plan.arithmetic import bits_of
-from isles.ops.plan.command import parse_size
+from isles.ops.cli.main import run
+from isles.ops.cli.plan import parse_size
+from isles.ops.planning.capacity.model import bits_of
 from isles.proto.codec import encode
 from isles.proto.errors import UsageError
 
@@ -32,7 +32,7 @@ def test_without_options_it_plans_the_published_case(capsys: pytest.CaptureFixtu
 def test_every_figure_fits_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("isles.ops.wording.FILE_WIDTH", 80)
+    monkeypatch.setattr("isles.ops.terminal.format.FILE_WIDTH", 80)
     _, said = planned(capsys)
     assert "$18.14 M" in said
     assert "…" not in said

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from isles.outer import orders
-from isles.outer.orders import (
+from isles.outer.rounds import events
+from isles.outer.rounds.events import (
     Hinted,
     LeaseGranted,
     Listed,
@@ -20,15 +20,15 @@ from isles.outer.orders import (
     SetTimer,
     TimerFired,
 )
-from isles.outer.rounds import Rounds, State
-from isles.proto.agreement import Budget, SyncSettings
-from isles.proto.clock import ManualClock
+from isles.outer.rounds.state_machine import Rounds, State
 from isles.proto.messages import (
     BlobRef,
     Contribution,
     LearnerInfo,
     Listing,
 )
+from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 
 BLOBS = NewBlobs(parameters_digest="1" * 64, optimizer_digest="3" * 64, update=BlobRef(digest="2" * 64, size_bytes=10))
 LIST_SECONDS = 2.0
@@ -48,12 +48,12 @@ class Bench:
     def __init__(self, sync: SyncSettings, make_listing: Callable[..., Listing], num_required: int = 0) -> None:
         self.clock = ManualClock()
         self.rounds = Rounds(0, sync, Budget(rounds=100), list_seconds=LIST_SECONDS, num_required=num_required)
-        self.ordered: list[orders.Instruction] = []
+        self.ordered: list[events.Instruction] = []
         self.logged: list[Log] = []
         self.timer_at: float | None = None
         self.make_listing = make_listing
 
-    def tell(self, event: orders.Event) -> list[orders.Instruction]:
+    def tell(self, event: events.Event) -> list[events.Instruction]:
         self.ordered = self.rounds.handle(event, self.clock.now())
         self.logged += [order for order in self.ordered if isinstance(order, Log)]
         for order in self.ordered:
@@ -78,7 +78,7 @@ class Bench:
         self.pass_screen(*rows)
         return self.one(Merge).plan
 
-    def wait(self, seconds: float) -> list[orders.Instruction]:
+    def wait(self, seconds: float) -> list[events.Instruction]:
         self.clock.advance(seconds)
         return self.tell(TimerFired())
 

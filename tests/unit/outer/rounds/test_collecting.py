@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.outer import orders
-from isles.outer.orders import (
+from isles.outer.rounds import events
+from isles.outer.rounds.events import (
     Commit,
     FetchPayloads,
     ForgetPayloads,
@@ -22,7 +22,7 @@ from isles.outer.orders import (
     Merged,
     TimerFired,
 )
-from isles.outer.rounds import State
+from isles.outer.rounds.state_machine import State
 from isles.proto.messages import (
     Contribution,
     Fenced,
@@ -59,7 +59,7 @@ def test_a_renewed_lease_changes_nothing(bench: Bench, rows: list[Contribution],
 
 @pytest.mark.parametrize("event", [LeaseLost(), Fenced(epoch=2)])
 def test_whoever_loses_its_lease_forgets_everything(
-    event: orders.Event, bench: Bench, rows: list[Contribution], learners: list[LearnerInfo]
+    event: events.Event, bench: Bench, rows: list[Contribution], learners: list[LearnerInfo]
 ) -> None:
     plan = bench.merge_all(rows, learners)
     bench.tell(event)

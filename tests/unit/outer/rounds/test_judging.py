@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.outer.orders import Merge, Merged, PayloadScreened, Plan, Settle
-from isles.outer.rounds import State
+from isles.outer.rounds.events import Merge, Merged, PayloadScreened, Plan, Settle
+from isles.outer.rounds.state_machine import State
 from isles.proto.messages import Committed, Contribution, LearnerInfo, Recipe, Settled
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.outer.orders import (
+from isles.outer.rounds.events import (
     AskFailed,
     Commit,
     FetchPayloads,
@@ -19,7 +19,7 @@ from isles.outer.orders import (
     Merged,
     Rejoined,
 )
-from isles.outer.rounds import RETRY_SECONDS, State
+from isles.outer.rounds.state_machine import RETRY_SECONDS, State
 from isles.proto.messages import (
     Averages,
     Committed,

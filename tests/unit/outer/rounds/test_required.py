@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.outer.orders import LeaseGranted, Listed, Merge
-from isles.outer.quorum import num_present
-from isles.outer.rounds import Rounds, State
-from isles.proto.agreement import Budget, SyncSettings
+from isles.outer.rounds.events import LeaseGranted, Listed, Merge
+from isles.outer.rounds.quorum import num_present
+from isles.outer.rounds.state_machine import Rounds, State
 from isles.proto.messages import Contribution, LearnerInfo, Listing
+from isles.proto.run_record import Budget, SyncSettings
 
 if TYPE_CHECKING:
     from tests.unit.outer.rounds.conftest import Bench

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from isles.outer.orders import (
+from isles.outer.rounds.events import (
     AskFailed,
     Hinted,
     List,
@@ -17,7 +17,7 @@ from isles.outer.orders import (
     SetTimer,
     Settle,
 )
-from isles.outer.rounds import RETRY_SECONDS, State
+from isles.outer.rounds.state_machine import RETRY_SECONDS, State
 from isles.proto.messages import (
     Contribution,
     LearnerInfo,

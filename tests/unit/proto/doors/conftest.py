@@ -9,17 +9,17 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 
 import pytest
 
-from isles.proto.key_files import (
+from isles.proto.auth.key_files import (
     generate_pair,
 )
-from isles.proto.keys import (
+from isles.proto.auth.keys import (
     AllowedKey,
     AllowList,
     BrokerKey,
     ClientKey,
 )
 from isles.proto.messages import Channel
-from isles.proto.transport import dialling, zmq_transport
+from isles.proto.transport import handshake, zmq_transport
 from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
@@ -133,9 +133,9 @@ class House:
 def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything that is tried again is tried again soon."""
     monkeypatch.setattr(zmq_transport, "RECONNECT_MILLISECONDS", 20)
-    monkeypatch.setattr(dialling, "SWITCH_SECONDS", 0.02)
-    monkeypatch.setattr(dialling, "GIVEN_UP_SECONDS", 0.02)
-    monkeypatch.setattr(dialling, "REFUSED_SECONDS", 0.02)
+    monkeypatch.setattr(handshake, "SWITCH_SECONDS", 0.02)
+    monkeypatch.setattr(handshake, "GIVEN_UP_SECONDS", 0.02)
+    monkeypatch.setattr(handshake, "REFUSED_SECONDS", 0.02)
 
 
 @pytest.fixture

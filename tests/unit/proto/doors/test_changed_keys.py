@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 
-from isles.proto.errors import ConfigError
-from isles.proto.key_files import (
+from isles.proto.auth.key_files import (
     client_file,
     generate_pair,
     read_client_key,
     write_client_key,
 )
-from isles.proto.keys import (
+from isles.proto.auth.keys import (
     BrokerKey,
 )
+from isles.proto.errors import ConfigError
 from isles.proto.messages import Channel
 from isles.proto.transport import zmq_transport
 from isles.proto.transport.zmq_transport import ZmqBroker

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.proto.clock import SystemClock
-from isles.proto.connection import Connection
-from isles.proto.errors import RefusedError
-from isles.proto.key_files import (
+from isles.proto.auth.key_files import (
     generate_pair,
 )
+from isles.proto.client.connection import Connection
+from isles.proto.errors import RefusedError
 from isles.proto.messages import Channel, Hello
-from isles.proto.transport import curve
+from isles.proto.runtime.clock import SystemClock
+from isles.proto.transport import curve_auth
 from isles.proto.transport.address import Address
-from isles.proto.transport.dialling import Outcome
+from isles.proto.transport.handshake import Outcome
 
 if TYPE_CHECKING:
     from tests.unit.proto.doors.conftest import House
@@ -79,7 +79,7 @@ def test_a_broker_that_has_another_key_is_not_talked_to_and_it_says_so(house: Ho
 def test_a_port_where_everybody_is_hung_up_on_is_no_denial(
     house: House, lone_forwarder: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(curve, "PROBE_SECONDS", 0.05)
+    monkeypatch.setattr(curve_auth, "PROBE_SECONDS", 0.05)
     probes: list[bool] = []
     client = house.dial(house.make_key(), lone_forwarder)
     monkeypatch.setattr(client._dialling, "probed", lambda *, has_keys: probes.append(has_keys))

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 
-from isles.proto.errors import ConfigError
-from isles.proto.key_files import (
+from isles.proto.auth.key_files import (
     generate_pair,
 )
-from isles.proto.keys import (
+from isles.proto.auth.keys import (
     BrokerKey,
     KeyPair,
 )
+from isles.proto.errors import ConfigError
 from isles.proto.messages import Channel
-from isles.proto.transport import curve, dialling, sockets
+from isles.proto.transport import curve_auth, handshake, sockets
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve import prove_closed
-from isles.proto.transport.dialling import Outcome
+from isles.proto.transport.curve_auth import prove_closed
+from isles.proto.transport.handshake import Outcome
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def test_who_knocks_before_it_is_known_whom_to_let_in_waits_and_is_not_turned_aw
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sockets, "HANDSHAKE_MILLISECONDS", 200)  # so that some questions are old when answered
-    monkeypatch.setattr(dialling, "CUT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(handshake, "CUT_SECONDS_MAX", 0.1)
     house.restart(house.key)
     house.knows_whom_to_let_in = False
     friend, stranger = house.dial(house.make_key()), house.dial(house.make_key(is_allowed=False))
@@ -120,7 +120,7 @@ def test_the_self_test_finds_the_one_door_that_is_open(house: House, channel: Ch
 
 
 def test_a_door_that_does_not_answer_the_self_test_is_no_proof(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(curve, "SELF_TEST_SECONDS", 0.1)
+    monkeypatch.setattr(curve_auth, "SELF_TEST_SECONDS", 0.1)
     with pytest.raises(
         ConfigError, match=r"strangers were not refused at tcp://\S+, tcp://\S+, tcp://\S+ within 0.1 s"
     ):

@@ -10,11 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import SyncSettings
-from isles.proto.client import Answered, Client, Hinted
-from isles.proto.clock import ManualClock
+from isles.proto.client.protocol import Answered, Client, Hinted
 from isles.proto.ids import ContributionId
-from isles.proto.logs import ListLogger
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     AskVersion,
@@ -26,14 +23,17 @@ from isles.proto.messages import (
     VersionInfo,
     VersionReply,
 )
-from isles.workers.account import Account
-from isles.workers.accounts import Accounts
-from isles.workers.courier import Courier
-from isles.workers.description import describe
-from isles.workers.encoding import Encode
-from isles.workers.flat import FlatModel
-from isles.workers.orders import TakeAccount
-from isles.workers.parameters import parameters_digest
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import SyncSettings
+from isles.proto.runtime.clock import ManualClock
+from isles.workers.comm.delta_encoding import Encode
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.comm.thread import Courier
+from isles.workers.sync.delta import Account
+from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.sync.events import TakeAccount
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")

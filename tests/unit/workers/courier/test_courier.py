@@ -8,12 +8,10 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.client import Fetched, Refused
-from isles.proto.client import Welcomed as ClientWelcomed
-from isles.proto.clock import ManualClock
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import Fetched, Refused
+from isles.proto.client.protocol import Welcomed as ClientWelcomed
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.connection import Connection
 from isles.proto.digests import digest_of
 from isles.proto.errors import FencedError, IslesError, RefusedError
 from isles.proto.ids import ContributionId
@@ -41,10 +39,12 @@ from isles.proto.messages import (
     VersionReply,
     Welcome,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.mailbox import Forget, RequestShards, SayGoodbye, Want
-from isles.workers.orders import Cued, PaceTold, PayloadEncoded, PayloadFailed, VersionArrived
-from isles.workers.parameters import parameters_digest
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.comm.queues import Forget, RequestShards, SayGoodbye, Want
+from isles.workers.sync.events import Cued, PaceTold, PayloadEncoded, PayloadFailed, VersionArrived
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")

@@ -11,13 +11,10 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import SystemClock
+from isles.proto.client.connection import Connection
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.connection import Connection
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
-from isles.proto.logs import SilentLogger
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Alive,
@@ -39,17 +36,20 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.observability.logs import SilentLogger
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.account import Account
-from isles.workers.accounts import Accounts
-from isles.workers.courier import Courier
-from isles.workers.description import describe
-from isles.workers.encoding import Encode
-from isles.workers.flat import FlatModel
-from isles.workers.mailbox import Want
-from isles.workers.orders import PayloadEncoded, TakeAccount, VersionArrived
-from isles.workers.parameters import parameters_digest
+from isles.workers.comm.delta_encoding import Encode
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.comm.queues import Want
+from isles.workers.comm.thread import Courier
+from isles.workers.sync.delta import Account
+from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.sync.events import PayloadEncoded, TakeAccount, VersionArrived
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import describe
 
 PATIENCE_SECONDS = 20.0
 """Bound of a wait; nothing passes because of it."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from isles.ops.main import run
+from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
 from isles.workers.data import encoder
 from isles.workers.data.cache import cache_root, cached
@@ -123,6 +123,6 @@ def test_the_command_shows_whole_records(write, capsys):
 
 
 def test_help_imports_no_tensor_library():
-    code = "import sys; from isles.ops.main import run; "
+    code = "import sys; from isles.ops.cli.main import run; "
     code += "sys.exit(run(['data', '--help']) or bool({'numpy', 'torch'} & set(sys.modules)))"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -10,10 +10,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.agreement import Budget, RunRecord, SyncSettings
-from isles.proto.clock import ManualClock
+from isles.proto.client.connection import Connection
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.connection import Connection
 from isles.proto.digests import digest_of
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
@@ -44,9 +42,11 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
-from isles.workers.description import describe
-from isles.workers.parameters import parameters_digest
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.tensors.inspection import describe
 
 TOKEN = "ab" * 8
 

@@ -10,14 +10,14 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, RefusedError
-from isles.proto.logs import ListLogger, Logger, SilentLogger
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Leave,
 )
-from isles.workers.description import describe
-from isles.workers.evaluator import Evaluator
+from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
 from isles.workers.settings import EvaluatorSettings
+from isles.workers.tensors.inspection import describe
+from isles.workers.training.evaluator import Evaluator
 
 
 class SumTask:

@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
-from isles.workers.books import FragmentBooks
-from isles.workers.orders import (
+from isles.proto.run_record import SyncSettings
+from isles.workers.sync.events import (
     Boundary,
     Instruction,
     Log,
@@ -20,7 +19,8 @@ from isles.workers.orders import (
     VersionArrived,
     Welcomed,
 )
-from isles.workers.session import Session
+from isles.workers.sync.fragment_state import FragmentBooks
+from isles.workers.sync.state_machine import Session
 
 INCARNATION = "aaaaaaaa"
 OLDER = ContributionId("us-0", 0, "bbbbbbbb", 7)

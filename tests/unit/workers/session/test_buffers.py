@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.messages import Head
-from isles.workers.orders import (
+from isles.proto.run_record import SyncSettings
+from isles.workers.sync.events import (
     Boundary,
     DrainRequested,
     PayloadEncoded,
@@ -13,7 +13,7 @@ from isles.workers.orders import (
     VersionArrived,
     Welcomed,
 )
-from isles.workers.session import Session
+from isles.workers.sync.state_machine import Session
 
 
 def make_started(interval_steps: int = 6) -> Session:

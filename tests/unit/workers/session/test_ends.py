@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from isles.workers.orders import ApplyVersion, Await, Boundary, Cued, DrainRequested, PayloadEncoded, TakeAccount
-from isles.workers.session import Session
+from isles.workers.sync.events import ApplyVersion, Await, Boundary, Cued, DrainRequested, PayloadEncoded, TakeAccount
+from isles.workers.sync.state_machine import Session
 
 
 def test_a_drain_hands_in_all_unmerged_work_at_once_and_is_done_when_it_is_merged(kit: Any) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from isles.workers.orders import PaceTold, PayloadEncoded, TakeAccount
-from isles.workers.session import Session
+from isles.workers.sync.events import PaceTold, PayloadEncoded, TakeAccount
+from isles.workers.sync.state_machine import Session
 
 
 def steps_between_contributions(kit: Any, session: Session, num_steps: int) -> list[int]:

@@ -9,7 +9,7 @@ import pytest
 
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Rejected
-from isles.workers.orders import (
+from isles.workers.sync.events import (
     Boundary,
     Cued,
     DrainRequested,
@@ -22,7 +22,7 @@ from isles.workers.orders import (
     TakeAccount,
     VersionArrived,
 )
-from isles.workers.session import Session
+from isles.workers.sync.state_machine import Session
 
 NUM_EVENTS = 400
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from isles.proto.agreement import SyncSettings
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
-from isles.workers.books import FragmentBooks, OpenContribution
-from isles.workers.orders import (
+from isles.proto.run_record import SyncSettings
+from isles.workers.sync.events import (
     ApplyVersion,
     AskVersion,
     ForgetPayload,
@@ -19,7 +18,8 @@ from isles.workers.orders import (
     TakeAccount,
     Welcomed,
 )
-from isles.workers.session import Session
+from isles.workers.sync.fragment_state import FragmentBooks, OpenContribution
+from isles.workers.sync.state_machine import Session
 
 
 def restart(kit: Any, books: FragmentBooks, row: Row | None, head: int = 5) -> tuple[Session, list[Instruction]]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from isles.proto.messages import Expired, Fenced, Merged, Rejected
-from isles.workers.orders import (
+from isles.workers.sync.events import (
     ApplyVersion,
     AskVersion,
     Boundary,

@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from isles.proto.errors import UsageError
-from isles.workers.task import Task
+from isles.workers.tasks.base import Task
 from isles.workers.tasks.custom import CustomTask
 from isles.workers.tasks.sharing import adopt_custom
 

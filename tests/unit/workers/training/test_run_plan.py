@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from isles.ops.settings import section_models
-from isles.proto.config import from_assignment, resolve
+from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.errors import ConfigError
 from isles.workers.training.run_plan import plan_budget, plan_sync
 

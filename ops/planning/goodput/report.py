@@ -1,0 +1,104 @@
+"""What the goodput simulation found, as tables and as JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from isles.ops.planning.goodput.published import differences, published
+from isles.ops.planning.goodput.results import Outcome
+from isles.ops.planning.goodput.scenario import SYSTEM_NAMES
+from isles.ops.terminal.format import amount, make_table, seconds_text
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+Varied = Sequence[tuple[str, Outcome]]
+"""Outcomes, each with the value of the setting that was varied; empty where none was."""
+ROUND_COLUMNS: Final = ("in a round %", "rounds/h", "merged in", "merging %", "lost %")
+
+
+def as_json(varied: Varied, setting: str = "") -> str:
+    """A list with one object for each outcome; the varied setting is one of its keys."""
+    entries = []
+    for value, outcome in varied:
+        extra: dict[str, Any] = {setting: _plain(value)} if setting else {}
+        entries.append({**outcome.as_json(), **extra})
+    return json.dumps(entries, indent=2)
+
+
+def _plain(value: str) -> Any:
+    try:
+        return json.loads(value)
+    except ValueError:
+        return value
+
+
+def chips_text(chips: int) -> str:
+    """A number of chips as a heading: `150 k`, `1.2 M`."""
+    for size, letter in ((1_000_000, "M"), (1_000, "k")):
+        if chips >= size:
+            return f"{chips / size:.3g} {letter}"
+    return str(chips)
+
+
+def system_text(outcome: Outcome) -> str:
+    """A system as the first column calls it."""
+    return f"decoupled, M = {outcome.learners}" if outcome.system == "decoupled" else SYSTEM_NAMES[outcome.system]
+
+
+def goodput_table(outcomes: Sequence[Outcome], *, is_compared: bool) -> Table:
+    """A row for each system, a column for each number of chips; goodput in per cent, the published after a stroke."""
+    sizes = list(dict.fromkeys(one.chips for one in outcomes))
+    table = make_table(["goodput %"], [chips_text(chips) for chips in sizes])
+    rows: dict[str, dict[int, Outcome]] = {}
+    for one in outcomes:
+        rows.setdefault(system_text(one), {})[one.chips] = one
+    for name, row in rows.items():
+        table.add_row(name, *(_cell(row[chips], is_compared) if chips in row else "" for chips in sizes))
+    return table
+
+
+def _cell(outcome: Outcome, is_compared: bool) -> str:
+    figure = published(outcome) if is_compared else None
+    ours = f"{100 * outcome.goodput:.1f}"
+    return ours if figure is None else f"{ours} [dim]| {figure}[/]"
+
+
+def comparison_text(outcomes: Sequence[Outcome]) -> str:
+    """How far the figures are from those that were published."""
+    found = [abs(one) for one in differences(outcomes)]
+    if not found:
+        return "None of these was published."
+    return (
+        f"After the stroke: what was published. {len(found)} figures differ by {sum(found) / len(found):.1f} points on "
+        f"average and by {max(found):.1f} at most."
+    )
+
+
+def rounds_table(varied: Varied, setting: str) -> Table:
+    """A row for each outcome, with what its rounds are like; what all have in common stands above."""
+    has_rounds = any(one.rounds is not None for _, one in varied)
+    names = ["goodput %", "uptime %", *(ROUND_COLUMNS if has_rounds else ())]
+    fleets = {(system_text(one), chips_text(one.chips)) for _, one in varied}
+    if setting and len(fleets) == 1:
+        table = make_table([setting.replace("_", " ")], names)
+        table.title, table.title_justify, table.title_style = " on ".join(*fleets) + " chips", "left", ""
+    else:
+        table = make_table([setting, "system"] if setting else ["system"], ["chips", *names])
+    for column in table.columns:
+        column.no_wrap = False  # in a narrow terminal a name takes several lines
+    for value, one in varied:
+        cells = [f"{100 * one.goodput:.1f}", f"{100 * one.uptime:.2f}"]
+        if one.rounds is not None:
+            cells += [
+                f"{100 * one.rounds.participation:.1f}",
+                amount(one.rounds.per_hour),
+                seconds_text(one.rounds.merge_seconds),
+                f"{100 * one.merging:.3f}",
+                f"{100 * one.lost:.3f}",
+            ]
+        fleet = [] if table.title else [system_text(one), chips_text(one.chips)]
+        table.add_row(*([value] if setting else []), *fleet, *cells)
+    return table

@@ -1,0 +1,150 @@
+"""What the outers of a simulated run compute with: `isles.outer.merge.interface` for exact integers.
+
+A merge is a plain sum and an outer step has rate 1 and no momentum, so that every unit that goes in comes out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NoReturn
+
+from isles.ops.simulation.values import DOWN_QUANTUM, ZERO, Pair, ref_of
+from isles.outer.context import Slot
+from isles.outer.merge.interface import Screening, Unreadable
+from isles.outer.screening.payload_cache import Payload
+from isles.proto.errors import PayloadError
+from isles.proto.messages import Contribution, Recipe
+from isles.proto.run_record import SyncSettings
+from isles.proto.runtime.dataclass import value
+
+POISON: Final = "poison"
+"""The reason of whatever fails the screen for what is in it."""
+BYTES_MAX: Final = 1 << 20
+"""Far above what a simulated value takes."""
+
+
+@value
+class Values:
+    """What an outer step starts from."""
+
+    parameters: Pair = ZERO
+    remainder: Pair = ZERO
+
+
+@value
+class Version:
+    """What an outer step gives."""
+
+    state: Values
+    update: bytes
+
+    @property
+    def parameters_digest(self) -> str:
+        return ref_of(self.state.parameters).digest
+
+    @property
+    def optimizer_digest(self) -> str:
+        return ref_of(self.state.remainder).digest
+
+
+def make_version(start: Values, deltas: Sequence[Pair]) -> tuple[Pair, Values]:
+    """The update and the next state: sum merge, rate 1, no momentum, a quantised downlink with its remainder kept."""
+    exact = start.parameters + start.remainder
+    for delta in deltas:
+        exact = exact - delta
+    update = (exact - start.parameters).quantised(DOWN_QUANTUM)
+    published = start.parameters + update
+    return update, Values(published, exact - published)
+
+
+class Sum:
+    """A merge."""
+
+    def __init__(self) -> None:
+        self._deltas: list[Pair] = []
+
+    def add(self, *payloads: Payload) -> Unreadable | None:
+        for index, payload in enumerate(payloads):
+            try:
+                self._deltas.append(Pair.decode(payload))
+            except PayloadError as error:
+                return Unreadable(index, str(error))
+        return None
+
+    def finish(self, start: Values) -> Version:
+        update, state = make_version(start, self._deltas)
+        return Version(state, update.encode())
+
+
+class ExactArithmetic:
+    """That of any fragment, and the taste of one outer."""
+
+    payload_bytes_max = part_bytes_max = BYTES_MAX
+    state_bytes = 0
+
+    def __init__(self, is_poisoned: Callable[[Pair], bool]) -> None:
+        """`is_poisoned` says whether a delta fails the screen."""
+        self._is_poisoned = is_poisoned
+
+    def screen(self, contribution: Contribution, payload: Payload) -> Screening:
+        try:
+            is_poisoned = self._is_poisoned(Pair.decode(payload))
+        except PayloadError as error:
+            return Screening(f"{contribution.id}: {error}", "payload")
+        return Screening(POISON, "payload") if is_poisoned else Screening()
+
+    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Sum:
+        return Sum()
+
+    def start_peaks(self) -> NoReturn:
+        raise AssertionError("the largest delta is looked for, and every sum of integers is finite")
+
+    def decode_part(self, payload: Payload) -> Pair:
+        return Pair.decode(payload)
+
+    def encode_part(self, part: Pair) -> bytes:
+        return part.encode()
+
+    def join(self, parts: Mapping[str, Pair]) -> Values:
+        return Values(**parts)
+
+    def digests(self, state: Values) -> tuple[str, str]:
+        return ref_of(state.parameters).digest, ref_of(state.remainder).digest
+
+
+class CountedStates:
+    """Keeps states, and minds that nobody uses one that he has let go of."""
+
+    def __init__(self) -> None:
+        self.num_held = 0
+        """States that somebody owns."""
+
+    def put(self, state: Values) -> Slot:
+        self.num_held += 1
+        return Slot({"parameters": state.parameters, "remainder": state.remainder}, 0)
+
+    def read(self, slot: Slot) -> Values:
+        self._check(slot)
+        return Values(**slot.parts)
+
+    def read_part(self, slot: Slot, name: str) -> Any:
+        self._check(slot)
+        part = slot.parts.get(name, ZERO)
+        return None if part.is_zero and name != "parameters" else part
+
+    def share(self, slot: Slot) -> Slot:
+        self._check(slot)
+        slot.num_owners += 1
+        return slot
+
+    def drop(self, slot: Slot) -> None:
+        self._check(slot)
+        slot.num_owners -= 1
+        self.num_held -= slot.num_owners == 0
+
+    def close(self) -> None:
+        """There is nothing to free."""
+
+    @staticmethod
+    def _check(slot: Slot) -> None:
+        assert slot.num_owners > 0, "an outer uses a state that nobody owns"

@@ -1,0 +1,133 @@
+"""The built-in task: trains `isles.workers.models.gpt` on bytes."""
+
+from __future__ import annotations
+
+from codecs import getincrementaldecoder
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import torch
+from torch import Tensor, nn
+
+from isles.proto.errors import UsageError
+from isles.proto.run_record import Scalar
+from isles.workers.data.corpus import Corpus, load_corpus
+from isles.workers.data.shards import ShardPlan, ShardReader, validation_windows
+from isles.workers.models.gpt import GPT, VOCABULARY, GPTConfig
+from isles.workers.tasks.base import TaskSettings
+from isles.workers.tasks.configured import Batch, ConfiguredTask, TextTask
+from isles.workers.tasks.sharing import MODEL_ONLY, recorded
+
+if TYPE_CHECKING:
+    from isles.workers.data.dataset import PreparedData
+
+VALIDATION_BATCH: Final = 32
+"""Rows per forward pass of a validation: enough for full speed, few enough for small memories."""
+
+
+def make_gpt_task(settings: TaskSettings) -> GPTTask | GPTDataTask:
+    """Choose the task for `data` or for `corpus`. Raises ConfigError for settings that it would ignore."""
+    settings.refuse(MODEL_ONLY, "needs --model.")
+    settings.refuse(frozenset({"model"}), "cannot be used in a run of the built-in GPT. Leave out --model.")
+    if settings.data:
+        settings.refuse(frozenset({"corpus"}), "and --data both name the training data. Pass only --data.")
+        return GPTDataTask(settings)
+    return GPTTask(settings)
+
+
+class _GPTModel(ConfiguredTask):
+    """Builds the byte-level GPT and samples from it."""
+
+    def build_model(self, seed: int) -> GPT:
+        settings = self._settings
+        config = GPTConfig(settings.layers, settings.width, settings.heads, settings.context)
+        return GPT(config, torch.Generator().manual_seed(seed))
+
+    def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> Iterator[str]:
+        generator = torch.Generator().manual_seed(seed)
+        decoder = getincrementaldecoder("utf-8")("replace")
+        for byte in _checked(model).generate(prompt.encode(), num_tokens, temperature=temperature, generator=generator):
+            yield decoder.decode(bytes([byte]))
+        yield decoder.decode(b"", final=True)
+
+
+class GPTDataTask(_GPTModel, TextTask):
+    """A byte-level GPT on the examples of `--data`."""
+
+    def _load_data(self) -> PreparedData:
+        from isles.workers.data.dataset import load_text
+
+        return load_text(self._settings, None, self._settings.context + 1, vocab_size=VOCABULARY)
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        model = _checked(model)
+        device = model.embedding.weight.device
+        return model.loss(batch["input_ids"][:, :-1].to(device), batch["labels"][:, 1:].to(device))
+
+
+class GPTTask(_GPTModel):
+    """A byte-level GPT and its corpus; the corpus is read when first needed, so sampling needs none."""
+
+    @property
+    def settings(self) -> Mapping[str, Scalar]:
+        return {"corpus": self._settings.corpus, **super().settings}
+
+    @property
+    def shared_settings(self) -> dict[str, Scalar]:
+        return recorded(self._settings)
+
+    @property
+    def corpus_digest(self) -> str:
+        return "" if self.private_data else self._corpus.digest
+
+    @property
+    def data_warnings(self) -> Sequence[str]:
+        return self._corpus.warnings
+
+    @property
+    def tokens_per_batch(self) -> int:
+        return self._settings.batch_size * self._settings.context
+
+    @property
+    def tokens_per_epoch(self) -> int:
+        plan = ShardPlan(num_bytes=len(self._corpus.training), context=self._settings.context)
+        return plan.num_shards * plan.windows_per_shard * plan.context
+
+    def batches(self, shards: Mapping[int, int], seed: int) -> ShardReader:
+        text = self._corpus.training
+        plan = ShardPlan(num_bytes=len(text), context=self._settings.context, seed=seed)
+        return ShardReader(text, plan, self._settings.batch_size, shards)
+
+    def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
+        """Nats per byte; `batch` is inputs and targets, both int64 (B, T) on any device."""
+        model = _checked(model)
+        device = model.embedding.weight.device
+        inputs, targets = batch
+        return model.loss(inputs.to(device), targets.to(device))
+
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module) -> float:
+        """Mean over `validation_windows` fixed rows of held-out text, in nats per byte."""
+        settings = self._settings
+        inputs, targets = validation_windows(self._corpus.validation, settings.validation_windows, settings.context)
+        total = 0.0
+        for first in range(0, len(inputs), VALIDATION_BATCH):
+            rows = slice(first, first + VALIDATION_BATCH)
+            total += float(self.loss(model, (inputs[rows], targets[rows]))) * len(inputs[rows])
+        return total / len(inputs)
+
+    @cached_property
+    def _corpus(self) -> Corpus:
+        self._settings.refuse(TaskSettings.data_fields(), "needs --data.")
+        folder = self._settings.corpus
+        return load_corpus(Path(folder) if folder else None)
+
+
+def _checked(model: nn.Module) -> GPT:
+    if not isinstance(model, GPT):
+        raise UsageError(
+            f"the task gpt trains a GPT, not a {type(model).__name__}: build it with the task's build_model"
+        )
+    return model

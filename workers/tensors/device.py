@@ -1,0 +1,85 @@
+"""Select the torch device of a process and log the choice."""
+
+from __future__ import annotations
+
+import os
+import platform
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from isles.proto.errors import ConfigError
+from isles.proto.observability.logs import Logger
+from isles.workers.settings import RANK_VARIABLE, parse_device
+
+DEVICE_FILES: Final = Path("/dev")
+GPU_FILE_PATTERNS: Final = ("nvidia[0-9]*", "kfd")
+"""Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
+
+
+def choose_device(name: str) -> torch.device:
+    """Resolve a device name. A CUDA device also becomes the current device of the calling thread.
+
+    Args:
+        name: `auto`, `cpu`, `mps`, `cuda` or `cuda:N`, in any case. `auto` is the first available of cuda, mps and
+            cpu. Without an index, the GPU is `LOCAL_RANK` (or `SLURM_LOCALID`) modulo the number of GPUs.
+
+    Raises:
+        ConfigError: If the name is invalid or torch cannot use the device.
+    """
+    try:
+        kind, _, given_index = parse_device(name).partition(":")
+    except ValueError as error:
+        raise ConfigError(f"device = {name}: {error}") from error
+    if kind == "auto":
+        kind = next(one for one in ("cuda", "mps", "cpu") if _is_available(one))
+    if not _is_available(kind):
+        others = ", ".join(one for one in ("cpu", "cuda", "mps") if _is_available(one))
+        raise ConfigError(
+            f"device = {name}: torch {torch.__version__} finds none on this machine, only {others}: "
+            "choose one of these or auto, or install a build of torch for the device"
+        )
+    if kind != "cuda":
+        return torch.device(kind)
+    num_gpus = torch.cuda.device_count()
+    index = int(given_index) if given_index else _local_rank() % num_gpus
+    if index >= num_gpus:
+        raise ConfigError(
+            f"device = {name}: the last visible GPU is cuda:{num_gpus - 1}. Choose a lower index or check "
+            "CUDA_VISIBLE_DEVICES."
+        )
+    torch.cuda.set_device(index)
+    return torch.device(kind, index)
+
+
+def log_device(device: torch.device, logger: Logger, **fields: object) -> None:
+    """Log `device.selected` with `fields`, and `gpu.unusable` if the machine has a GPU that torch cannot use.
+
+    Call it after setting the number of threads.
+    """
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else platform.machine()
+    logger.info("device.selected", device=str(device), name=name, threads=torch.get_num_threads(), **fields)
+    if _has_gpu() and not torch.cuda.is_available():
+        if torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+            remedy = "Check that the driver supports this build of torch."
+        else:
+            remedy = "Install a build of torch with CUDA or ROCm."
+        logger.warning("gpu.unusable", text=f"A GPU is present, but torch {torch.__version__} cannot use it. {remedy}")
+
+
+def _local_rank() -> int:
+    ranks = (os.environ.get(variable, "") for variable in (RANK_VARIABLE, "SLURM_LOCALID"))
+    return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
+
+
+def _has_gpu() -> bool:
+    """Check for a GPU that the user has not hidden on purpose."""
+    is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
+    return not is_hidden and any(any(DEVICE_FILES.glob(pattern)) for pattern in GPU_FILE_PATTERNS)
+
+
+def _is_available(kind: str) -> bool:
+    if kind == "cuda":
+        return torch.cuda.is_available()
+    return kind == "cpu" or torch.backends.mps.is_available()
