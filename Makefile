@@ -60,6 +60,7 @@ check: lint ## lint, import contracts and the fast tests
 
 types: ## link the packages as isles.* for mypy and pyright
 	@mkdir -p .types/isles
+	@for file in isles/*.py; do ln -sfn ../../$$file .types/$$file; done
 	@for package in $(PACKAGES); do ln -sfn ../../$$package .types/isles/$$package; done
 
 docs: setup ## write docs/reference/ from the code

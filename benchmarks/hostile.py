@@ -57,7 +57,8 @@ from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, BlobRef, Conduct, LearnerInfo
 from isles.proto.run_record import SyncSettings
-from isles.workers.tasks.base import Task, load_task
+from isles.workers.tasks.base import Task
+from isles.workers.tasks.discovery import load_task
 
 Vector = npt.NDArray[np.float32]
 

@@ -61,7 +61,7 @@ def train(workers: str, tokens: int, arguments: argparse.Namespace, folder: Path
 
 
 def compare_losses(arguments: argparse.Namespace, scratch: Path) -> bool:
-    from isles.workers.tasks.base import load_task
+    from isles.workers.tasks.discovery import load_task
 
     per_worker = arguments.steps_per_worker * load_task("gpt", SHORT_TASK if arguments.short else {}).tokens_per_batch
     rows = {
@@ -114,7 +114,7 @@ def measure(arguments: argparse.Namespace) -> None:
 
     from isles.proto.run_record import Budget
     from isles.workers.learner import Learner
-    from isles.workers.tasks.base import load_task
+    from isles.workers.tasks.discovery import load_task
 
     torch.set_num_threads(1)
     task = load_task("gpt", SHORT_TASK if arguments.short else {})

@@ -23,7 +23,7 @@ OUTERS_MAX: Final = 16
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("isles.proto.config.loader", "RunSettings"),
     "sync": ("isles.proto.run_record", "SyncSettings"),
-    "task": ("isles.workers.tasks.base", "TaskSettings"),
+    "task": ("isles.workers.tasks.settings", "TaskSettings"),
     "worker": ("isles.workers.settings", "WorkerSettings"),
     "evaluator": ("isles.workers.settings", "EvaluatorSettings"),
     "outer": ("isles.outer.settings", "OuterSettings"),

@@ -16,7 +16,8 @@ from benchmarks.convergence.cases import Case, Size
 from benchmarks.convergence.results import Run
 from benchmarks.convergence.world import SHARDS_EACH, Outage, World
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.workers.tasks.base import Task, load_task
+from isles.workers.tasks.base import Task
+from isles.workers.tasks.discovery import load_task
 
 NICENESS: Final = 10
 """At least: a campaign takes hours, and whoever else works on the machine comes first."""

@@ -17,7 +17,8 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import StoreError, UnreachableError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.tasks.base import METADATA_KEY, PRETRAINED, load_task
+from isles.workers.tasks.base import METADATA_KEY, PRETRAINED
+from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:

@@ -132,7 +132,7 @@ def continuation(
             f"{path} was trained on the task {trained_on!r}: say --task {trained_on} if you trust that code"
         )
 
-    from isles.workers.tasks.base import load_task
+    from isles.workers.tasks.discovery import load_task
     from isles.workers.tensors.device import choose_device
 
     made = load_task(task, settings)

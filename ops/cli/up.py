@@ -39,8 +39,9 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.transport.address import Address
 from isles.workers.comm.run_record import task_name
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, TaskSettings
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
 from isles.workers.tasks.discovery import check_task
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, PER_WORKER, SOURCES
 
 TEXT: Final = """Train on this machine: one broker, one outer, workers and an evaluator, supervised.

@@ -12,7 +12,8 @@ import click
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.comm.run_record import data_messages, make_task, own_task_settings, shared_task_settings, task_name
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, TaskSettings
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
 from isles.workers.training.run_plan import plan_budget
 

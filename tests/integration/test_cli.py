@@ -18,7 +18,7 @@ from isles.ops.cli.main import COMMANDS
 from isles.ops.cli.options import SHORT_FLAGS
 from isles.ops.settings import section_models
 from isles.proto.config.loader import flag_name
-from isles.workers.tasks.base import load_task
+from isles.workers.tasks.discovery import load_task
 
 ISLES = Path(sys.executable).with_name("isles")
 CPU_SECONDS_MAX = 0.3

@@ -72,7 +72,7 @@ def test_gradients_of_many_learners_are_those_of_each_alone() -> None:
 
     from benchmarks.convergence.fleet import Fleet
     from isles.proto.manifest import Manifest, TensorSpec
-    from isles.workers.tasks.base import load_task
+    from isles.workers.tasks.discovery import load_task
 
     task = load_task("gpt", {"layers": 1, "width": 16, "heads": 2, "context": 16, "batch_size": 2})
     shapes = {name: tuple(one.shape) for name, one in task.build_model(1).named_parameters()}

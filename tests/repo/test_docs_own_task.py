@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.workers.tasks.base import Task, load_task
+from isles.workers.tasks.base import Task
+from isles.workers.tasks.discovery import load_task
 
 
 @pytest.fixture

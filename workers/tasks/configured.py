@@ -15,7 +15,8 @@ from torch.optim import AdamW, Optimizer
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.tasks.base import Batches, TaskSettings
+from isles.workers.tasks.base import Batches
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import recorded
 from isles.workers.training.lr_schedule import LearningRateSchedule
 

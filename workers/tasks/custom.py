@@ -13,8 +13,9 @@ from torch.utils.data import Subset, default_collate
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.tasks.base import Batches, defines, parse_settings
+from isles.workers.tasks.base import Batches, defines
 from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
+from isles.workers.tasks.settings import parse_settings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
 from isles.workers.training.lr_schedule import LearningRateSchedule
 

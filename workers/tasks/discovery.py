@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import sys
+from collections.abc import Mapping
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
+from typing import cast
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, is_task_name
+from isles.proto.run_record import Scalar
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, REQUIRED, Task, defines, is_task_name
+from isles.workers.tasks.settings import parse_settings
 
 
 def check_task(name: str) -> None:
@@ -75,3 +80,65 @@ def _may_bind(tree: ast.Module, wanted: str) -> bool:
             case ast.Call(func=ast.Name(id="globals" | "setattr" | "exec")):
                 return True
     return False
+
+
+def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
+    """Make the task that a person named on the command line; never call it with a name from the wire.
+
+    `gpt` and `hf` take the fields of `TaskSettings`. `module:function` imports a module, also from the current
+    folder, and calls `function(settings)`, which returns a `Task`.
+
+    Raises:
+        ConfigError: the name or a setting is wrong.
+        UsageError: the person's module cannot be imported, or its function does not return a task.
+    """
+    if name == BUILT_IN:
+        from isles.workers.tasks.gpt import make_gpt_task
+
+        return make_gpt_task(parse_settings(settings or {}))
+    if name == PRETRAINED:
+        from isles.workers.tasks.pretrained import make_pretrained_task
+
+        return make_pretrained_task(settings or {})
+    if not is_task_name(name):
+        raise ConfigError(f"task = {name!r} names no task: write `{BUILT_IN}` or `module:function`")
+    task = _call(name, settings or {})
+    if all(defines(task, member) for member in REQUIRED):
+        return task
+    data = "dataset" if defines(task, "dataset") else "batches"
+    if missing := [member for member in (data, "build_model", "loss") if not defines(task, member)]:
+        raise UsageError(
+            f"task {name} returned an object of type {type(task).__name__} that is no task: it has no "
+            f"{', '.join(missing)}. Define build_model(seed), loss(model, batch), and dataset or batches(shards, seed)."
+        )
+    from isles.workers.tasks.custom import CustomTask
+
+    return cast(Task, CustomTask(task, settings or {}))
+
+
+def _call(name: str, settings: Mapping[str, Scalar]) -> Task:
+    """Import the person's module and call the function."""
+    module_name, _, function_name = name.partition(":")
+    folder = str(Path.cwd())
+    if folder not in sys.path:
+        # Appended, not put first: a person's folder must not replace an installed package of the same name.
+        sys.path.append(folder)
+    try:
+        module = importlib.import_module(module_name)
+    except Exception as error:
+        raise UsageError(
+            f"task {name}: importing {module_name} failed with {type(error).__name__}: {error}; "
+            f"looked in {folder} and on Python's path"
+        ) from error
+    function = getattr(module, function_name, None)
+    if not callable(function):
+        what = "is no function" if hasattr(module, function_name) else "does not exist"
+        where = getattr(module, "__file__", None) or module_name
+        raise UsageError(f"task {name}: {function_name} {what} in {where}; correct the name or the file")
+    try:
+        task: Task = function(dict(settings))
+    except UsageError:
+        raise
+    except Exception as error:
+        raise UsageError(f"task {name}: the function failed with {type(error).__name__}: {error}") from error
+    return task

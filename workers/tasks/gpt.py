@@ -16,8 +16,8 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.corpus import Corpus, load_corpus
 from isles.workers.data.shards import ShardPlan, ShardReader, validation_windows
 from isles.workers.models.gpt import GPT, VOCABULARY, GPTConfig
-from isles.workers.tasks.base import TaskSettings
 from isles.workers.tasks.configured import Batch, ConfiguredTask, TextTask
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import MODEL_ONLY, recorded
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from isles.workers.data.dataset import PreparedData, load_images, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.lora import add_lora
 from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.tasks.base import TaskSettings, parse_settings
 from isles.workers.tasks.configured import Batch, DataTask, TextTask
+from isles.workers.tasks.settings import TaskSettings, parse_settings
 from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
 
 METADATA_PREFIX: Final = "meta_"

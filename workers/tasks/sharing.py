@@ -13,7 +13,7 @@ from typing import Final
 
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run_record import Scalar
-from isles.workers.tasks.base import TaskSettings
+from isles.workers.tasks.settings import TaskSettings
 
 HUB_PREFIX: Final = "hf://"
 SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}

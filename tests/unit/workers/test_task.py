@@ -9,7 +9,9 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, TaskSettings, is_task_name, load_task, parse_settings
+from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tasks.settings import TaskSettings, parse_settings
 
 SMALL = {"layers": 1, "width": 16, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 40}
 

@@ -26,7 +26,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.comm.run_record import make_task, shared_task_settings, statements
 from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import TaskSettings
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.training.identity import Claim
 from isles.workers.training.lr_schedule import LearningRateSchedule
 from isles.workers.training.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer

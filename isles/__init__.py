@@ -1,0 +1,44 @@
+"""Train one PyTorch model on machines that are far apart and may vanish at any moment.
+
+The public names are imported on first use, so `import isles` loads no tensor library.
+"""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from typing import TYPE_CHECKING, Any, Final
+
+from isles import _moved
+
+if TYPE_CHECKING:
+    from isles.proto.errors import IslesError
+    from isles.proto.run_record import Budget, SyncSettings
+    from isles.workers.learner import Learner
+    from isles.workers.tasks.base import Task
+
+__all__ = ["Budget", "IslesError", "Learner", "SyncSettings", "Task"]
+
+# In a checkout this folder holds no subpackage, and must not hide those of an installed copy.
+__path__ = pkgutil.extend_path(__path__, __name__)
+
+_MODULES: Final = {
+    "Budget": "isles.proto.run_record",
+    "IslesError": "isles.proto.errors",
+    "Learner": "isles.workers.learner",
+    "SyncSettings": "isles.proto.run_record",
+    "Task": "isles.workers.tasks.base",
+}
+
+_moved.install()
+
+if not TYPE_CHECKING:  # type checkers should report a misspelt name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(_MODULES[name]), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

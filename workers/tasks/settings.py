@@ -1,0 +1,113 @@
+"""The `task` settings of the built-in tasks. No tensor library is loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+
+from isles.proto.errors import ConfigError
+from isles.proto.run_record import NotNegative, Positive, Scalar, Share
+from isles.workers.data.settings import DataSettings, Text
+
+
+class _TrainingSettings(BaseModel):
+    """The built-in GPT, the optimizer and the schedule."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    corpus: Annotated[str, Field(max_length=4096)] = Field(
+        default="",
+        description="folder that the GPT reads as raw bytes; without it or --data, Python's standard library",
+    )
+    layers: Annotated[int, Field(ge=1, le=256)] = Field(default=4, description="layers of the built-in GPT")
+    width: Annotated[int, Field(ge=2, le=65_536)] = Field(
+        default=128, description="values per token inside the model; a multiple of twice the heads"
+    )
+    heads: Annotated[int, Field(ge=1, le=1024)] = Field(default=2, description="attention heads per layer")
+    context: Annotated[int, Field(ge=1, le=65_536)] = Field(
+        default=64, description="tokens per example; with --model the default is the model's limit, at most 1024"
+    )
+    batch_size: Annotated[int, Field(ge=1, le=65_536)] = Field(default=4, description="examples per batch and worker")
+    learning_rate: Positive = Field(
+        default=2e-3,
+        description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch",
+    )
+    warmup_fraction: Annotated[float, Field(ge=0, lt=1)] = Field(
+        default=0.05, description="share of the run in which the learning rate rises to its peak"
+    )
+    floor_fraction: Share = Field(default=0.1, description="last learning rate as a share of the peak")
+    weight_decay: NotNegative = Field(
+        default=0.1, description="weight decay of AdamW; the default for fine-tuning is 0"
+    )
+    beta1: Annotated[float, Field(ge=0, lt=1)] = Field(default=0.9, description="AdamW's decay of the mean gradient")
+    beta2: Annotated[float, Field(ge=0, lt=1)] = Field(
+        default=0.99, description="AdamW's decay of the squared gradient"
+    )
+    gradient_norm_max: NotNegative = Field(default=1.0, description="clip gradients to this L2 norm; 0 = never")
+    validation_windows: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
+        default=256, description="most held-out examples in one validation"
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.width % (2 * self.heads):
+            raise ValueError(
+                f"task.width = {self.width} does not split into task.heads = {self.heads} heads of an even width: "
+                f"make the width a multiple of {2 * self.heads}"
+            )
+        return self
+
+
+class TaskSettings(DataSettings, _TrainingSettings):
+    """The built-in tasks: a transformers model given by `model`, or else a byte-level GPT."""
+
+    private_data: bool = Field(
+        default=False, description="each worker trains on its own data, without digest check or shard leases"
+    )
+    model: Text = Field(default="", description="causal language model or image classifier: a Hub name or a folder")
+    revision: Text = Field(default="", description="branch, tag or commit of a Hub model; the run pins the commit")
+    lora_rank: Annotated[int, Field(ge=0, le=4096)] = Field(
+        default=0, description="train LoRA adapters of this rank on all linear layers; 0 = train all weights"
+    )
+    from_scratch: bool = Field(default=False, description="initialise the model randomly from its config")
+    dtype: Literal["fp32", "bf16"] = Field(
+        default="fp32", description="type of the frozen weights under LoRA; trained parameters are fp32"
+    )
+    gradient_checkpointing: bool = Field(default=False, description="recompute activations to save memory")
+    trust_remote_code: bool = Field(
+        default=False, description="run Python code that comes with the model; never taken from the run"
+    )
+
+    @staticmethod
+    def data_fields() -> frozenset[str]:
+        """Return the names of the settings that select and interpret the data."""
+        return frozenset(DataSettings.model_fields)
+
+    def refuse(self, names: frozenset[str], reason: str) -> None:
+        """Raise ConfigError if one of these settings, which would have no effect, differs from its default."""
+        for name, value in self.model_dump(include=set(names), exclude_defaults=True).items():
+            raise ConfigError(f"task.{name} = {value!r} {reason}")
+
+
+def parse_settings(settings: Mapping[str, Scalar]) -> TaskSettings:
+    """Check the built-in task's settings.
+
+    Raises:
+        ConfigError: a setting is unknown or out of range; the text names each one.
+    """
+    try:
+        return TaskSettings.model_validate(dict(settings))
+    except ValidationError as error:
+        faults = "; ".join(_sentence(fault["loc"], fault["msg"]) for fault in error.errors(include_url=False))
+        raise ConfigError(f"the task's settings are wrong: {faults}") from error
+
+
+def _sentence(location: tuple[int | str, ...], message: str) -> str:
+    if not location:
+        return message.removeprefix("Value error, ")
+    if message.startswith("Extra inputs"):
+        known = ", ".join(TaskSettings.model_fields)
+        return f"there is no setting task.{location[0]}; there are {known}"
+    return f"task.{location[0]}: {message}"
