@@ -38,7 +38,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delitem(sys.modules, "own_task_of_a_test", raising=False)
     path = tmp_path / "own_task_of_a_test.py"
     path.write_text(
-        "from isles.workers.tasks.base import load_task\n"
+        "from isles.workers.tasks.discovery import load_task\n"
         "def make(settings):\n    return load_task('gpt', {'layers': 1, **settings})\n"
         "def broken(settings):\n    return 1 / 0\n"
         "def nothing(settings):\n    return None\n"
