@@ -318,8 +318,7 @@ class Learner:
             total: Number of shards that the data set has; 0 means the broker's `num_shards` setting.
         """
         joined = self._joined
-        for shard in returned or ():
-            joined.session.cursor.pop(shard, None)
+        joined.session.release_shards(returned or ())
         self._shard_request = RequestShards(num_wanted, dict(returned or {}), total)
         joined.courier.submit(self._shard_request)
 

@@ -268,7 +268,7 @@ class Performer:
         while self._encoding and (is_last or self._session.sync.is_deterministic):
             self._wait(deadline, "a payload of this worker's courier")
             self.take_mail()
-        self._session.is_holding_back = bool(self._encoding)
+        self._session.hold_contributions(is_held=bool(self._encoding))
         accounts = {} if self._encoding else self.accounts.snapshots()
         if self._encoding or self.accounts.is_torn:
             return None

@@ -15,10 +15,10 @@ a version that contains it is applied.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import ceil
-from types import MappingProxyType
+from types import Iterable, MappingProxyType
 from typing import Final
 
 from isles.proto.ids import ContributionId
@@ -87,16 +87,16 @@ class Session:
         cursor: Mapping[int, int] | None = None,
         num_steps: int = 0,
     ) -> None:
-        self.sync = sync
-        self.learner = learner
-        self.incarnation = incarnation
-        self.num_steps = num_steps
-        self.interval_steps = sync.interval_steps
+        self.sync: Final = sync
+        self.learner: Final = learner
+        self.incarnation: Final = incarnation
+        self._num_steps = num_steps
+        self._interval_steps = sync.interval_steps
         """H of this learner: it moves with its speed if the run has dynamic intervals."""
-        self.cursor: dict[int, int] = dict(cursor or {})
-        self.is_draining = False
-        self.is_stopped = False
-        self.is_holding_back = False
+        self._cursor: dict[int, int] = dict(cursor or {})
+        self._is_draining = False
+        self._is_stopped = False
+        self._is_holding_back = False
         """Contribute nothing for now: a checkpoint is about to be cut."""
         self._anchor_versions = anchor_versions
         """Fragment -> the version in a checkpoint's account: newer than the base if that had not been applied."""
@@ -117,6 +117,31 @@ class Session:
         """Per trained fragment at the last boundary: its version, and its unmerged tokens less `_tokens_counted`."""
 
     # ------------------------------------------------------------------------------------------------------- questions
+
+    @property
+    def num_steps(self) -> int:
+        """Inner steps taken, including those restored from a checkpoint."""
+        return self._num_steps
+
+    @property
+    def interval_steps(self) -> int:
+        """This learner's sync interval H. With dynamic intervals it follows the learner's speed."""
+        return self._interval_steps
+
+    @property
+    def cursor(self) -> Mapping[int, int]:
+        """Data shard -> items consumed, as a read-only view."""
+        return MappingProxyType(self._cursor)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether all unmerged work is submitted without waiting for the sync interval."""
+        return self._is_draining
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether Stop was issued. Later events are ignored."""
+        return self._is_stopped
 
     @property
     def books(self) -> tuple[FragmentBooks, ...]:
@@ -178,21 +203,30 @@ class Session:
 
     def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> bool:
         """Counts an inner step; whether that is sure to be all. If not, the boundary has to be told."""
-        self.num_steps += 1
+        self._num_steps += 1
         self._tokens_counted += tokens
         self._uncounted.note(tokens, seconds)
         if cursor:
-            self.cursor.update(cursor)
+            self._cursor.update(cursor)
         self._num_quiet -= 1
         return self._num_quiet >= 0
 
     def resume(self) -> None:
         """Cancel a drain: contributions follow the sync interval again."""
-        self.is_draining = False
+        self._is_draining = False
+
+    def release_shards(self, shards: Iterable[int]) -> None:
+        """Stop reporting the cursors of data shards that were returned to the broker."""
+        for shard in shards:
+            self._cursor.pop(shard, None)
+
+    def hold_contributions(self, *, is_held: bool) -> None:
+        """Pause or resume new contributions, so that a checkpoint can be captured. A drain overrides the pause."""
+        self._is_holding_back = is_held
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
         """Takes one fact; returns what to do about it, in order. `now` is in seconds of the shell's clock."""
-        if self.is_stopped:
+        if self._is_stopped:
             return []
         if isinstance(event, StepTaken):
             return [] if self.count_step(event.tokens, event.seconds, event.cursor) else self._cross_boundary()
@@ -204,7 +238,7 @@ class Session:
             case Welcomed():
                 return self._take_welcome(event)
             case DrainRequested():
-                self.is_draining, self._is_exact_drain = True, event.is_exact
+                self._is_draining, self._is_exact_drain = True, event.is_exact
                 return []
             case PayloadEncoded():
                 return self._take_encoded(event)
@@ -221,7 +255,9 @@ class Session:
                 if base is None or event.version >= base:
                     self._pending[event.fragment].cue = event.version
             case PaceTold(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
-                self.interval_steps = paced_interval(self.sync.interval_steps, typical_seconds=typical, own_seconds=own)
+                self._interval_steps = paced_interval(
+                    self.sync.interval_steps, typical_seconds=typical, own_seconds=own
+                )
             case VersionArrived():
                 pending = self._pending[event.fragment]
                 if pending.arrived is None or event.version >= pending.arrived.version:
@@ -234,7 +270,7 @@ class Session:
     def _take_answer(self, answer: Answer) -> list[Instruction]:
         """The contribution stays open when MERGED: until a version that has it is applied."""
         if isinstance(answer, Fenced):
-            self.is_stopped = True
+            self._is_stopped = True
             return [stop_before_newer_incarnation(self.learner)]
         books = self._opened(answer.id)
         if books is None:
@@ -258,7 +294,7 @@ class Session:
     def _take_expired(self, books: FragmentBooks, head: int) -> list[Instruction]:
         """The work stays in the account and is offered again from a newer base."""
         books.hold = head
-        books.clock = max(books.clock, self.interval_steps)
+        books.clock = max(books.clock, self._interval_steps)
         return [*self._close(books), AskVersion(books.fragment, books.base)]
 
     def _take_welcome(self, welcome: Welcomed) -> list[Instruction]:
@@ -273,11 +309,11 @@ class Session:
             head = heads.get(books.fragment, 0)
             newest = max(books.base or 0, self._anchor_versions.get(books.fragment, 0))
             if newest > head:
-                self.is_stopped = True
+                self._is_stopped = True
                 return [stop_before_older_store(self.learner, books.fragment, newest, head)]
             instructions += self._restart(books, rows.get(books.fragment))
         for shard, position in ((shard, row.cursor[shard]) for row in welcome.rows for shard in row.cursor):
-            self.cursor[shard] = max(position, self.cursor.get(shard, 0))
+            self._cursor[shard] = max(position, self._cursor.get(shard, 0))
         return instructions
 
     def _restart(self, books: FragmentBooks, row: Row | None) -> list[Instruction]:
@@ -315,7 +351,7 @@ class Session:
                 return 0
             if books.can_contribute:
                 longest = max(longest, books.clock)
-        return 0 if self.is_draining else max(0, self.interval_steps - 1 - longest)
+        return 0 if self._is_draining else max(0, self._interval_steps - 1 - longest)
 
     def _settle(self, books: FragmentBooks) -> list[Instruction]:
         """Does what the facts about one fragment ask for, now that the live parameters may be changed."""
@@ -363,7 +399,7 @@ class Session:
         """Begins with the head. A pending contribution of an earlier incarnation is open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
-            books.open = OpenContribution(row.id, has_payload=False, taken_at=self.num_steps)
+            books.open = OpenContribution(row.id, has_payload=False, taken_at=self._num_steps)
         else:
             books.last = None if row is None else row.id
         self._pending[books.fragment].arrived = None
@@ -411,34 +447,34 @@ class Session:
     def _contribute(self) -> list[Instruction]:
         """Cued and drained fragments all at once; by the own clock as few at a time as keeps up with it."""
         # What is open at the first WELCOME and not in a row is an earlier incarnation's, and never accepted.
-        if not self._is_joined or (self.is_holding_back and not self.is_draining):
+        if not self._is_joined or (self._is_holding_back and not self._is_draining):
             return []
         urgent: list[FragmentBooks] = []
         due: list[FragmentBooks] = []
         for books in self._books:
             is_urgent = self._is_urgent(books)
-            if (is_urgent or books.clock >= self.interval_steps) and self._is_able(books):
+            if (is_urgent or books.clock >= self._interval_steps) and self._is_able(books):
                 (urgent if is_urgent else due).append(books)
         due.sort(key=lambda books: (-books.clock, books.fragment))
-        due = due[: ceil(len(self._books) / self.interval_steps)]
+        due = due[: ceil(len(self._books) / self._interval_steps)]
         return [self._take_account(books) for books in (*urgent, *due)]
 
     def _is_able(self, books: FragmentBooks) -> bool:
         return books.can_contribute and self._has_work(books)
 
     def _has_work(self, books: FragmentBooks) -> bool:
-        has_some = books.tokens > 0 or (self.is_draining and self._is_exact_drain)
+        has_some = books.tokens > 0 or (self._is_draining and self._is_exact_drain)
         return has_some and not self._pending[books.fragment].is_zero
 
     def _is_urgent(self, books: FragmentBooks) -> bool:
         has_cue = self._pending[books.fragment].cue is not None and self.sync.has_cues
-        return self.is_draining or (has_cue and not self.sync.is_deterministic)
+        return self._is_draining or (has_cue and not self.sync.is_deterministic)
 
     def _take_account(self, books: FragmentBooks) -> TakeAccount:
         self._num_drawn += 1
         drawn = ContributionId(self.learner, books.fragment, self.incarnation, self._num_drawn)
         self._pending[books.fragment].cue = None
-        return books.take_account(drawn, taken_at=self.num_steps, cursor=dict(self.cursor))
+        return books.take_account(drawn, taken_at=self._num_steps, cursor=dict(self._cursor))
 
     def _opened(self, named: ContributionId) -> FragmentBooks | None:
         """The books in which this contribution is open; anything about another one is old news."""
@@ -462,11 +498,11 @@ class Session:
         return instructions
 
     def _waits(self, books: FragmentBooks) -> bool:
-        return self.sync.is_deterministic and not self.is_draining and books.open is not None
+        return self.sync.is_deterministic and not self._is_draining and books.open is not None
 
     def _is_early(self, books: FragmentBooks) -> bool:
         """Whether a version that arrived must lie until tau steps after the contribution."""
-        return self._waits(books) and self.num_steps < books.due_step(self.sync.overlap_steps)
+        return self._waits(books) and self._num_steps < books.due_step(self.sync.overlap_steps)
 
     def _must_wait(self, books: FragmentBooks) -> bool:
         """Whether tau steps have passed and nothing has settled the contribution yet."""
