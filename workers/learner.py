@@ -5,7 +5,7 @@
         for batch in data:
             loss(model, batch).backward(); optimizer.step(); optimizer.zero_grad()
             learner.step(tokens=batch.numel())
-            if learner.has_enough: break
+            if learner.budget_reached: break
 
 `step` costs a subtraction when a version has arrived, and a copy of one fragment to the host unless another thread can
 take it. A broker that is away costs nothing: training goes on, and what was learned meanwhile is handed in later.
@@ -322,7 +322,7 @@ class Learner:
         self._shard_request = RequestShards(num_wanted, dict(returned or {}), total)
         joined.courier.submit(self._shard_request)
 
-    def finish_copies(self) -> None:
+    def wait_for_snapshot(self) -> None:
         """Returns when the parameters may be changed; `optimizer.step` does this by itself.
 
         To be called by whoever changes them in another way between a `step` and the next one of the optimizer, such as
@@ -361,7 +361,7 @@ class Learner:
         return self.merged_progress >= 1.0
 
     @property
-    def has_enough(self) -> bool:
+    def budget_reached(self) -> bool:
         """Whether the budget is spent once all learners' work is merged, so that more steps would overshoot it.
 
         It becomes false again if some of that work is lost. A deterministic run counts no unmerged work of others.
@@ -407,6 +407,15 @@ class Learner:
     def record(self) -> RunRecord:
         """What everybody in the run agrees on."""
         return self._running.record
+
+    @property
+    def has_enough(self) -> bool:
+        """Alias of `budget_reached`."""
+        return self.budget_reached
+
+    def finish_copies(self) -> None:
+        """Alias of `wait_for_snapshot`."""
+        self.wait_for_snapshot()
 
     @property
     def _running(self) -> _Started:

@@ -142,8 +142,8 @@ class Trainer:
         progressed_at = healthy_at = self._clock.now()
         last_seen = None
         while not self._should_stop() and not learner.is_finished:
-            has_enough = learner.has_enough
-            if not has_enough and self._prepare_data():
+            budget_reached = learner.budget_reached
+            if not budget_reached and self._prepare_data():
                 return True
             now, workload = self._clock.now(), learner.workload
             seen = learner.merged_progress, workload.tokens_peers if workload else 0
@@ -153,13 +153,13 @@ class Trainer:
                 learner.ignore_peers()
                 if self._leases is not None:
                     self._leases.allow_repeats()
-            if not has_enough and self._leases is not None and self._leases.is_asking:
+            if not budget_reached and self._leases is not None and self._leases.is_asking:
                 self._sleep(POLL_SECONDS)
                 continue
             is_merged = learner.flush(SLICE_SECONDS)
             # A round may wait for a peer that is in the middle of a long step.
             is_peer_training = workload is not None and workload.num_training > 0
-            if not has_enough or (learner.is_connected and (is_merged or is_peer_training)):
+            if not budget_reached or (learner.is_connected and (is_merged or is_peer_training)):
                 healthy_at = now
             elif now - healthy_at >= self._settings.drain_timeout_seconds:
                 learner.drain(timeout_seconds=0.0)
@@ -245,7 +245,7 @@ class Trainer:
 
     def _wait_for_data(self, is_there: Callable[[], bool]) -> None:
         deadline = self._clock.now() + self._settings.join_timeout_seconds
-        while not is_there() and not self._should_stop() and not self._learner.has_enough:
+        while not is_there() and not self._should_stop() and not self._learner.budget_reached:
             if self._clock.now() >= deadline:
                 raise UnreachableError(
                     f"learner {self._name} got no data shard within {self._settings.join_timeout_seconds:g} s: the "

@@ -164,15 +164,15 @@ class _Worker:
                 epochs=None if is_private else _epochs(task, batches, found.budget),
                 is_private=is_private,
             )
-            has_enough = trainer.train()
-            if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and has_enough:
+            budget_reached = trainer.train()
+            if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and budget_reached:
                 # A supervisor starts us again, and the checkpoint's work is handed in then.
                 raise UnreachableError(
                     f"there is work enough to finish the run, but the last of learner {self.claim.name} was not merged "
                     f"within {self.settings.drain_timeout_seconds:g} s: start this worker again once broker and outer "
                     "run"
                 )
-            return "unfinished" if has_enough and not learner.is_finished else "done"
+            return "unfinished" if budget_reached and not learner.is_finished else "done"
 
     def _prepare_task(self, record: RunRecord | None) -> Task:
         """Download and tokenise. This worker has no session yet, so no timeout is running."""

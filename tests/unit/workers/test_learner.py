@@ -68,3 +68,16 @@ def test_the_pure_parts_of_the_package_load_no_tensor_library() -> None:
     program = "import isles.workers.sync.state_machine, isles.workers.sync.delta, sys; print({'torch', 'numpy'} & sys.modules.keys())"
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)
     assert result.stdout.strip() == "set()"
+
+
+@pytest.mark.parametrize("is_reached", [False, True])
+def test_has_enough_is_an_alias(monkeypatch: pytest.MonkeyPatch, is_reached: bool) -> None:
+    monkeypatch.setattr(Learner, "budget_reached", is_reached)
+    assert make_learner().has_enough is is_reached
+
+
+def test_finish_copies_is_an_alias(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[str] = []
+    monkeypatch.setattr(Learner, "wait_for_snapshot", lambda _: calls.append("waited"))
+    make_learner().finish_copies()
+    assert calls == ["waited"]

@@ -74,7 +74,7 @@ class FakeLearner:
         return self.num_steps >= self.num_steps_max
 
     @property
-    def has_enough(self) -> bool:
+    def budget_reached(self) -> bool:
         return self.num_steps + self.num_unmerged >= self.num_steps_max
 
     def step(self, tokens: int, cursor: Mapping[int, int]) -> None:
