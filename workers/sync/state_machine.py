@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import ceil
-from types import Iterable, MappingProxyType
+from types import MappingProxyType
 from typing import Final
 
 from isles.proto.ids import ContributionId
