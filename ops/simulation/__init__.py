@@ -1,1 +1,1 @@
-"""A seeded world in which the real state machines meet: no clock, no socket, no thread, every fault by number."""
+"""Deterministic fault simulation of the production state machines, without real clocks, sockets or threads."""

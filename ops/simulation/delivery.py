@@ -1,4 +1,4 @@
-"""Carries what processes and broker say to each other over the links of the simulated world."""
+"""Message delivery between a simulated broker or relay and its clients."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from isles.brokers.core import events as broker
 from isles.ops.simulation.event_queue import Timeline
-from isles.ops.simulation.invariants import ALLOWING, CreditBook
+from isles.ops.simulation.invariants import CREDIT_MESSAGES, CreditChecker
 from isles.ops.simulation.network import Network
 from isles.ops.simulation.nodes.process import Process
 from isles.proto.client.protocol import Send
@@ -16,47 +16,47 @@ from isles.proto.messages import Channel, Chunk, Hint, Message
 
 
 class Machine(Protocol):
-    """A broker or a relay, and the machine it runs on."""
+    """A simulated host that runs a broker or a relay."""
 
     @property
     def outbox(self) -> list[broker.Send]:
-        """What it has to say to one process each."""
+        """Unsent messages, each addressed to one client."""
 
     @property
-    def hints(self) -> list[Hint]:
-        """What it has to say to all."""
+    def notifications(self) -> list[Hint]:
+        """Unsent notifications for all clients."""
 
-    def hear(self, event: broker.MessageArrived) -> None:
-        """A message arrives that this machine has noticed."""
+    def deliver(self, event: broker.MessageArrived) -> None:
+        """Handle an incoming message."""
 
-    def is_deaf(self, later: Callable[..., None], *arguments: Any) -> bool:
-        """Whether nobody hears what arrives: never, or only `later`."""
+    def drop_or_defer(self, later: Callable[..., None], *arguments: Any) -> bool:
+        """Return whether the host is down or frozen. A frozen host calls `later(*arguments)` when it resumes."""
 
     def plan_disk(self) -> None:
-        """What the disk was told to do gets its moment, one thing after the other."""
+        """Schedule the queued disk operations to run sequentially."""
 
 
 @dataclass
 class Delivery:
-    """All that is under way between a broker or a relay and everybody that talks to it."""
+    """Carries messages between one broker or relay and its clients over the simulated network."""
 
     timeline: Timeline
     network: Network
     machine: Machine
-    credit: CreditBook
+    credit: CreditChecker
     processes: dict[bytes, Process[Any]] = field(default_factory=dict)
-    """Connection -> who is at its other end."""
+    """Connection ID -> client process."""
     name: str = "broker"
     num_deliveries: int = 0
     _num_connections: int = 0
 
     def draw_connection(self) -> bytes:
-        """That of a new process."""
+        """Allocate a connection ID."""
         self._num_connections += 1
         return b"c%d" % self._num_connections
 
     def flush(self, process: Process[Any]) -> None:
-        """Puts on its way what a process has to say."""
+        """Send the messages in a process's outbox."""
         outbox = process.actor.outbox
         if not outbox:
             return
@@ -65,70 +65,70 @@ class Delivery:
         for send in outbox:
             message = send.message
             if type(message) is Chunk:
-                self.credit.leave(connection, message, len(send.payload or b""), is_from_broker=False)
+                self.credit.on_send(connection, message, len(send.payload or b""), is_from_broker=False)
             for time in transmit(connection, name, region, "up", send.channel, timeline.now):
                 timeline.plan(time, self._arrive_at_broker, process, connection, send)
         outbox.clear()
 
     def flush_broker(self) -> None:
-        """Puts on its way what the broker has to say, and gives its disk its orders."""
-        speaker = self.machine
-        if outbox := speaker.outbox:
+        """Send the broker's replies and notifications, and schedule its disk operations."""
+        host = self.machine
+        if outbox := host.outbox:
             self._flush_answers(outbox)
             outbox.clear()
-        if hints := speaker.hints:
-            self._flush_hints(hints)
-            hints.clear()
-        speaker.plan_disk()
+        if notifications := host.notifications:
+            self._flush_notifications(notifications)
+            notifications.clear()
+        host.plan_disk()
 
     def _flush_answers(self, outbox: list[broker.Send]) -> None:
         timeline, transmit = self.timeline, self.network.send
         for send in outbox:
             message, connection = send.message, send.connection
             if type(message) is Chunk:
-                self.credit.leave(connection, message, len(send.payload or b""), is_from_broker=True)
+                self.credit.on_send(connection, message, len(send.payload or b""), is_from_broker=True)
             process = self.processes.get(connection)
             if process is not None:
                 for time in transmit(connection, process.name, process.region, "down", send.channel, timeline.now):
                     timeline.plan(time, self._arrive, process, message, send.payload)
 
-    def _flush_hints(self, hints: list[Hint]) -> None:
+    def _flush_notifications(self, notifications: list[Hint]) -> None:
         timeline, transmit = self.timeline, self.network.send
-        for hint in hints:
+        for hint in notifications:
             for connection, process in self.processes.items():
                 for time in transmit(connection, process.name, process.region, "down", Channel.EVENTS, timeline.now):
                     timeline.plan(time, self._arrive, process, hint, None)
 
     def _arrive(self, process: Process[Any], message: Message, payload: Any) -> None:
         if self.processes.get(process.connection) is not process:
-            return  # it has ended, or has gone to somebody else
+            return  # the process exited or switched to another route
         timeline = self.timeline
         if process.frozen_until > timeline.now:
             process.backlog.append(lambda: self._arrive(process, message, payload))
             return
         self.num_deliveries += 1
-        timeline.say_heard(process.name, self.name, message)
-        if type(message) in ALLOWING:
-            self.credit.reach(process.connection, message, is_at_broker=False)
+        timeline.trace_delivery(process.name, self.name, message)
+        if type(message) in CREDIT_MESSAGES:
+            self.credit.on_receive(process.connection, message, is_at_broker=False)
         actor = process.actor
         actor.receive(message, payload, process.clock.at(timeline.now))
         if actor.outbox:
             self.flush(process)
 
     def _arrive_at_broker(self, process: Process[Any], connection: bytes, send: Send) -> None:
-        """`connection` is that on which it was sent: the process may talk to somebody else by now, on another one."""
-        if self.machine.is_deaf(self._arrive_at_broker, process, connection, send):
+        """Deliver a message on its original `connection`, even if the sender has since switched routes."""
+        if self.machine.drop_or_defer(self._arrive_at_broker, process, connection, send):
             return
         message = send.message
         self.num_deliveries += 1
-        self.timeline.say_heard(self.name, process.name, message)
-        if type(message) in ALLOWING:
-            self.credit.reach(connection, message, is_at_broker=True)
-        self.machine.hear(broker.MessageArrived(send.channel, connection, message, send.payload))
+        self.timeline.trace_delivery(self.name, process.name, message)
+        if type(message) in CREDIT_MESSAGES:
+            self.credit.on_receive(connection, message, is_at_broker=True)
+        self.machine.deliver(broker.MessageArrived(send.channel, connection, message, send.payload))
         self.flush_broker()
 
     def adopt(self, process: Process[Any]) -> None:
-        """A process that talked to somebody else talks to this one from now on, on a connection of its own."""
+        """Detach a process from its previous broker or relay and give it a new connection to this one."""
         process.delivery.processes.pop(process.connection, None)
         process.connection = self.draw_connection()
         process.delivery = self

@@ -1,7 +1,6 @@
-"""The files of a simulated machine: in memory, and lost in part when its power fails.
+"""In-memory file system that simulates power failures and bit rot.
 
-What was not synced is at the mercy of chance: of the bytes of a file any part, of the changes to a folder any of them.
-Files may rot as well, whether they were synced or not.
+A power failure loses a random part of the unsynced file data and directory changes. Bit rot also affects synced files.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ from typing import IO, Final, Literal, cast
 from isles.brokers.core.events import Bytes
 
 FOLDER: Final = Path("blobs")
-"""The only one."""
+"""The file system's only directory."""
 FREE_BYTES: Final = 1 << 40
 ZEROS_CHANCE: Final = 0.3
-"""That a file has its length but not its bytes, as on a disk that allocates late."""
+"""Probability that a torn file's unsynced part reads as zeros, as with delayed allocation."""
 
 
-Rot = Literal["flip", "truncation", "loss"]
-"""One bit is another one, which no time of change tells; the end of the file is gone; the whole file is."""
-ROTS: Final[tuple[Rot, ...]] = ("flip", "truncation", "loss")
+Corruption = Literal["flip", "truncation", "loss"]
+"""Corruption type: a bit flip that leaves the modification time unchanged, a truncated file or a missing file."""
+CORRUPTIONS: Final[tuple[Corruption, ...]] = ("flip", "truncation", "loss")
 
 
 class PowerLostError(Exception):
-    """The machine stops in the middle of what it does."""
+    """The host lost power during a disk operation."""
 
 
 @dataclass(eq=False)
@@ -38,8 +37,6 @@ class _File:
 
 
 class _Handle(io.BytesIO):
-    """An open file."""
-
     def __init__(self, file: _File, data: bytes = b"") -> None:
         super().__init__(data)
         self.file = file
@@ -48,57 +45,57 @@ class _Handle(io.BytesIO):
 
 @dataclass
 class SimulatedFiles:
-    """`isles.brokers.store.local.files.Files` of one machine, in one folder."""
+    """Implementation of `isles.brokers.store.local.files.Files` for one host, with a single directory."""
 
-    chance: random.Random
+    rng: random.Random
     free: int = FREE_BYTES
     operations_left: int | None = None
-    """The power fails before the operation after so many."""
+    """Number of operations that succeed before the power fails. None if no failure is scheduled."""
     num_lost: int = 0
-    """Files of which a power failure took something."""
+    """Number of files torn by power failures."""
     _names: dict[str, _File] = field(default_factory=dict)
     _durable: dict[str, _File] = field(default_factory=dict)
     _changes: list[tuple[str | None, str | None, _File | None]] = field(default_factory=list)
-    """To the folder since its last sync: the name that went, the name that came, and of which file."""
+    """Unsynced directory changes, as (removed name, added name, file)."""
     _num_changes: int = 0
     _healthy: dict[str, bytes] = field(default_factory=dict)
-    """Name -> what was in the file before it rotted for the first time."""
+    """File name -> contents before its first corruption."""
 
-    def rot(self, name: str) -> Rot:
-        """Damages a file that is there, while nobody looks; how."""
+    def corrupt(self, name: str) -> Corruption:
+        """Silently corrupt an existing file and return the corruption type."""
         file = self._names[name]
         self._healthy.setdefault(name, bytes(file.data))
-        how = self.chance.choice(ROTS)
+        how = self.rng.choice(CORRUPTIONS)
         match how:
             case "flip":
-                file.data[self.chance.randrange(len(file.data))] ^= 1 << self.chance.randrange(8)
+                file.data[self.rng.randrange(len(file.data))] ^= 1 << self.rng.randrange(8)
             case "truncation":
-                del file.data[self.chance.randrange(len(file.data)) :]
+                del file.data[self.rng.randrange(len(file.data)) :]
                 file.num_synced = min(file.num_synced, len(file.data))
             case "loss":
                 self._names.pop(name)
                 self._durable.pop(name, None)
         return how
 
-    def is_rotten(self, name: str) -> bool:
-        """Whether a file is not what it was before it rotted; one that was written anew is."""
+    def is_corrupt(self, name: str) -> bool:
+        """Return whether a file is still corrupt. Rewriting its original contents repairs it."""
         if name not in self._healthy:
             return False
         file = self._names.get(name)
         return file is None or file.data != self._healthy[name]
 
-    def mend(self, name: str) -> None:
-        """Puts a copy of a rotten file back, durably."""
+    def restore(self, name: str) -> None:
+        """Durably restore the original contents of a corrupt file."""
         data = bytearray(self._healthy[name])
         self._num_changes += 1
         self._names[name] = self._durable[name] = _File(data, len(data), self._num_changes)
 
     def copy_all(self) -> dict[str, bytes]:
-        """All files by their names."""
+        """Return the contents of all files by name."""
         return {name: bytes(file.data) for name, file in self._names.items()}
 
     def put_all(self, files: dict[str, bytes]) -> None:
-        """From now on there are these files and no others, durably."""
+        """Durably replace the entire file system with `files`."""
         self._num_changes += 1
         made = {name: _File(bytearray(data), len(data), self._num_changes) for name, data in files.items()}
         self._names, self._durable = made, dict(made)
@@ -106,9 +103,9 @@ class SimulatedFiles:
         self.operations_left = None
 
     def fail_power(self) -> None:
-        """What is left is what was synced, and of the rest what chance leaves."""
+        """Simulate a power failure: keep the synced state and a random part of the rest."""
         for change in self._changes:
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 _apply(change, self._durable)
         self._names = dict(self._durable)
         self._changes.clear()
@@ -119,8 +116,8 @@ class SimulatedFiles:
 
     def _tear(self, file: _File) -> None:
         self.num_lost += 1
-        length = self.chance.randint(file.num_synced, len(file.data))
-        if self.chance.random() < ZEROS_CHANCE:
+        length = self.rng.randint(file.num_synced, len(file.data))
+        if self.rng.random() < ZEROS_CHANCE:
             file.data[file.num_synced :] = bytes(length - file.num_synced)
         del file.data[length:]
         file.num_synced = length
@@ -136,10 +133,10 @@ class SimulatedFiles:
         _apply(change, self._names)
         self._changes.append(change)
 
-    # -------------------------------------------------------------------------------------- what a store does with them
+    # -------------------------------------------------------------------------------------------------- Files interface
 
     def make_folder(self, folder: Path) -> None:
-        """It is there."""
+        """Do nothing: the only directory always exists."""
 
     def create(self, path: Path) -> IO[bytes]:
         self._count()

@@ -1,4 +1,4 @@
-"""The time of a simulated world: what happens next, and what has happened."""
+"""Discrete-event queue with a virtual clock and an event trace."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from isles.proto.messages import Chunk, Hint, Message
 
 
 class Timeline:
-    """A heap of events to come, and the history of those that were."""
+    """A heap of scheduled events and a trace of past ones."""
 
     def __init__(self, note: Callable[[str], None] | None = None) -> None:
-        """`note` is told the history, line by line."""
+        """Create an empty queue. `note`, if given, is called with each trace line."""
         self.now = 0.0
-        """Seconds since the world began; no process sees them, each has a clock of its own."""
+        """Simulated seconds since the start. Processes read their own clocks instead."""
         self._note = note
         self._digest = begin_digest()
-        self._facts: list[Any] = []
-        """Of the history, not yet in its digest: its lines before they are put in words, as nobody reads most runs."""
+        self._entries: list[Any] = []
+        """Trace entries not yet hashed. They stay unformatted because most traces are never printed."""
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._num_planned = 0
 
     def plan(self, time: float, call: Callable[..., None], *arguments: Any) -> None:
-        """Something will happen; of two events at the same moment the one that was planned first is the first."""
+        """Schedule `call(*arguments)` at `time`. Simultaneous events run in the order they were scheduled."""
         self._num_planned += 1
         heappush(self._heap, (time, self._num_planned, call, arguments))
 
     @property
     def num_events(self) -> int:
-        """Those that have happened."""
+        """Number of events executed so far."""
         return self._num_planned - len(self._heap)
 
     def advance(self) -> None:
-        """The next event happens."""
+        """Run the next event."""
         self.now, _, call, arguments = heappop(self._heap)
         call(*arguments)
 
     def advance_to(self, time: float) -> None:
-        """Everything happens that is to happen before some time, and then the next event, which is not before it."""
+        """Run all events before `time`, and the first event at or after it."""
         heap = self._heap
         while True:
             self.now, _, call, arguments = heappop(heap)
@@ -51,33 +51,32 @@ class Timeline:
             if is_last:
                 return
 
-    def say(self, text: str) -> None:
-        """Writes a line of the history."""
-        self._facts += (self.now, text)
+    def trace(self, text: str) -> None:
+        """Append a line to the trace. Its text is part of the trace digest."""
+        self._entries += (self.now, text)
         if self._note is not None:
             self._note(f"{self.now:9.4f} {text}")
 
-    def say_heard(self, listener: str, speaker: str, message: Message) -> None:
-        """Writes that somebody hears a message."""
-        self._facts += (self.now, listener, speaker, message.tag, message.request)
+    def trace_delivery(self, receiver: str, sender: str, message: Message) -> None:
+        """Append a message delivery to the trace."""
+        self._entries += (self.now, receiver, sender, message.tag, message.request)
         if self._note is not None:
-            self._note(f"{self.now:9.4f} {listener} hears {speaker}: {_words(message)}")
+            self._note(f"{self.now:9.4f} {receiver} hears {sender}: {_summarize(message)}")
 
-    def say_logged(self, name: str, event: str, fields: Mapping[str, Any]) -> None:
-        """Shows with the history what a process logs; it is no part of it."""
+    def trace_log(self, name: str, event: str, fields: Mapping[str, Any]) -> None:
+        """Show a log event alongside the trace, without including it in the digest."""
         if self._note is not None:
             self._note(f"{self.now:9.4f} {name} logs {event} {fields}")
 
     @property
     def digest(self) -> str:
-        """Of the history up to now."""
-        self._digest.update(msgpack.packb(self._facts))
-        self._facts.clear()
+        """Digest of the trace so far."""
+        self._digest.update(msgpack.packb(self._entries))
+        self._entries.clear()
         return self._digest.hexdigest()
 
 
-def _words(message: Message) -> str:
-    """A message in short."""
+def _summarize(message: Message) -> str:
     match message:
         case Hint():
             return f"Hint {message.kind} {message.fragment} {message.version} {message.learner}"

@@ -1,4 +1,4 @@
-"""What may happen to a simulated run, and how much of it happens to the run of one seed."""
+"""Fault types, and the random selection of faults for one seed."""
 
 from __future__ import annotations
 
@@ -6,64 +6,66 @@ import random
 from dataclasses import dataclass
 from typing import Final, Literal
 
-Weather = Literal["loss", "duplication", "reordering", "delay", "partition", "one-way partition", "clog"]
-"""What a link does to messages, for a while."""
-Blow = Literal[
+NetworkFault = Literal["loss", "duplication", "reordering", "delay", "partition", "one-way partition", "clog"]
+"""A temporary fault on a network link."""
+ProcessFault = Literal[
     "kill learner", "kill outer", "kill broker", "power failure", "blackout", "freeze", "zombie", "slow disk",
     "full disk", "bit rot",
 ]  # fmt: skip
-"""What happens to a process or its machine."""
-RelayBlow = Literal["kill relay", "freeze relay", "cut relay", "lose relay's disk", "old disk of relay", "rot at relay"]
-"""What happens to a relay, its link or its disk; only in seeds that have relays."""
-Trait = Literal["clocks", "poison"]
-"""What is wrong all the time: clocks that are off and run fast or slow, contributions that fail the screen."""
-Kind = Weather | Blow | RelayBlow | Trait
+"""A fault of a process or its host."""
+RelayFault = Literal[
+    "kill relay", "freeze relay", "cut relay", "lose relay's disk", "old disk of relay", "rot at relay"
+]
+"""A fault of a relay, its link or its disk. Occurs only in seeds with relays."""
+PersistentFault = Literal["clocks", "poison"]
+"""A continuous fault: clock offset and drift, or contributions that fail screening."""
+Kind = NetworkFault | ProcessFault | RelayFault | PersistentFault
 
-WEATHERS: Final[tuple[Weather, ...]] = (
+NETWORK_FAULTS: Final[tuple[NetworkFault, ...]] = (
     "loss", "duplication", "reordering", "delay", "partition", "one-way partition", "clog",
 )  # fmt: skip
-BLOWS: Final[tuple[Blow, ...]] = (
+PROCESS_FAULTS: Final[tuple[ProcessFault, ...]] = (
     "kill learner", "kill outer", "kill broker", "power failure", "blackout", "freeze", "zombie", "slow disk",
     "full disk", "bit rot",
 )  # fmt: skip
-RELAY_BLOWS: Final[tuple[RelayBlow, ...]] = (
+RELAY_FAULTS: Final[tuple[RelayFault, ...]] = (
     "kill relay", "freeze relay", "cut relay", "lose relay's disk", "old disk of relay", "rot at relay",
 )  # fmt: skip
-TRAITS: Final[tuple[Trait, ...]] = ("clocks", "poison")
-KINDS: Final[tuple[Kind, ...]] = (*WEATHERS, *BLOWS, *TRAITS)
-"""That a seed may have, with relays or without."""
+PERSISTENT_FAULTS: Final[tuple[PersistentFault, ...]] = ("clocks", "poison")
+KINDS: Final[tuple[Kind, ...]] = (*NETWORK_FAULTS, *PROCESS_FAULTS, *PERSISTENT_FAULTS)
+"""Fault types available to every seed, with or without relays."""
 
 ON_CHANCE: Final = 0.6
-"""That a kind of fault happens at all in a seed: what one kind hides, another seed shows."""
+"""Probability that a seed enables a fault type. Using subsets keeps one type from always masking another."""
 VERSIONS_MIN: Final = 100
 DELIVERIES_MIN: Final = 5_000
-"""Of the whole run: one with less shows little."""
+"""Minimum message deliveries per run. A shorter run gives too little coverage."""
 FAULTS_MIN: Final = 20
 FAULTS_MAX: Final = 28
 GAP_SECONDS: Final = 3.0
-"""Between two faults on average, if few versions are made."""
-BLACKOUT_SHARE: Final = 0.2
-"""How much seldomer than others a fault is that ends all processes."""
+"""Mean time between faults when versions are committed slowly."""
+BLACKOUT_WEIGHT: Final = 0.2
+"""Sampling weight of a blackout, which kills all processes. Other faults have weight 1."""
 POISON_CHANCE: Final = 0.004
-"""That an outer dislikes an item."""
+"""Probability that an outer rejects a given data item."""
 
 
 @dataclass(frozen=True)
 class Faults:
-    """What one seed's run has to bear."""
+    """The fault types enabled for one seed, and the number of faults to inject."""
 
     kinds: frozenset[Kind]
     num_faults: int
 
     @classmethod
-    def draw(cls, chance: random.Random) -> Faults:
-        """A kind is on or wholly off; some kind that happens from time to time always is on."""
-        on: set[Kind] = {kind for kind in KINDS if chance.random() < ON_CHANCE}
-        on.add(chance.choice((*WEATHERS, *BLOWS)))
-        return cls(frozenset(on), chance.randint(FAULTS_MIN, FAULTS_MAX))
+    def draw(cls, rng: random.Random) -> Faults:
+        """Enable a random subset of fault types, including at least one network or process fault."""
+        on: set[Kind] = {kind for kind in KINDS if rng.random() < ON_CHANCE}
+        on.add(rng.choice((*NETWORK_FAULTS, *PROCESS_FAULTS)))
+        return cls(frozenset(on), rng.randint(FAULTS_MIN, FAULTS_MAX))
 
-    def next_kind(self, chance: random.Random) -> Weather | Blow | RelayBlow:
-        """What happens next."""
-        able = [kind for kind in (*WEATHERS, *BLOWS, *RELAY_BLOWS) if kind in self.kinds]
-        weights = [BLACKOUT_SHARE if kind == "blackout" else 1.0 for kind in able]
-        return chance.choices(able, weights)[0]
+    def next_kind(self, rng: random.Random) -> NetworkFault | ProcessFault | RelayFault:
+        """Choose the type of the next fault."""
+        able = [kind for kind in (*NETWORK_FAULTS, *PROCESS_FAULTS, *RELAY_FAULTS) if kind in self.kinds]
+        weights = [BLACKOUT_WEIGHT if kind == "blackout" else 1.0 for kind in able]
+        return rng.choices(able, weights)[0]

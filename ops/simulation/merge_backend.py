@@ -1,6 +1,6 @@
-"""What the outers of a simulated run compute with: `isles.outer.merge.interface` for exact integers.
+"""Exact integer implementation of `isles.outer.merge.interface` for simulated outers.
 
-A merge is a plain sum and an outer step has rate 1 and no momentum, so that every unit that goes in comes out.
+A merge is a plain sum, and the outer step has learning rate 1 and no momentum, so every unit is conserved.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.dataclass import value
 
 POISON: Final = "poison"
-"""The reason of whatever fails the screen for what is in it."""
+"""Rejection reason for a delta whose contents fail screening."""
 BYTES_MAX: Final = 1 << 20
-"""Far above what a simulated value takes."""
+"""Payload size limit, far above the size of any simulated value."""
 
 
 @value
 class Values:
-    """What an outer step starts from."""
+    """A fragment's state: its parameters and downlink residual."""
 
     parameters: Pair = ZERO
     remainder: Pair = ZERO
@@ -33,7 +33,7 @@ class Values:
 
 @value
 class Version:
-    """What an outer step gives."""
+    """The result of an outer step."""
 
     state: Values
     update: bytes
@@ -48,7 +48,7 @@ class Version:
 
 
 def make_version(start: Values, deltas: Sequence[Pair]) -> tuple[Pair, Values]:
-    """The update and the next state: sum merge, rate 1, no momentum, a quantised downlink with its remainder kept."""
+    """Apply the summed deltas and return the quantised update and the next state, which keeps the residual."""
     exact = start.parameters + start.remainder
     for delta in deltas:
         exact = exact - delta
@@ -58,7 +58,7 @@ def make_version(start: Values, deltas: Sequence[Pair]) -> tuple[Pair, Values]:
 
 
 class Sum:
-    """A merge."""
+    """A merge in progress that sums its deltas."""
 
     def __init__(self) -> None:
         self._deltas: list[Pair] = []
@@ -76,14 +76,14 @@ class Sum:
         return Version(state, update.encode())
 
 
-class ExactArithmetic:
-    """That of any fragment, and the taste of one outer."""
+class ExactMergeBackend:
+    """Merge backend for any fragment, with one outer's screening rule."""
 
     payload_bytes_max = part_bytes_max = BYTES_MAX
     state_bytes = 0
 
     def __init__(self, is_poisoned: Callable[[Pair], bool]) -> None:
-        """`is_poisoned` says whether a delta fails the screen."""
+        """Create a backend that rejects the deltas for which `is_poisoned` returns True."""
         self._is_poisoned = is_poisoned
 
     def screen(self, contribution: Contribution, payload: Payload) -> Screening:
@@ -97,7 +97,7 @@ class ExactArithmetic:
         return Sum()
 
     def start_peaks(self) -> NoReturn:
-        raise AssertionError("the largest delta is looked for, and every sum of integers is finite")
+        raise AssertionError("unexpected search for the largest delta: integer sums cannot overflow")
 
     def decode_part(self, payload: Payload) -> Pair:
         return Pair.decode(payload)
@@ -113,11 +113,11 @@ class ExactArithmetic:
 
 
 class CountedStates:
-    """Keeps states, and minds that nobody uses one that he has let go of."""
+    """Reference-counted state store that detects use after release."""
 
     def __init__(self) -> None:
         self.num_held = 0
-        """States that somebody owns."""
+        """Number of states with at least one owner."""
 
     def put(self, state: Values) -> Slot:
         self.num_held += 1
@@ -143,8 +143,8 @@ class CountedStates:
         self.num_held -= slot.num_owners == 0
 
     def close(self) -> None:
-        """There is nothing to free."""
+        """Do nothing: the store holds no external resources."""
 
     @staticmethod
     def _check(slot: Slot) -> None:
-        assert slot.num_owners > 0, "an outer uses a state that nobody owns"
+        assert slot.num_owners > 0, "an outer used a state after releasing it"

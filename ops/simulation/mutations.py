@@ -1,9 +1,9 @@
-"""Rules that are taken away, one at a time: a world in which nothing goes wrong then looks at nothing.
+"""Mutation testing: disable one protocol rule at a time to verify that the simulator detects the failure.
 
-Each mutation replaces a few functions of the real system by ones without a rule. `without` does so for a while.
+Each mutation patches a few production functions. The `without` context manager applies one temporarily.
 """
 
-# Stand-ins take what the real functions take, and use little of it; some rules are in private functions.
+# Replacements keep the original signatures but ignore most arguments. Some rules live in private functions.
 # ruff: noqa: ARG001, ARG005, SLF001
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from isles.workers.sync import state_machine
 from isles.workers.sync.state_machine import Session
 
 Patch = Callable[[object, str, Any], None]
-"""Replaces an attribute."""
+"""A function with the signature of `setattr`."""
 
 
 def without_leases(patch: Patch) -> None:
-    """Every outer may merge every fragment at any time. No mutation: commits are safe all the same."""
+    """Let any outer merge any fragment at any time. Not in `MUTATIONS`, because commits must remain safe."""
     patch(Leases, "grant", lambda self, fragments, *args: (dict.fromkeys(fragments, 1), False))
     patch(Leases, "epoch", lambda *args: 1)
 
@@ -121,18 +121,18 @@ def _subtracting_before_the_version_is_applied(patch: Patch) -> None:
     patch(state_machine, "is_merged", is_merged)
 
 
-def _letting_payloads_go_before_a_checkpoint_covers_them(patch: Patch) -> None:
+def _pruning_payloads_before_checkpoint(patch: Patch) -> None:
     def keep_from(*args: Any, versions_kept: int, **kwargs: Any) -> int:
         return max(0, int(args[2]) - versions_kept)
 
     patch(retention, "keep_from", keep_from)
 
 
-def _letting_payloads_go_as_they_are_merged(patch: Patch) -> None:
+def _pruning_payloads_on_merge(patch: Patch) -> None:
     patch(SqliteIndex, "move_references", lambda self, owner, new_owner: self.drop_references(owner))
 
 
-def _leaving_an_old_checkpoint_before_there_is_a_later_one(patch: Patch) -> None:
+def _pruning_checkpoint_early(patch: Patch) -> None:
     original = retention.let_go
 
     def let_go(index: Any, fragment: int, head: int, **kwargs: Any) -> None:
@@ -179,8 +179,8 @@ def _taking_a_receipt_for_acceptance(patch: Patch) -> None:
     original: Any = upload_handlers._receipt
 
     def receipt(*args: Any) -> Any:
-        orders = original(*args)
-        return [replace(order, message=_accepted(order.message)) for order in orders]
+        instructions = original(*args)
+        return [replace(instruction, message=_accepted(instruction.message)) for instruction in instructions]
 
     patch(upload_handlers, "_receipt", receipt)
 
@@ -197,7 +197,7 @@ def _keeping_states_that_were_replaced(patch: Patch) -> None:
     patch(Keeper, "keep", lambda self, held: setattr(self, "held", held))
 
 
-def _waiting_for_a_round_where_no_way_leads_to_the_head(patch: Patch) -> None:
+def _assuming_an_update_chain_exists(patch: Patch) -> None:
     patch(retention, "has_way", lambda *args: True)
 
 
@@ -213,9 +213,9 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "live-quorum": _waiting_for_more_learners_than_live,
     "one-open": _superseding_an_open_contribution,
     "subtract-when-applied": _subtracting_before_the_version_is_applied,
-    "payloads-till-checkpoint": _letting_payloads_go_before_a_checkpoint_covers_them,
-    "payloads-of-versions": _letting_payloads_go_as_they_are_merged,
-    "checkpoint-till-later": _leaving_an_old_checkpoint_before_there_is_a_later_one,
+    "payloads-till-checkpoint": _pruning_payloads_before_checkpoint,
+    "payloads-of-versions": _pruning_payloads_on_merge,
+    "checkpoint-till-later": _pruning_checkpoint_early,
     "fsync": _without_the_fsync,
     "folder-fsync": _without_the_fsync_of_the_folder,
     "digests": _without_digests,
@@ -225,11 +225,11 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "relay-receipt": _taking_a_receipt_for_acceptance,
     "relay-answers": _answering_for_the_home_broker,
     "old-states": _keeping_states_that_were_replaced,
-    "way-to-head": _waiting_for_a_round_where_no_way_leads_to_the_head,
+    "way-to-head": _assuming_an_update_chain_exists,
 }
-"""The rule that is missing -> how to do without it."""
+"""Rule name -> function that disables the rule."""
 
-OF_DISK_AND_LINKS: Final = frozenset(
+FULL_SIMULATOR_MUTATIONS: Final = frozenset(
     {
         "fsync",
         "folder-fsync",
@@ -242,11 +242,11 @@ OF_DISK_AND_LINKS: Final = frozenset(
         "way-to-head",
     }
 )
-"""Rules that only a world with a disk, with pieces of payloads and with relays can miss."""
+"""Mutations that are detectable only with simulated disks, chunked transfers and relays."""
 
 
-def _places(target: object, name: str) -> list[object]:
-    """Where the code looks an attribute up: in its owner, and in every module that has imported it by its name."""
+def _patch_targets(target: object, name: str) -> list[object]:
+    """Return the attribute's owner and every isles module that imported the attribute by name."""
     original = getattr(target, name)
     modules = [module for key, module in sys.modules.items() if key.startswith("isles.") and module is not target]
     is_shared = isinstance(target, ModuleType)
@@ -255,13 +255,13 @@ def _places(target: object, name: str) -> list[object]:
 
 @contextmanager
 def without(rule: str) -> Iterator[None]:
-    """Does without a rule of `MUTATIONS` for a while."""
+    """Disable a rule of `MUTATIONS` for the duration of the context."""
     replaced: list[tuple[object, str, Any]] = []
 
     def patch(target: object, name: str, value: Any) -> None:
-        for place in _places(target, name):
-            replaced.append((place, name, getattr(place, name)))
-            setattr(place, name, value)
+        for owner in _patch_targets(target, name):
+            replaced.append((owner, name, getattr(owner, name)))
+            setattr(owner, name, value)
 
     try:
         MUTATIONS[rule](patch)

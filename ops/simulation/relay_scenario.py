@@ -1,4 +1,4 @@
-"""The relays of one seed: where they stand, what they are set to, and what may happen to them."""
+"""Relay placement, settings and fault types for one seed."""
 
 from __future__ import annotations
 
@@ -8,55 +8,56 @@ from typing import Final, Literal
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.relay.limits import RelayingSettings
-from isles.ops.simulation.faults import RELAY_BLOWS, RelayBlow
+from isles.ops.simulation.faults import RELAY_FAULTS, RelayFault
 from isles.ops.simulation.network import REGIONS
 
 ON_CHANCE: Final = 0.15
-"""That a seed has relays: each of them doubles the messages of its region, and what they have of a broker in them is
-tried by all other seeds."""
+"""Probability that a seed has relays.
+
+It is low because a relay doubles its region's messages, and the other seeds already cover the code that relays share
+with the broker.
+"""
 KIND_CHANCE: Final = 0.6
-"""That a kind of fault that befalls relays happens in a seed that has some."""
+"""Probability that a seed with relays enables a given relay fault type."""
 SITES: Final[tuple[tuple[str, ...], ...]] = (
     (REGIONS[1],),
     (REGIONS[2],),
     (REGIONS[1], REGIONS[2]),
     (REGIONS[2], REGIONS[2]),
 )
-"""Regions of the relays: one, or one in each of two regions, or two in one."""
+"""Possible placements: a single relay, one in each of two regions, or two in one region."""
 SMALL_CACHE_BYTES: Final = 1_000
-"""Some updates' worth."""
+"""Cache size that holds only a few updates."""
 DEFAULTS: Final = RelayingSettings()
 
 
 @dataclass(frozen=True)
-class Relaying:
-    """What a seed draws of its relays."""
-
+class RelayScenario:
     regions: tuple[str, ...] = ()
-    """That of each relay; none without relays."""
+    """Region of each relay. Empty if the seed has no relays."""
     settings: RelayingSettings = DEFAULTS
-    kinds: frozenset[RelayBlow] = frozenset()
-    has_way_home: bool = False
-    """Whether learners behind a relay know the home broker's address, too."""
+    kinds: frozenset[RelayFault] = frozenset()
+    has_direct_route: bool = False
+    """Whether learners behind a relay can fail over to the home broker."""
 
     @classmethod
-    def draw(cls, seed: int, routing: RoutingSettings) -> Relaying:
-        """Those of a seed, from a generator of their own: seeds without relays have the histories that they had."""
-        chance = random.Random(f"relays of seed {seed}")
-        if chance.random() >= ON_CHANCE:
+    def draw(cls, seed: int, routing: RoutingSettings) -> RelayScenario:
+        """Sample a seed's relays. A separate generator leaves the traces of seeds without relays unaffected."""
+        rng = random.Random(f"relays of seed {seed}")
+        if rng.random() >= ON_CHANCE:
             return cls()
-        ack: Literal["home", "region"] = chance.choice(("home", "region"))
+        ack: Literal["home", "region"] = rng.choice(("home", "region"))
         settings = RelayingSettings(
             ack=ack,
-            upstream_connections=chance.choice((1, 1, 2)),
-            cache_bytes_max=chance.choice((SMALL_CACHE_BYTES, 1 << 30)),
+            upstream_connections=rng.choice((1, 1, 2)),
+            cache_bytes_max=rng.choice((SMALL_CACHE_BYTES, 1 << 30)),
             credit_chunks=routing.credit_chunks,
             session_idle_seconds=routing.session_idle_seconds,
             upload_idle_seconds=routing.upload_idle_seconds,
         ).model_copy(update={"chunk_bytes": routing.chunk_bytes})
-        kinds: set[RelayBlow] = {kind for kind in RELAY_BLOWS if chance.random() < KIND_CHANCE}
-        return cls(chance.choice(SITES), settings, frozenset(kinds), has_way_home=chance.random() < 0.5)
+        kinds: set[RelayFault] = {kind for kind in RELAY_FAULTS if rng.random() < KIND_CHANCE}
+        return cls(rng.choice(SITES), settings, frozenset(kinds), has_direct_route=rng.random() < 0.5)
 
     def __str__(self) -> str:
-        ways = "with" if self.has_way_home else "without"
-        return f"relays in {', '.join(self.regions)}, ack = {self.settings.ack}, {ways} a way home"
+        preposition = "with" if self.has_direct_route else "without"
+        return f"relays in {', '.join(self.regions)}, ack = {self.settings.ack}, {preposition} a direct route"

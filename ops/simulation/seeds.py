@@ -1,4 +1,4 @@
-"""Runs of many seeds, in processes of their own."""
+"""Run simulator seeds, optionally in parallel processes."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from isles.ops.simulation.simulator import FaultWorld, Report
 
 
 def run_seed(seed: int, missing_rule: str = "") -> Report:
-    """The run of one seed, if need be without one of the rules of `isles.ops.simulation.mutations`."""
-    with without(missing_rule) if missing_rule else nullcontext(), _without_collections():
+    """Run one seed. `missing_rule` optionally names a mutation from `isles.ops.simulation.mutations`."""
+    with without(missing_rule) if missing_rule else nullcontext(), _deferred_gc():
         return FaultWorld(seed).run()
 
 
 def explore(seeds: Iterable[int], *, num_jobs: int, missing_rule: str = "") -> Iterator[Report]:
-    """Reports of all seeds, as they come."""
+    """Run the seeds and yield their reports in completion order."""
     run = partial(run_seed, missing_rule=missing_rule)
     if num_jobs == 1:
         yield from map(run, seeds)
@@ -30,10 +30,10 @@ def explore(seeds: Iterable[int], *, num_jobs: int, missing_rule: str = "") -> I
 
 
 @contextmanager
-def _without_collections() -> Iterator[None]:
-    """Looks for garbage in cycles once a run, not hundreds of times: a run makes few of them, and much that stays.
+def _deferred_gc() -> Iterator[None]:
+    """Defer garbage collection to the end of a run, which creates few cycles and many long-lived objects.
 
-    What was there before is left out: in the process of a test suite that alone would take as long as the run.
+    Existing objects are frozen: in a test process, scanning them would take as long as the run itself.
     """
     gc.disable()
     gc.freeze()
@@ -46,6 +46,6 @@ def _without_collections() -> Iterator[None]:
 
 
 def _prepare_process() -> None:
-    """Leaves interrupts to the parent: they end this process, and a traceback of each would say nothing."""
+    """Ignore SIGINT in a pool worker. The parent terminates it, which avoids one traceback per worker."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()

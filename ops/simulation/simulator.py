@@ -1,17 +1,15 @@
-"""A run of eight learners in three regions, two outers, a broker and perhaps relays, to which all happens that may.
+"""Fault simulator for eight learners in three regions, two outers, a broker and optional relays.
 
-One seed is one run. Its events lie in a heap in the order of their time; there is no other clock, no thread and no
-socket. Router, index, blob store, outers, sessions and the client's protocol are the real ones; the tensors are exact
-integers (`isles.ops.simulation.values`), so that every unit of work can be accounted for.
+The seed determines the whole run. A single event queue drives it, without real clocks, threads or sockets. The router,
+index, blob store, outers, learner state machines and client protocol are production code. Exact integers
+(`isles.ops.simulation.values`) replace tensors, so every unit of work can be accounted for.
 
-    faults      until all have happened, and most versions have come to be; the laws are checked at every step
-    calm        all is healed: every learner must get something merged, soon
-    drain       one learner after the other leaves (`isles.ops.simulation.simulator`); nothing may be left open, pending
-                or unmerged, soon; then the books must balance
+Invariants are checked throughout the three phases, each of which has a time limit:
 
-What each kind of fault does to the simulated world.
-
-How learners of a simulated run leave: one after the other drains, while the others go on training.
+    fault        lasts until all faults are injected and most versions are committed
+    fault-free   all faults are cleared, and every learner must get a contribution merged
+    drain        learners leave one by one while the rest keep training; afterwards nothing may be open, pending or
+                 unmerged, and all work must be accounted for
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ import random
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.event_queue import Timeline
@@ -30,210 +28,208 @@ from isles.ops.simulation.faults import (
     GAP_SECONDS,
     POISON_CHANCE,
     VERSIONS_MIN,
-    Blow,
-    RelayBlow,
-    Weather,
+    NetworkFault,
+    ProcessFault,
+    RelayFault,
 )
-from isles.ops.simulation.invariants import CreditBook
-from isles.ops.simulation.network import REGIONS, Direction, Episode, Network
+from isles.ops.simulation.invariants import CreditChecker
+from isles.ops.simulation.network import REGIONS, Direction, FaultWindow, Network
 from isles.ops.simulation.nodes.broker import Crash
 from isles.ops.simulation.nodes.broker_host import BrokerMachine
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.nodes.outer import OuterActor
-from isles.ops.simulation.nodes.process import Clock, Log, Place, Process, Rhythm
+from isles.ops.simulation.nodes.process import Clock, LearnerSlot, LearnerTimers, Log, Process
 from isles.ops.simulation.nodes.relay_routes import Relays
-from isles.ops.simulation.scenario import Circumstances
-from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, Lane
+from isles.ops.simulation.scenario import Scenario
+from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId
 from isles.proto.messages import Leave
 
-if TYPE_CHECKING:
-    from isles.ops.simulation.nodes.learner import LearnerActor
-    from isles.ops.simulation.nodes.process import Process
-
-EPISODE_SECONDS: Final = (1.0, 8.0)
-"""How long bad weather lasts, at least and at most: up to a few leases."""
+FAULT_WINDOW_SECONDS: Final = (1.0, 8.0)
+"""Range of durations of a network or disk fault: up to a few lease periods."""
 CUT_SECONDS: Final = (2.0, 60.0)
-"""How long the link of a relay is cut, at least and at most: up to half of a usual run."""
+"""Range of durations of a relay partition: up to half of a typical run."""
 FREEZE_SECONDS: Final = (1.0, 10.0)
 DEATH_SECONDS: Final = (0.0, 5.0)
-"""From the end of a process to the start of the next one."""
+"""Range of delays before a killed process restarts."""
 SLOW_DISK_SECONDS: Final = 0.3
-"""That each operation of a slow disk takes."""
+"""Maximum duration of one operation on a slow disk."""
 CRASHES: Final[tuple[Crash | None, ...]] = (None, "before commit", "before answers")
 TORN_CHANCE: Final = 0.7
-"""That a power failure comes in the middle of a disk's work, if there is any."""
+"""Probability that a power failure is timed to interrupt disk operations."""
 REGION_CHANCE: Final = 0.4
-"""That bad weather is that of a region, not of one process."""
-BLOBS_ROTTEN: Final = (1, 3)
-"""How many blobs one case of bit rot damages, at least and at most."""
+"""Probability that a network fault affects a whole region instead of one process."""
+BLOBS_CORRUPTED: Final = (1, 3)
+"""Range of the number of blobs corrupted by one bit rot fault."""
 
 
-def worsen(world: FaultWorld, kind: Weather) -> None:
-    """Bad weather begins."""
-    chance = world.chance
-    names = [place.name for place in world.places] + ["outer-a", "outer-b"]
-    place = chance.choice(REGIONS) if chance.random() < REGION_CHANCE else chance.choice(names)
-    ways: tuple[Direction, ...] = ("up", "down")
-    direction = chance.choice(ways) if kind == "one-way partition" else None
-    episode = Episode(kind, place, world.timeline.now + chance.uniform(*EPISODE_SECONDS), direction)
-    world.network.begin(episode)
-    world.timeline.say(f"FAULT {episode}")
+def inject_network_fault(simulator: FaultWorld, kind: NetworkFault) -> None:
+    """Start a network fault at a random region or process."""
+    rng = simulator.rng
+    names = [slot.name for slot in simulator.slots] + ["outer-a", "outer-b"]
+    target = rng.choice(REGIONS) if rng.random() < REGION_CHANCE else rng.choice(names)
+    directions: tuple[Direction, ...] = ("up", "down")
+    direction = rng.choice(directions) if kind == "one-way partition" else None
+    window = FaultWindow(kind, target, simulator.timeline.now + rng.uniform(*FAULT_WINDOW_SECONDS), direction)
+    simulator.network.begin(window)
+    simulator.timeline.trace(f"FAULT {window}")
 
 
-def kill_learner(world: FaultWorld) -> None:
-    """A learner dies; it starts again soon, with a checkpoint of any age or none."""
-    learners = world.learners()
+def kill_learner(simulator: FaultWorld) -> None:
+    """Kill a random learner. It restarts soon, from a checkpoint of any age or from none."""
+    learners = simulator.learners()
     if learners:
-        process = world.chance.choice(learners)
-        world.timeline.say(f"FAULT kill {process.name}")
-        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
+        process = simulator.rng.choice(learners)
+        simulator.timeline.trace(f"FAULT kill {process.name}")
+        simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_outer(world: FaultWorld) -> None:
-    """An outer dies; all it knows is lost."""
-    outers = world.outers()
+def kill_outer(simulator: FaultWorld) -> None:
+    """Kill a random outer, losing all its in-memory state."""
+    outers = simulator.outers()
     if outers:
-        process = world.chance.choice(outers)
-        world.timeline.say(f"FAULT kill {process.name}")
-        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
+        process = simulator.rng.choice(outers)
+        simulator.timeline.trace(f"FAULT kill {process.name}")
+        simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_broker(world: FaultWorld) -> None:
-    """The broker dies between two events, within a transaction, or with its answers on its lips."""
-    if world.machine.broker.is_up:
-        crash = world.chance.choice(CRASHES)
-        world.timeline.say(f"FAULT kill broker {crash or ''}")
-        world.machine.kill(crash)
+def kill_broker(simulator: FaultWorld) -> None:
+    """Kill the broker between events, inside a transaction, or between a commit and its replies."""
+    if simulator.machine.broker.is_up:
+        crash = simulator.rng.choice(CRASHES)
+        simulator.timeline.trace(f"FAULT kill broker {crash or ''}")
+        simulator.machine.kill(crash)
 
 
-def fail_power(world: FaultWorld) -> None:
-    """The broker's machine stops, often in the middle of what its disk does."""
+def fail_power(simulator: FaultWorld) -> None:
+    """Cut power to the broker's host, often during disk operations."""
     after = None
-    if world.machine.broker.is_up and world.chance.random() < TORN_CHANCE:
-        after = world.chance.randint(0, 6)
-    world.timeline.say("FAULT power failure" + ("" if after is None else f" after {after} operations of the disk"))
-    world.machine.fail_power(after)
+    if simulator.machine.broker.is_up and simulator.rng.random() < TORN_CHANCE:
+        after = simulator.rng.randint(0, 6)
+    simulator.timeline.trace(
+        "FAULT power failure" + ("" if after is None else f" after {after} operations of the disk")
+    )
+    simulator.machine.fail_power(after)
 
 
-def black_out(world: FaultWorld) -> None:
-    """Everything stops at once."""
-    world.timeline.say("FAULT blackout")
-    everybody: list[Process[Any]] = [*world.learners(), *world.outers()]
-    for process in everybody:
-        world.kill(process, world.timeline.now + world.chance.uniform(*DEATH_SECONDS))
-    for relay in world.relays.machines:
+def black_out(simulator: FaultWorld) -> None:
+    """Stop all processes and hosts at once."""
+    simulator.timeline.trace("FAULT blackout")
+    processes: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
+    for process in processes:
+        simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
+    for relay in simulator.relays.machines:
         relay.lose_power()
-    world.machine.fail_power(None)
+    simulator.machine.fail_power(None)
 
 
-def freeze(world: FaultWorld) -> None:
-    """A process stands still and goes on later as if nothing had been, perhaps long after its lease."""
-    chance = world.chance
-    until = world.timeline.now + chance.uniform(*FREEZE_SECONDS)
-    candidates: list[Process[Any] | None] = [*world.learners(), *world.outers(), None]
-    process = chance.choice(candidates)
-    world.timeline.say(f"FAULT freeze {process.name if process else 'broker'} until {until:.1f}")
+def freeze(simulator: FaultWorld) -> None:
+    """Suspend a random process, possibly until long after its lease expires."""
+    rng = simulator.rng
+    until = simulator.timeline.now + rng.uniform(*FREEZE_SECONDS)
+    candidates: list[Process[Any] | None] = [*simulator.learners(), *simulator.outers(), None]
+    process = rng.choice(candidates)
+    simulator.timeline.trace(f"FAULT freeze {process.name if process else 'broker'} until {until:.1f}")
     if process is None:
-        world.machine.freeze(until)
+        simulator.machine.freeze(until)
     else:
-        world.freeze(process, until)
+        simulator.freeze(process, until)
 
 
-def leave_zombie(world: FaultWorld) -> None:
-    """A process stands still, another one takes its place, and then it wakes."""
-    chance = world.chance
-    candidates: list[Process[Any]] = [*world.learners(), *world.outers()]
+def leave_zombie(simulator: FaultWorld) -> None:
+    """Suspend a random process and start a replacement. The original later resumes as a zombie."""
+    rng = simulator.rng
+    candidates: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
     if candidates:
-        process = chance.choice(candidates)
-        until = world.timeline.now + chance.uniform(*FREEZE_SECONDS)
-        world.timeline.say(f"FAULT {process.name} becomes a zombie that wakes at {until:.1f}")
-        world.freeze(process, until)
+        process = rng.choice(candidates)
+        until = simulator.timeline.now + rng.uniform(*FREEZE_SECONDS)
+        simulator.timeline.trace(f"FAULT {process.name} becomes a zombie that wakes at {until:.1f}")
+        simulator.freeze(process, until)
         process.is_zombie = True
-        world.replace(process, world.timeline.now + chance.uniform(0.0, 3.0))
+        simulator.replace(process, simulator.timeline.now + rng.uniform(0.0, 3.0))
 
 
-def slow_disk(world: FaultWorld) -> None:
-    """The broker's disk takes its time."""
-    until = world.timeline.now + world.chance.uniform(*EPISODE_SECONDS)
-    world.timeline.say(f"FAULT slow disk until {until:.1f}")
-    world.machine.slow_disk(SLOW_DISK_SECONDS * world.chance.random(), until)
+def slow_disk(simulator: FaultWorld) -> None:
+    """Temporarily slow down the broker's disk."""
+    until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
+    simulator.timeline.trace(f"FAULT slow disk until {until:.1f}")
+    simulator.machine.slow_disk(SLOW_DISK_SECONDS * simulator.rng.random(), until)
 
 
-def fill_disk(world: FaultWorld) -> None:
-    """The broker's disk has no room."""
-    until = world.timeline.now + world.chance.uniform(*EPISODE_SECONDS)
-    world.timeline.say(f"FAULT full disk until {until:.1f}")
-    world.machine.fill_disk(until)
+def fill_disk(simulator: FaultWorld) -> None:
+    """Temporarily leave the broker's disk without free space."""
+    until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
+    simulator.timeline.trace(f"FAULT full disk until {until:.1f}")
+    simulator.machine.fill_disk(until)
 
 
-def rot(world: FaultWorld) -> None:
-    """Some blobs on the broker's disk are damaged while they lie there, whether a broker is up or not."""
-    for _ in range(world.chance.randint(*BLOBS_ROTTEN)):
-        found = world.machine.rot()
+def corrupt(simulator: FaultWorld) -> None:
+    """Corrupt a few blobs on the broker's disk, whether or not the broker is running."""
+    for _ in range(simulator.rng.randint(*BLOBS_CORRUPTED)):
+        found = simulator.machine.corrupt()
         if found:
-            world.timeline.say(f"FAULT bit rot: {found}")
+            simulator.timeline.trace(f"FAULT bit rot: {found}")
 
 
-def kill_relay(world: FaultWorld) -> None:
-    """A relay dies, or its machine stops, now or in the middle of what its disk does."""
-    relay = world.chance.choice(world.relays.machines)
-    world.timeline.say(f"FAULT kill {relay.name}")
-    how = world.chance.choice(("process", "power", "torn"))
+def kill_relay(simulator: FaultWorld) -> None:
+    """Kill a random relay, or cut its power immediately or during disk operations."""
+    relay = simulator.rng.choice(simulator.relays.machines)
+    simulator.timeline.trace(f"FAULT kill {relay.name}")
+    how = simulator.rng.choice(("process", "power", "torn"))
     match how:
         case "process":
             relay.die()
         case "power":
             relay.lose_power()
         case _:
-            relay.fail_power(world.chance.randint(0, 6))
+            relay.fail_power(simulator.rng.randint(0, 6))
 
 
-def freeze_relay(world: FaultWorld) -> None:
-    """A relay stands still."""
-    relay = world.chance.choice(world.relays.machines)
-    until = world.timeline.now + world.chance.uniform(*FREEZE_SECONDS)
-    world.timeline.say(f"FAULT freeze {relay.name} until {until:.1f}")
+def freeze_relay(simulator: FaultWorld) -> None:
+    """Suspend a random relay."""
+    relay = simulator.rng.choice(simulator.relays.machines)
+    until = simulator.timeline.now + simulator.rng.uniform(*FREEZE_SECONDS)
+    simulator.timeline.trace(f"FAULT freeze {relay.name} until {until:.1f}")
     relay.freeze(until)
 
 
-def cut_relay(world: FaultWorld) -> None:
-    """A relay's link to the home broker is cut, for minutes perhaps; its region goes on talking to it."""
-    relay = world.chance.choice(world.relays.machines)
-    episode = Episode("partition", relay.name, world.timeline.now + world.chance.uniform(*CUT_SECONDS))
-    world.network.begin(episode)
-    world.timeline.say(f"FAULT {episode}")
+def cut_relay(simulator: FaultWorld) -> None:
+    """Partition a random relay from the home broker. Its learners can still reach it."""
+    relay = simulator.rng.choice(simulator.relays.machines)
+    window = FaultWindow("partition", relay.name, simulator.timeline.now + simulator.rng.uniform(*CUT_SECONDS))
+    simulator.network.begin(window)
+    simulator.timeline.trace(f"FAULT {window}")
 
 
-def lose_disk_of_relay(world: FaultWorld) -> None:
-    """A relay starts again with nothing of what it was given and had cached."""
-    relay = world.chance.choice(world.relays.machines)
-    world.timeline.say(f"FAULT {relay.name} loses its disk")
+def lose_relay_disk(simulator: FaultWorld) -> None:
+    """Restart a random relay with an empty outbox and cache."""
+    relay = simulator.rng.choice(simulator.relays.machines)
+    simulator.timeline.trace(f"FAULT {relay.name} loses its disk")
     relay.lose_disk()
 
 
-def put_old_disk_of_relay_back(world: FaultWorld) -> None:
-    """A relay starts again with what it once had: offers that have their answers, and an old cache."""
-    relay = world.chance.choice(world.relays.machines)
-    world.timeline.say(f"FAULT {relay.name} has an old copy of its disk")
-    relay.put_old_disk_back()
+def roll_back_relay_disk(simulator: FaultWorld) -> None:
+    """Restart a random relay from an old disk backup, with already answered offers and a stale cache."""
+    relay = simulator.rng.choice(simulator.relays.machines)
+    simulator.timeline.trace(f"FAULT {relay.name} has an old copy of its disk")
+    relay.roll_back_disk()
 
 
-def rot_at_relay(world: FaultWorld) -> None:
-    """A blob on a relay's disk is damaged while it lies there."""
-    found = world.chance.choice(world.relays.machines).rot()
+def corrupt_relay_blob(simulator: FaultWorld) -> None:
+    """Corrupt a blob on a random relay's disk."""
+    found = simulator.rng.choice(simulator.relays.machines).corrupt()
     if found:
-        world.timeline.say(f"FAULT bit rot at a relay: {found}")
+        simulator.timeline.trace(f"FAULT bit rot at a relay: {found}")
 
 
-RELAY_BLOWS: Final[dict[RelayBlow, Callable[[FaultWorld], None]]] = {
+RELAY_INJECTORS: Final[dict[RelayFault, Callable[[FaultWorld], None]]] = {
     "kill relay": kill_relay,
     "freeze relay": freeze_relay,
     "cut relay": cut_relay,
-    "lose relay's disk": lose_disk_of_relay,
-    "old disk of relay": put_old_disk_of_relay_back,
-    "rot at relay": rot_at_relay,
+    "lose relay's disk": lose_relay_disk,
+    "old disk of relay": roll_back_relay_disk,
+    "rot at relay": corrupt_relay_blob,
 }
-BLOWS: Final[dict[Blow, Callable[[FaultWorld], None]]] = {
+PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[FaultWorld], None]]] = {
     "kill learner": kill_learner,
     "kill outer": kill_outer,
     "kill broker": kill_broker,
@@ -243,105 +239,107 @@ BLOWS: Final[dict[Blow, Callable[[FaultWorld], None]]] = {
     "zombie": leave_zombie,
     "slow disk": slow_disk,
     "full disk": fill_disk,
-    "bit rot": rot,
+    "bit rot": corrupt,
 }
 
 
-def num_versions_of(world: FaultWorld, num_learners: int) -> int:
-    """About as many come to be when so many learners hand in all they have: some of it at first, the rest later."""
-    return num_learners * (3 * world.drawn.record.sync.num_fragments // 2)
+def estimate_drain_versions(simulator: FaultWorld, num_learners: int) -> int:
+    """Estimate the versions committed while `num_learners` drain, allowing for follow-up contributions."""
+    return num_learners * (3 * simulator.drawn.record.sync.num_fragments // 2)
 
 
-def thin_out(world: FaultWorld) -> None:
-    """While anything may happen, the learner that is there for longest drains whenever too many are training."""
-    training = _training(world)
-    if len(training) > world.drawn.num_learners_max:
-        _drain(world, training[0])
+def drain_excess_learner(simulator: FaultWorld) -> None:
+    """Drain the longest-running learner if too many are training. Used in the fault phase."""
+    training = _training(simulator)
+    if len(training) > simulator.drawn.num_learners_max:
+        _drain(simulator, training[0])
 
 
-def let_next_go(world: FaultWorld) -> None:
-    """When all is healed, the next learner drains that got something merged since.
+def drain_next_learner(simulator: FaultWorld) -> None:
+    """Drain the next learner that has had a contribution merged in the fault-free phase.
 
-    The others must be able to make the versions that are wanting, so the last one goes when there are enough.
+    The remaining learners must be able to reach `VERSIONS_MIN`, so the last one leaves only once it is reached.
     """
-    training = _training(world)
+    training = _training(simulator)
     num_others = max(0, len(training) - 1)
-    is_enough = world.laws.num_versions_all + num_versions_of(world, num_others) >= VERSIONS_MIN
-    if not is_enough or (num_others == 0 and world.num_deliveries < DELIVERIES_MIN):
+    is_enough = simulator.invariants.num_versions_all + estimate_drain_versions(simulator, num_others) >= VERSIONS_MIN
+    if not is_enough or (num_others == 0 and simulator.num_deliveries < DELIVERIES_MIN):
         return
-    ready = next((one for one in training if one.name in world.laws.merged_by), None)
+    ready = next((one for one in training if one.name in simulator.invariants.merged_by), None)
     if ready is not None:
-        _drain(world, ready)
+        _drain(simulator, ready)
 
 
-def _training(world: FaultWorld) -> list[Process[LearnerActor]]:
-    return [one for one in world.learners() if not one.actor.session.is_draining]
+def _training(simulator: FaultWorld) -> list[Process[LearnerActor]]:
+    return [one for one in simulator.learners() if not one.actor.session.is_draining]
 
 
-def _drain(world: FaultWorld, learner: Process[LearnerActor]) -> None:
-    world.timeline.say(f"{learner.name} drains")
-    learner.actor.drain(learner.clock.at(world.timeline.now))
+def _drain(simulator: FaultWorld, learner: Process[LearnerActor]) -> None:
+    simulator.timeline.trace(f"{learner.name} drains")
+    learner.actor.drain(learner.clock.at(simulator.timeline.now))
     learner.delivery.flush(learner)
 
 
-def has_everyone(world: FaultWorld) -> bool:
-    """Whether every learner has left or got something merged since all is healed."""
-    return len(world.laws.merged_by.union(one.learner for one in world.departed)) == len(world.places)
+def all_learners_merged(simulator: FaultWorld) -> bool:
+    """Return whether every learner has left or had a contribution merged in the fault-free phase."""
+    return len(simulator.invariants.merged_by.union(one.learner for one in simulator.departed)) == len(simulator.slots)
 
 
-def is_over(world: FaultWorld) -> bool:
-    """Whether all have left, and nothing is open, pending or unmerged."""
-    if len(world.departed) < len(world.places) or not world.relays.are_empty:
+def is_over(simulator: FaultWorld) -> bool:
+    """Return whether all learners have left and nothing is open, pending or unmerged."""
+    if len(simulator.departed) < len(simulator.slots) or not simulator.relays.are_empty:
         return False
-    return not any(world.machine.broker.index.num_pending().values()) and all(
+    return not any(simulator.machine.broker.index.num_pending().values()) and all(
         learner.account(fragment).quantised(UP_QUANTUM).is_zero
-        for learner in world.departed
-        for fragment in range(world.drawn.record.sync.num_fragments)
+        for learner in simulator.departed
+        for fragment in range(simulator.drawn.record.sync.num_fragments)
     )
 
 
 SECONDS_MAX: Final = 900.0
-"""Most simulated time until there are enough versions: a run that needs more is as good as stuck."""
-CALM_SECONDS_MAX: Final = 120.0
-"""Longest time from the end of all faults until every learner got something merged: some leases, some retries, and the
-longest stall of a transfer."""
-DRAIN_SECONDS_MAX: Final = 240.0
-"""Longest time from there until nothing is left: a contribution may have to be made, and to expire, a few times."""
+"""Simulated time limit for the fault phase. A run that exceeds it is considered stuck."""
+FAULT_FREE_SECONDS_MAX: Final = 120.0
+"""Time limit for every learner to get a contribution merged after the faults end.
 
-LOOK_SECONDS: Final = 0.1
-"""Between two looks whether a part of the run is over."""
+It allows for a few leases, a few retries and the longest transfer stall.
+"""
+DRAIN_SECONDS_MAX: Final = 240.0
+"""Time limit for the drain phase. A contribution may expire and be resubmitted several times."""
+
+PHASE_CHECK_SECONDS: Final = 0.1
+"""Interval between checks for the end of a phase."""
 OUTER_TICK_SECONDS: Final = 0.4
 REFRESH_SECONDS: Final = 20.0
-"""Between two times that a learner asks for all versions, whatever it was told."""
+"""Interval at which a learner polls all fragments regardless of notifications."""
 HEARTBEAT_SECONDS: Final = 4.0
 LEARNERS_EARLY: Final = (1, 5)
-"""That begin the run, at least and at most; the others join while it goes on."""
+"""Range of the number of initial learners. The others join during the run."""
 STEP_SECONDS: Final = (0.6, 1.4)
-"""Of a learner, at least and at most."""
-STRIKE_TICK_SECONDS: Final = 0.4
-"""Between two looks whether it is time for a fault."""
+"""Range of a learner's step duration."""
+FAULT_TICK_SECONDS: Final = 0.4
+"""Interval between checks for whether a fault is due."""
 LEAVE_TICK_SECONDS: Final = 0.4
-"""Between two looks whether a learner may leave."""
+"""Interval between checks for whether a learner should leave."""
 RESTART_SECONDS: Final = 1.0
-"""That a supervisor waits before it starts a process again which has ended of itself."""
+"""Delay before the supervisor restarts a process that exited by itself."""
 CHECKPOINTS_KEPT: Final = 5
 CHECKPOINT_CHANCE: Final = 0.1
-"""That a learner writes a checkpoint after a step."""
+"""Probability that a learner writes a checkpoint after a step."""
 LATE_CHANCE: Final = 0.1
-"""That an outer has not computed something before it hears the next message."""
+"""Probability that an outer's computation is still running when the next message arrives."""
 BARE_RESTART_CHANCE: Final = 0.2
-"""That a learner starts again without a checkpoint though there is one."""
+"""Probability that a restarting learner ignores its checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What one seed's run came to."""
+    """The outcome of one seed's run."""
 
     seed: int
     digest: str
-    """Of its history: equal for every run of the seed by the same code."""
+    """Trace digest. Identical whenever the same code runs the same seed."""
     fault: str
-    """What must not have happened, "" if all is well."""
+    """Description of the failure, or "" if the run passed."""
     num_versions: int
     num_faults: int
     num_deliveries: int
@@ -350,97 +348,99 @@ class Report:
 
 
 class FaultWorld:
-    """The world of one seed."""
+    """Simulates the run of one seed."""
 
     def __init__(self, seed: int, *, note: Callable[[str], None] | None = None) -> None:
-        """`note` is told the history, one line per event."""
-        self.chance = chance = random.Random(seed)
-        self.drawn = Circumstances.draw(seed, chance)
+        """Set up the run. `note`, if given, is called with one trace line per event."""
+        self.rng = rng = random.Random(seed)
+        self.drawn = Scenario.draw(seed, rng)
         self.timeline = timeline = Timeline(note)
-        self.network = Network(chance)
+        self.network = Network(rng)
         self.num_faults = self.num_losses = self.num_restored = 0
-        self._is_calm = False
-        self._increments: dict[tuple[Lane, int], int] = {}
-        self._poisoned: dict[tuple[Lane, str], bool] = {}
+        self._is_fault_free = False
+        self._increments: dict[tuple[ItemId, int], int] = {}
+        self._poisoned: dict[tuple[ItemId, str], bool] = {}
         self.departed: list[LearnerActor] = []
-        """Learners that have left, with nothing of theirs open or unmerged."""
+        """Learners that left with no open or unmerged work."""
         self.machine = BrokerMachine(
             self.drawn,
             timeline,
-            chance,
+            rng,
             self._draw_clock,
             self._draw_token,
             self._increment,
-            lambda: self.delivery.flush_broker(),  # noqa: PLW0108 - it is made below
+            lambda: self.delivery.flush_broker(),  # noqa: PLW0108 - self.delivery is assigned below
         )
-        self.laws = self.machine.laws
-        credit = CreditBook(self.drawn.routing.chunk_bytes, self.drawn.routing.credit_chunks)
+        self.invariants = self.machine.invariants
+        credit = CreditChecker(self.drawn.routing.chunk_bytes, self.drawn.routing.credit_chunks)
         self.delivery = Delivery(timeline, self.network, self.machine, credit)
-        self.relays = Relays(self.drawn.relaying, self.delivery, chance, self._draw_clock, self._draw_token)
+        self.relays = Relays(self.drawn.relays, self.delivery, rng, self._draw_clock, self._draw_token)
         self._deliveries = [self.delivery, *self.relays.deliveries]
-        self.places = [self._draw_place(index) for index in range(LEARNERS_MAX)]
+        self.slots = [self._draw_slot(index) for index in range(LEARNERS_MAX)]
         for name, region in (("outer-a", REGIONS[0]), ("outer-b", REGIONS[1])):
-            timeline.plan(chance.random(), self._start_outer, name, region)
-        self._num_faulty = VERSIONS_MIN - num_versions_of(self, self.drawn.num_learners_max)
-        """Versions before the faults end; the others come to be while all is healed."""
-        num_early = chance.randint(*LEARNERS_EARLY)
-        for place in self.places:
-            version = 0.0 if place.index < num_early else self._num_faulty * chance.random()
-            timeline.plan(chance.random(), self._await_version, version, place)
-        self._plan_strike()
-        timeline.plan(STRIKE_TICK_SECONDS, self._consider_strike)
+            timeline.plan(rng.random(), self._start_outer, name, region)
+        self._num_faulty = VERSIONS_MIN - estimate_drain_versions(self, self.drawn.num_learners_max)
+        """Number of versions to commit in the fault phase. The rest follow after it."""
+        num_early = rng.randint(*LEARNERS_EARLY)
+        for slot in self.slots:
+            version = 0.0 if slot.index < num_early else self._num_faulty * rng.random()
+            timeline.plan(rng.random(), self._await_version, version, slot)
+        self._schedule_fault()
+        timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
 
-    # ---------------------------------------------------------------------------------------------------------- chance
+    # ------------------------------------------------------------------------------------------------------- randomness
 
-    def _draw_place(self, index: int) -> Place:
-        step_seconds = self.chance.uniform(*STEP_SECONDS)
-        look_seconds = step_seconds * (self.drawn.look_steps - 0.5)
-        return Place(f"l{index}", index, REGIONS[index % len(REGIONS)], step_seconds, look_seconds)
+    def _draw_slot(self, index: int) -> LearnerSlot:
+        step_seconds = self.rng.uniform(*STEP_SECONDS)
+        poll_seconds = step_seconds * (self.drawn.poll_steps - 0.5)
+        return LearnerSlot(f"l{index}", index, REGIONS[index % len(REGIONS)], step_seconds, poll_seconds)
 
     def _draw_token(self) -> str:
-        return f"{self.chance.getrandbits(64):016x}"
+        return f"{self.rng.getrandbits(64):016x}"
 
     def _draw_clock(self) -> Clock:
-        return Clock.draw(self.chance, is_skewed="clocks" in self.drawn.faults.kinds)
+        return Clock.draw(self.rng, is_skewed="clocks" in self.drawn.faults.kinds)
 
-    def _increment(self, lane: Lane, fragment: int) -> int:
-        key = lane, fragment
+    def _increment(self, item_id: ItemId, fragment: int) -> int:
+        key = item_id, fragment
         if key not in self._increments:
-            self._increments[key] = self.chance.randint(-9, 9)
+            self._increments[key] = self.rng.randint(-9, 9)
         return self._increments[key]
 
-    def _is_poisoned(self, lane: Lane, outer: str) -> bool:
+    def _is_poisoned(self, item_id: ItemId, outer: str) -> bool:
         if "poison" not in self.drawn.faults.kinds:
             return False
-        key = lane, outer
+        key = item_id, outer
         if key not in self._poisoned:
-            self._poisoned[key] = not self._is_calm and self.chance.random() < POISON_CHANCE
+            self._poisoned[key] = not self._is_fault_free and self.rng.random() < POISON_CHANCE
         return self._poisoned[key]
 
-    # ------------------------------------------------------------------------------------------------------------ time
+    # -------------------------------------------------------------------------------------------------------- main loop
 
     def run(self) -> Report:
-        """The whole run; a fault is in its report, not raised."""
+        """Run all phases. Failures are returned in the report instead of raised."""
         fault = ""
         try:
-            self._run_until(self._has_enough, SECONDS_MAX, f"fewer than {VERSIONS_MIN} versions")
+            self._run_until(self._is_fault_phase_done, SECONDS_MAX, f"fewer than {VERSIONS_MIN} versions")
             self._heal()
-            self.laws.merged_by.clear()
-            self._run_until(lambda: has_everyone(self), CALM_SECONDS_MAX, "not every learner gets something merged")
-            self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain does not end")
-            self.laws.check_store()
-            self.laws.check_end(self.departed, self.num_losses)
-            self.laws.check_outers(one.actor for one in self.outers())
+            self.invariants.merged_by.clear()
+            self._run_until(
+                lambda: all_learners_merged(self), FAULT_FREE_SECONDS_MAX, "a learner had no contribution merged"
+            )
+            self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain did not finish")
+            self.invariants.check_store()
+            self.invariants.check_end(self.departed, self.num_losses)
+            self.invariants.check_outers(one.actor for one in self.outers())
             self._check_amounts()
-        except Exception as error:  # noqa: BLE001 - whatever a process raises is found here, and has a seed
-            fault = _fault_words(error)
-            self.timeline.say(f"LAW BROKEN: {fault}")
+        except Exception as error:  # noqa: BLE001 - report any exception together with its seed
+            fault = _describe_failure(error)
+            self.timeline.trace(f"INVARIANT VIOLATED: {fault}")
         return Report(
             self.drawn.seed,
             self.timeline.digest,
             fault,
-            self.laws.num_versions_all,
+            self.invariants.num_versions_all,
             self.num_faults,
             self.num_deliveries,
             self.timeline.num_events,
@@ -448,69 +448,69 @@ class FaultWorld:
         )
 
     def _check_amounts(self) -> None:
-        """A run in which little happened shows little."""
+        """Check that the run had enough activity to be a meaningful test."""
         amounts = {
-            "versions": (self.laws.num_versions_all, VERSIONS_MIN),
+            "versions": (self.invariants.num_versions_all, VERSIONS_MIN),
             "faults": (self.num_faults, FAULTS_MIN),
             "deliveries": (self.num_deliveries, DELIVERIES_MIN),
         }
         for name, (found, wanted) in amounts.items():
-            assert found >= wanted, f"too little has happened: {found} {name}, and {wanted} are wanted"
+            assert found >= wanted, f"run too short: {found} {name}, expected at least {wanted}"
 
-    def _run_until(self, is_done: Callable[[], bool], seconds_max: float, complaint: str) -> None:
+    def _run_until(self, is_done: Callable[[], bool], seconds_max: float, timeout_message: str) -> None:
         ends_at = self.timeline.now + seconds_max
         while not is_done():
-            self.timeline.advance_to(self.timeline.now + LOOK_SECONDS)
-            assert self.timeline.now <= ends_at, f"after {seconds_max:g} s {complaint}"
+            self.timeline.advance_to(self.timeline.now + PHASE_CHECK_SECONDS)
+            assert self.timeline.now <= ends_at, f"timed out after {seconds_max:g} s: {timeout_message}"
 
     def advance(self) -> None:
-        """The next event happens. Raises AssertionError if a law is broken by it."""
+        """Run the next event. Raises AssertionError if it violates an invariant."""
         self.timeline.advance()
 
     @property
     def num_deliveries(self) -> int:
-        """Messages that have arrived."""
+        """Number of messages delivered so far."""
         return sum(delivery.num_deliveries for delivery in self._deliveries)
 
     @property
     def processes(self) -> list[Process[Any]]:
-        """All that live, but for the broker; each link of a relay is one."""
+        """All live processes except the broker. Each upstream link of a relay counts as one."""
         return [process for delivery in self._deliveries for process in delivery.processes.values()]
 
-    def _has_enough(self) -> bool:
-        return self.laws.num_versions_all >= self._num_faulty and self.num_faults >= self.drawn.faults.num_faults
+    def _is_fault_phase_done(self) -> bool:
+        return self.invariants.num_versions_all >= self._num_faulty and self.num_faults >= self.drawn.faults.num_faults
 
     # ------------------------------------------------------------------------------------------------------- learners
 
     def learners(self) -> list[Process[LearnerActor]]:
-        """Those that nobody has replaced."""
+        """Return the live learners, excluding zombies."""
         return [one for one in self.processes if isinstance(one.actor, LearnerActor) and not one.is_zombie]
 
-    def _await_version(self, version: float, place: Place) -> None:
-        """A learner joins as soon as there are so many versions, or all is healed."""
-        if self.laws.num_versions_all >= version or self._is_calm:
-            self._start_learner(place, False)
+    def _await_version(self, version: float, slot: LearnerSlot) -> None:
+        """Start a learner once `version` versions are committed or the fault phase has ended."""
+        if self.invariants.num_versions_all >= version or self._is_fault_free:
+            self._start_learner(slot, False)
         else:
-            self.timeline.plan(self.timeline.now + RESTART_SECONDS, self._await_version, version, place)
+            self.timeline.plan(self.timeline.now + RESTART_SECONDS, self._await_version, version, slot)
 
-    def _start_learner(self, place: Place, is_restart: bool) -> None:
+    def _start_learner(self, slot: LearnerSlot, is_restart: bool) -> None:
         self.num_losses += is_restart
-        checkpoint = self.chance.choice(place.checkpoints) if is_restart and place.checkpoints else None
-        if self.chance.random() < BARE_RESTART_CHANCE:
+        checkpoint = self.rng.choice(slot.checkpoints) if is_restart and slot.checkpoints else None
+        if self.rng.random() < BARE_RESTART_CHANCE:
             checkpoint = None
         actor = LearnerActor(
-            place.name,
-            place.index,
+            slot.name,
+            slot.index,
             self._draw_token(),
             self.drawn.record.sync,
             self._increment,
             checkpoint,
-            taken=self.laws.taken,
+            offered=self.invariants.offered,
         )
-        process = self._admit(place.name, place.region, actor, self.relays.first_way(place))
-        process.region = self.relays.region_of(process, place)
-        self.timeline.say(f"{place.name} starts {'with' if checkpoint else 'without'} a checkpoint")
-        self.timeline.plan(self.timeline.now + place.step_seconds, self._step, process, place, Rhythm())
+        process = self._admit(slot.name, slot.region, actor, self.relays.initial_route(slot))
+        process.region = self.relays.region_of(process, slot)
+        self.timeline.trace(f"{slot.name} starts {'with' if checkpoint else 'without'} a checkpoint")
+        self.timeline.plan(self.timeline.now + slot.step_seconds, self._step, process, slot, LearnerTimers())
 
     def _admit(self, name: str, region: str, actor: LearnerActor | OuterActor, delivery: Delivery) -> Process[Any]:
         process: Process[Any] = Process(name, region, b"", self._draw_clock(), actor, delivery)
@@ -519,35 +519,35 @@ class FaultWorld:
         delivery.flush(process)
         return process
 
-    def _step(self, process: Process[LearnerActor], place: Place, rhythm: Rhythm) -> None:
+    def _step(self, process: Process[LearnerActor], slot: LearnerSlot, timers: LearnerTimers) -> None:
         if not process.is_alive:
             return
         if process.frozen_until > self.timeline.now:
-            self.timeline.plan(process.frozen_until, self._step, process, place, rhythm)
+            self.timeline.plan(process.frozen_until, self._step, process, slot, timers)
             return
         actor, now = process.actor, process.clock.at(self.timeline.now)
-        if self.relays.consider_way(process, place):
-            process.region = self.relays.region_of(process, place)
+        if self.relays.maybe_switch_route(process, slot):
+            process.region = self.relays.region_of(process, slot)
             actor.start(now)
         actor.tick(now)
-        if self.timeline.now >= rhythm.look_at:
-            rhythm.look_at = self.timeline.now + place.look_seconds
-            actor.look(now)
-        if self.timeline.now >= rhythm.refresh_at:
-            rhythm.refresh_at = self.timeline.now + REFRESH_SECONDS
+        if self.timeline.now >= timers.poll_at:
+            timers.poll_at = self.timeline.now + slot.poll_seconds
+            actor.poll(now)
+        if self.timeline.now >= timers.refresh_at:
+            timers.refresh_at = self.timeline.now + REFRESH_SECONDS
             actor.ask_versions(now)
-        if self.timeline.now >= rhythm.beat_at:
-            rhythm.beat_at = self.timeline.now + HEARTBEAT_SECONDS
-            actor.beat(now)
+        if self.timeline.now >= timers.heartbeat_at:
+            timers.heartbeat_at = self.timeline.now + HEARTBEAT_SECONDS
+            actor.heartbeat(now)
         bases = [books.base for books in actor.session.books]
         if actor.session.is_draining:
             actor.boundary(now)
         else:
             actor.step(now)
-        self.laws.check_bases(bases, actor.session.books)
-        if actor.session.is_ready and self.chance.random() < CHECKPOINT_CHANCE and not process.is_zombie:
-            place.checkpoints.append(actor.cut_checkpoint())
-            del place.checkpoints[:-CHECKPOINTS_KEPT]
+        self.invariants.check_bases(bases, actor.session.books)
+        if actor.session.is_ready and self.rng.random() < CHECKPOINT_CHANCE and not process.is_zombie:
+            slot.checkpoints.append(actor.capture_checkpoint())
+            del slot.checkpoints[:-CHECKPOINTS_KEPT]
         process.delivery.flush(process)
         if actor.is_stopped:
             self._end_fenced(process)
@@ -555,35 +555,35 @@ class FaultWorld:
         if actor.has_left and not actor.client.is_asking(Leave):
             self._end_drained(process)
             return
-        self.timeline.plan(self.timeline.now + place.step_seconds, self._step, process, place, rhythm)
+        self.timeline.plan(self.timeline.now + slot.step_seconds, self._step, process, slot, timers)
 
     def _end_drained(self, process: Process[LearnerActor]) -> None:
-        """A learner has left, and nothing of it is wanting in the model."""
+        """End a learner that left with all its work merged."""
         if not process.is_zombie:
             self.departed.append(process.actor)
         self._end(process)
 
     def _consider_leave(self) -> None:
         self.timeline.plan(self.timeline.now + LEAVE_TICK_SECONDS, self._consider_leave)
-        if self._is_calm:
-            let_next_go(self)
+        if self._is_fault_free:
+            drain_next_learner(self)
         else:
-            thin_out(self)
+            drain_excess_learner(self)
 
     def _end_fenced(self, process: Process[Any]) -> None:
-        """A process was told that another incarnation of it was heard for the first time after this one had been.
+        """End a process that was fenced by an incarnation whose first HELLO arrived later.
 
-        Which of the two was started first nobody can know. That which has a supervisor is started again, and so it
-        has the last word: the other one has said its first HELLO, and never becomes current again.
+        The broker cannot know which of the two started first. The supervised one is restarted and therefore wins: the
+        other has already sent its first HELLO and can never become current again.
         """
         role = "outer" if isinstance(process.actor, OuterActor) else "worker"
-        self.laws.check_fenced(role, process.name, process.actor.incarnation)
+        self.invariants.check_fenced(role, process.name, process.actor.incarnation)
         if not process.is_zombie:
             self.replace(process, self.timeline.now + RESTART_SECONDS)
         self._end(process)
 
     def _end(self, process: Process[Any]) -> None:
-        self.timeline.say(f"{process.name} ends")
+        self.timeline.trace(f"{process.name} ends")
         process.is_alive = False
         process.backlog.clear()
         del process.delivery.processes[process.connection]
@@ -593,18 +593,18 @@ class FaultWorld:
     # --------------------------------------------------------------------------------------------------------- outers
 
     def outers(self) -> list[Process[OuterActor]]:
-        """Those that nobody has replaced."""
+        """Return the live outers, excluding zombies."""
         return [one for one in self.processes if isinstance(one.actor, OuterActor) and not one.is_zombie]
 
     def _start_outer(self, name: str, region: str) -> None:
-        self.timeline.say(f"{name} starts")
+        self.timeline.trace(f"{name} starts")
         actor = OuterActor(
             name,
             self._draw_token(),
             self.drawn.outer,
             self._is_poisoned,
             self._draw_token,
-            lambda: self.chance.random() < LATE_CHANCE,
+            lambda: self.rng.random() < LATE_CHANCE,
             Log(self.timeline, name),
         )
         process = self._admit(name, region, actor, self.delivery)
@@ -622,73 +622,72 @@ class FaultWorld:
         if actor.client.is_refused:
             self._end_fenced(process)
             return
-        if actor.given_up:
+        if actor.fatal_error:
             self._restore_store(process)
             return
         self.timeline.plan(self.timeline.now + OUTER_TICK_SECONDS, self._tick_outer, process)
 
     def _restore_store(self, process: Process[OuterActor]) -> None:
-        """An outer cannot recompute a version and says of which blob that is; somebody puts the rotten ones back."""
-        reason = process.actor.given_up
-        self.laws.check_given_up(process.name, reason)
-        self.timeline.say(f"{process.name} gives up: {reason}")
+        """Restore corrupt blobs, as an operator would after an outer fails to recompute a version."""
+        reason = process.actor.fatal_error
+        self.invariants.check_fatal_error(process.name, reason)
+        self.timeline.trace(f"{process.name} gives up: {reason}")
         self.num_restored += 1
-        self.machine.put_copies_back()
+        self.machine.restore_blobs()
         if not process.is_zombie:
             self.replace(process, self.timeline.now + RESTART_SECONDS)
         self._end(process)
 
     # --------------------------------------------------------------------------------------------------------- faults
 
-    def _plan_strike(self) -> None:
-        """The next fault comes in a while, or after a few versions, so that all runs have as many faults."""
-        self._strike_at = self.timeline.now + self.chance.expovariate(1 / GAP_SECONDS)
+    def _schedule_fault(self) -> None:
+        """Schedule the next fault by both time and version count, so fast and slow runs get as many faults."""
+        self._next_fault_at = self.timeline.now + self.rng.expovariate(1 / GAP_SECONDS)
         gap_versions = self._num_faulty / self.drawn.faults.num_faults
-        self._strike_version = self.laws.num_versions_all + self.chance.expovariate(1 / gap_versions)
+        self._next_fault_version = self.invariants.num_versions_all + self.rng.expovariate(1 / gap_versions)
 
-    def _consider_strike(self) -> None:
-        if self._is_calm or self.num_faults >= self.drawn.faults.num_faults:
+    def _maybe_inject_fault(self) -> None:
+        if self._is_fault_free or self.num_faults >= self.drawn.faults.num_faults:
             return
-        self.timeline.plan(self.timeline.now + STRIKE_TICK_SECONDS, self._consider_strike)
-        if self.timeline.now >= self._strike_at or self.laws.num_versions_all >= self._strike_version:
-            self._plan_strike()
-            self._strike()
+        self.timeline.plan(self.timeline.now + FAULT_TICK_SECONDS, self._maybe_inject_fault)
+        if self.timeline.now >= self._next_fault_at or self.invariants.num_versions_all >= self._next_fault_version:
+            self._schedule_fault()
+            self._inject_fault()
 
-    def _strike(self) -> None:
-        """Something happens."""
-        kind = self.drawn.faults.next_kind(self.chance)
+    def _inject_fault(self) -> None:
+        kind = self.drawn.faults.next_kind(self.rng)
         self.num_faults += 1
-        if kind in BLOWS:
-            BLOWS[kind](self)
-        elif kind in RELAY_BLOWS:
-            RELAY_BLOWS[kind](self)
+        if kind in PROCESS_INJECTORS:
+            PROCESS_INJECTORS[kind](self)
+        elif kind in RELAY_INJECTORS:
+            RELAY_INJECTORS[kind](self)
         else:
-            worsen(self, cast(Weather, kind))
+            inject_network_fault(self, cast(NetworkFault, kind))
 
     def kill(self, process: Process[Any], restart_at: float) -> None:
-        """A process ends; another one starts in its place."""
+        """End a process and schedule its restart."""
         self.replace(process, restart_at)
         self._end(process)
 
     def replace(self, process: Process[Any], time: float) -> None:
-        """Another process of this name starts."""
+        """Schedule a new incarnation of a process."""
         if isinstance(process.actor, OuterActor):
             self.timeline.plan(time, self._start_outer, process.name, process.region)
         else:
-            self.timeline.plan(time, self._start_learner, self.places[process.actor.index], True)
+            self.timeline.plan(time, self._start_learner, self.slots[process.actor.index], True)
 
     def freeze(self, process: Process[Any], until: float) -> None:
-        """A process stands still."""
+        """Suspend a process unless it is already suspended."""
         if process.frozen_until <= self.timeline.now:
             process.frozen_until = until
             self.timeline.plan(until, process.thaw)
 
-    # ------------------------------------------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------------------------------------- fault-free phase
 
     def _heal(self) -> None:
-        """Every fault ends: zombies die, and nothing is lost from here on."""
-        self.timeline.say("CALM")
-        self._is_calm = True
+        """Start the fault-free phase: clear all faults and end the zombies."""
+        self.timeline.trace("CALM")
+        self._is_fault_free = True
         self.network.heal()
         self.machine.heal()
         for relay in self.relays.machines:
@@ -701,8 +700,8 @@ class FaultWorld:
             self.timeline.plan(self.timeline.now, process.thaw)
 
 
-def _fault_words(error: Exception) -> str:
-    """What went wrong; of an exception that no law raised, also where."""
+def _describe_failure(error: Exception) -> str:
+    """Describe a failure, adding the source location unless it is an invariant violation."""
     if isinstance(error, AssertionError) and str(error):
         return str(error)
     frames = traceback.extract_tb(error.__traceback__)

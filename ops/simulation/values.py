@@ -1,8 +1,8 @@
-"""Values whose every unit can be traced: what learners train in the simulated world instead of tensors.
+"""Exact integer values that replace tensors in the simulator.
 
-A value is a pair of integers. `x` goes through both codecs, with all their rounding. `lanes` counts how often each data
-item of each learner is in there, and goes through neither codec, so it says exactly which pieces of work a version
-contains. All the counts are the digits of one integer, so that whole values are added and compared at once.
+A value is a pair of integers. `x` passes through both codecs and is subject to their rounding. `counters` bypasses the
+codecs and counts how often each learner's data items are included, which identifies exactly the work in a version. The
+counters are packed as the digits of one integer, so a single operation adds or compares all of them.
 """
 
 from __future__ import annotations
@@ -15,56 +15,56 @@ from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef
 from isles.proto.runtime.dataclass import value
 
-Lane = int
-"""One data item of one learner: the place of its digit."""
+ItemId = int
+"""Identifies one data item of one learner by the position of its counter."""
 
 LEARNERS_MAX: Final = 8
-"""Learners of one world; more would share lanes."""
+"""Maximum number of learners in a simulation. With more, item IDs would collide."""
 DIGIT_BITS: Final = 4
-"""Of a count: it may be -1 to 1 where all is well, and a few more before one runs into the next."""
+"""Bits per counter. Valid counts are -1 to 1; the spare range delays overflow into the next counter."""
 _ONES: Final = int("1" * 16_384, 16)
-"""Every lane once, of as many lanes as any world has."""
+"""Packed counters that are all 1, for as many items as any simulation uses."""
 
 UP_QUANTUM: Final = 4
 """Step of the upload codec, coarse enough that most contributions leave a residual."""
 DOWN_QUANTUM: Final = 3
-"""Step of the downlink codec; prime to the other, so that remainders are of every size."""
+"""Step of the downlink codec. Coprime to `UP_QUANTUM`, so that residuals of every size occur."""
 REFS_KEPT: Final = 256
-"""Values whose digests are remembered: each version's is asked for by everybody who makes it or applies it."""
+"""Size of the digest cache. Every node that computes or applies a version needs its digest."""
 
 
-def lane_of(index: int, item: int) -> Lane:
-    """The lane of a learner's data item."""
+def item_id_of(index: int, item: int) -> ItemId:
+    """Return the ID of data item `item` of learner `index`."""
     return item * LEARNERS_MAX + index
 
 
-def once(lane: Lane) -> int:
-    """Lanes of which this one is counted once, and no other."""
-    return 1 << (DIGIT_BITS * lane)
+def one_hot(item_id: ItemId) -> int:
+    """Return packed counters that are 1 for this item and 0 for all others."""
+    return 1 << (DIGIT_BITS * item_id)
 
 
-def counted(lanes: int) -> list[Lane]:
-    """The lanes that are not 0, in order; for lanes that have all one sign."""
-    if not lanes:
+def counted(counters: int) -> list[ItemId]:
+    """Return the sorted IDs of the items with nonzero counters. All counters must have the same sign."""
+    if not counters:
         return []
-    first = ((lanes & -lanes).bit_length() - 1) // DIGIT_BITS
-    digits = f"{abs(lanes) >> DIGIT_BITS * first:x}"
-    return [lane for lane, digit in enumerate(reversed(digits), first) if digit != "0"]
+    first = ((counters & -counters).bit_length() - 1) // DIGIT_BITS
+    digits = f"{abs(counters) >> DIGIT_BITS * first:x}"
+    return [item_id for item_id, digit in enumerate(reversed(digits), first) if digit != "0"]
 
 
-def num_counted(lanes: int) -> int:
-    """How many lanes are 1; for lanes that are 0 or 1."""
-    return lanes.bit_count()
+def num_counted(counters: int) -> int:
+    """Return the number of counters that are 1. All counters must be 0 or 1."""
+    return counters.bit_count()
 
 
-def is_once_each(lanes: int) -> bool:
-    """Whether every lane is 0 or 1."""
-    return lanes >= 0 and lanes & _ONES == lanes
+def is_once_each(counters: int) -> bool:
+    """Return whether every counter is 0 or 1."""
+    return counters >= 0 and counters & _ONES == counters
 
 
-def missing(wanted: int, lanes: int) -> list[Lane]:
-    """The wanted lanes that are 0; for lanes that are 0 or 1."""
-    return counted(wanted & ~lanes)
+def missing(wanted: int, counters: int) -> list[ItemId]:
+    """Return the items that are in `wanted` but not in `counters`. All counters must be 0 or 1."""
+    return counted(wanted & ~counters)
 
 
 @value
@@ -72,45 +72,45 @@ class Pair:
     """An exact vector for `isles.workers.sync.delta`."""
 
     x: int
-    lanes: int = 0
+    counters: int = 0
 
     def __add__(self, other: Self) -> Self:
-        return type(self)(self.x + other.x, self.lanes + other.lanes)
+        return type(self)(self.x + other.x, self.counters + other.counters)
 
     def __sub__(self, other: Self) -> Self:
-        return type(self)(self.x - other.x, self.lanes - other.lanes)
+        return type(self)(self.x - other.x, self.counters - other.counters)
 
     def __mul__(self, factor: float) -> Self:
-        """Rounds down to integers: whatever a blend rounds away, its residual must pick up.
+        """Scale and round down. The residual of a blend must absorb the rounding error.
 
-        The digits of the product are not products of digits; but that of live parameters nobody asks.
+        The counters are not scaled individually. This is harmless because those of live parameters are never read.
         """
         above, below = factor.as_integer_ratio()
-        return type(self)(self.x * above // below, self.lanes * above // below)
+        return type(self)(self.x * above // below, self.counters * above // below)
 
     @property
     def is_zero(self) -> bool:
-        return self.x == 0 and self.lanes == 0
+        return self.x == 0 and self.counters == 0
 
     def quantised(self, quantum: int) -> Self:
-        """`x` rounded to the nearest multiple of the quantum, exact halves toward zero; lanes as they are."""
+        """Round `x` to the nearest multiple of `quantum`, with ties toward zero. The counters are unchanged."""
         magnitude, half = divmod(abs(self.x), quantum)
         magnitude += 2 * half > quantum
-        return type(self)((magnitude if self.x >= 0 else -magnitude) * quantum, self.lanes)
+        return type(self)((magnitude if self.x >= 0 else -magnitude) * quantum, self.counters)
 
     def encode(self) -> bytes:
-        """Bytes of this value; equal values give equal bytes, and those of recent work only are short."""
-        zeros = max(0, (self.lanes & -self.lanes).bit_length() - 1) // DIGIT_BITS
-        return f"{self.x} {zeros} {self.lanes >> DIGIT_BITS * zeros:x}".encode()
+        """Serialise deterministically. Values that contain only recent items have short encodings."""
+        zeros = max(0, (self.counters & -self.counters).bit_length() - 1) // DIGIT_BITS
+        return f"{self.x} {zeros} {self.counters >> DIGIT_BITS * zeros:x}".encode()
 
     @classmethod
     def decode(cls, payload: bytes | bytearray | memoryview) -> Self:
-        """Raises PayloadError for bytes that no value gave."""
+        """Parse the output of `encode`. Raises PayloadError for malformed input."""
         try:
-            x, zeros, lanes = bytes(payload).split(b" ")
-            return cls(int(x), int(lanes, 16) << DIGIT_BITS * int(zeros))
+            x, zeros, counters = bytes(payload).split(b" ")
+            return cls(int(x), int(counters, 16) << DIGIT_BITS * int(zeros))
         except ValueError as error:
-            raise PayloadError(f"no simulated value: {error}") from error
+            raise PayloadError(f"Malformed simulated value: {error}") from error
 
 
 ZERO: Final = Pair(0)
@@ -118,6 +118,6 @@ ZERO: Final = Pair(0)
 
 @lru_cache(REFS_KEPT)
 def ref_of(value: Pair) -> BlobRef:
-    """The blob of a value's bytes."""
+    """Return the blob reference of an encoded value."""
     payload = value.encode()
     return BlobRef(digest=digest_of(payload), size_bytes=len(payload))

@@ -1,8 +1,8 @@
-"""Which settings make every late contribution cue everybody again. Session and rounds are the real ones.
+"""Test which settings cause a storm of sync requests, using the production learner and round state machines.
 
-A cued learner hands in at its next step boundary. A round that has ended by then gives the contribution to the next
-one, which cues all others, whose contributions come too late again: every fragment has a round with every step then,
-whatever the interval.
+A learner answers a sync request at its next step boundary. If the round has closed by then, the contribution opens the
+next round, which prompts all other learners, whose contributions are late in turn. Every fragment then has a round at
+every step, regardless of the sync interval.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TRANSFER_SECONDS: Final = 0.3
 MERGE_SECONDS: Final = 0.3
 NUM_LEARNERS: Final = 4
 SPREAD: Final = 0.1
-"""Of their speeds, so that they are in any phase to one another."""
+"""Spread of learner speeds, so that all relative phases occur."""
 NUM_CYCLES: Final = 20
 
 
@@ -50,9 +50,9 @@ def digest(text: str) -> str:
 
 
 class Fragment:
-    """The store's part of one fragment, with the rounds of an outer."""
+    """One fragment's stored state and round state machine."""
 
-    def __init__(self, number: int, world: World) -> None:
+    def __init__(self, number: int, world: Simulation) -> None:
         self.number, self.world = number, world
         self.head = VersionInfo(fragment=number, version=0, parameters_digest=digest("0"))
         self.pending: dict[str, Contribution] = {}
@@ -110,8 +110,8 @@ class Fragment:
         )
 
 
-class World:
-    """Learners of one speed, in any phase, around a store whose links and merges take their time."""
+class Simulation:
+    """Learners of similar speed and arbitrary phase, and a store with link and merge latency."""
 
     def __init__(self, seed: int, **settings: Any) -> None:
         self.timeline = Timeline()
@@ -140,7 +140,7 @@ class World:
                 self.later(TRANSFER_SECONDS, self.fragments[order.fragment].take, contribution_of(order))
 
     def run(self) -> tuple[float, float]:
-        """Rounds of a fragment in each interval, and the share of the learners that were in one."""
+        """Return the rounds per fragment and interval, and the fraction of learners per round."""
         self.timeline.advance_to(NUM_CYCLES * self.sync.interval_steps * STEP_SECONDS)
         num_rounds = sum(one.head.version for one in self.fragments)
         num_merged = sum(one.num_merged for one in self.fragments)
@@ -197,7 +197,7 @@ CALM: Final[tuple[dict[str, Any], ...]] = (
 def test_a_window_shorter_than_a_step_makes_many_rounds_of_few_and_is_doubted(
     settings: dict[str, Any], seed: int
 ) -> None:
-    world = World(seed, **settings)
+    world = Simulation(seed, **settings)
     num_rounds, share = world.run()
     assert num_rounds > 2
     assert share < 0.8
@@ -209,7 +209,7 @@ def test_a_window_shorter_than_a_step_makes_many_rounds_of_few_and_is_doubted(
 def test_a_window_of_a_step_and_an_exchange_holds_everybody_once_in_an_interval(
     settings: dict[str, Any], seed: int
 ) -> None:
-    world = World(seed, **settings)
+    world = Simulation(seed, **settings)
     num_rounds, share = world.run()
     assert num_rounds < 1.2
     assert share > 0.95
@@ -217,7 +217,7 @@ def test_a_window_of_a_step_and_an_exchange_holds_everybody_once_in_an_interval(
 
 
 def test_without_cues_nobody_is_called_again() -> None:
-    world = World(0, overlap_steps=1.0, has_cues=False)
+    world = Simulation(0, overlap_steps=1.0, has_cues=False)
     num_rounds, _ = world.run()
     assert num_rounds <= NUM_LEARNERS
     assert cue_doubt(world.sync) == ""

@@ -1,4 +1,4 @@
-"""Nothing is lost in a world where anything may vanish, and each rule that makes it so is needed.
+"""Test that the fault simulator loses no work and detects every mutation.
 
 A failing seed prints the command that replays it.
 """
@@ -16,7 +16,16 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.ops.cli.simulate import code_version
-from isles.ops.simulation.faults import BLOWS, DELIVERIES_MIN, FAULTS_MIN, KINDS, TRAITS, VERSIONS_MIN, WEATHERS, Faults
+from isles.ops.simulation.faults import (
+    DELIVERIES_MIN,
+    FAULTS_MIN,
+    KINDS,
+    NETWORK_FAULTS,
+    PERSISTENT_FAULTS,
+    PROCESS_FAULTS,
+    VERSIONS_MIN,
+    Faults,
+)
 from isles.ops.simulation.mutations import MUTATIONS
 from isles.ops.simulation.seeds import run_seed
 from isles.ops.simulation.simulator import FaultWorld, Report
@@ -26,7 +35,7 @@ BLOCKS = 8
 LONG_BLOCKS = 52
 SOAK_SEEDS = 3_000
 SEEDS_PER_MUTATION = 100
-"""Within so many seeds every missing rule shows."""
+"""Every mutation is detected within this many seeds."""
 QUICK_SEEDS = {
     "fence": 2,
     "ids-at-restart": 23,
@@ -53,7 +62,7 @@ QUICK_SEEDS = {
     "old-states": 0,
     "way-to-head": 18,
 }
-"""Missing rule -> a seed in which it showed early, to be tried first."""
+"""Mutation -> a seed that detects it early, which is tried first."""
 
 
 def check(reports: Iterable[Report]) -> None:
@@ -112,11 +121,11 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
 
 
 def test_two_seeds_make_two_histories() -> None:
-    worlds = [FaultWorld(seed) for seed in (1, 2)]
-    for world in worlds:
+    simulators = [FaultWorld(seed) for seed in (1, 2)]
+    for simulator in simulators:
         for _ in range(200):
-            world.advance()
-    assert len({world.timeline.digest for world in worlds}) == 2
+            simulator.advance()
+    assert len({simulator.timeline.digest for simulator in simulators}) == 2
 
 
 def test_each_seed_leaves_some_kinds_of_faults_out_and_each_kind_is_left_out_by_some_seed() -> None:
@@ -124,7 +133,7 @@ def test_each_seed_leaves_some_kinds_of_faults_out_and_each_kind_is_left_out_by_
     assert all(0 < len(kinds) < len(KINDS) for kinds in drawn)
     assert set.union(*map(set, drawn)) == set(KINDS)
     assert not frozenset.intersection(*drawn)
-    assert set(KINDS) == {*WEATHERS, *BLOWS, *TRAITS}
+    assert set(KINDS) == {*NETWORK_FAULTS, *PROCESS_FAULTS, *PERSISTENT_FAULTS}
 
 
 @pytest.mark.parametrize("rule", MUTATIONS)

@@ -1,4 +1,4 @@
-"""The parts of the world of faults: its disk, its links, its values and the law of credit."""
+"""Test the simulator's disk, network, exact values and credit checker."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from isles.brokers.store.blobs import FolderBlobs, MissingBlobError
-from isles.ops.simulation.disk import FOLDER, ROTS, PowerLostError, SimulatedFiles
-from isles.ops.simulation.invariants import CreditBook
-from isles.ops.simulation.network import Episode, Network
-from isles.ops.simulation.values import Pair, counted, is_once_each, lane_of, missing, once
+from isles.ops.simulation.disk import CORRUPTIONS, FOLDER, PowerLostError, SimulatedFiles
+from isles.ops.simulation.invariants import CreditChecker
+from isles.ops.simulation.network import FaultWindow, Network
+from isles.ops.simulation.values import Pair, counted, is_once_each, item_id_of, missing, one_hot
 from isles.proto.errors import PayloadError
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Grant
 from support.broker_harness import blob_of
@@ -75,16 +75,16 @@ def test_a_blob_that_rots_is_noticed_when_it_is_read_or_doubted() -> None:
         blobs = FolderBlobs(FOLDER, disk)
         blobs.write(1, 0, DATA)
         blobs.finish(1, BLOB)
-        how = disk.rot(BLOB.digest)
-        assert disk.is_rotten(BLOB.digest)
+        how = disk.corrupt(BLOB.digest)
+        assert disk.is_corrupt(BLOB.digest)
         if how == "flip":
-            assert blobs.read(BLOB, 0, 11) != DATA, "its time of change is what it was when it was found to be right"
+            assert blobs.read(BLOB, 0, 11) != DATA, "an unchanged modification time skips verification"
             blobs.doubt(BLOB.digest)
         seen.add(how)
         for reader in (blobs, FolderBlobs(FOLDER, disk)):
             with pytest.raises((PayloadError, MissingBlobError)):
                 reader.read(BLOB, 0, 11)
-    assert seen == set(ROTS)
+    assert seen == set(CORRUPTIONS)
 
 
 def test_what_has_rotted_is_whole_again_once_it_was_written_anew_or_put_back() -> None:
@@ -94,10 +94,10 @@ def test_what_has_rotted_is_whole_again_once_it_was_written_anew_or_put_back() -
         for transfer in (1, 2):
             blobs.write(transfer, 0, DATA)
             blobs.finish(transfer, BLOB)
-            assert not disk.is_rotten(BLOB.digest)
-            disk.rot(BLOB.digest)
-        disk.mend(BLOB.digest)
-        assert not disk.is_rotten(BLOB.digest)
+            assert not disk.is_corrupt(BLOB.digest)
+            disk.corrupt(BLOB.digest)
+        disk.restore(BLOB.digest)
+        assert not disk.is_corrupt(BLOB.digest)
         disk.fail_power()
         assert blobs.read(BLOB, 0, 11) == DATA
 
@@ -112,14 +112,14 @@ def test_messages_on_one_link_arrive_in_order_unless_the_weather_is_bad() -> Non
     times = [time for sent in range(100) for time in arrivals(network, time=sent / 10_000)]
     assert len(times) == 100
     assert times == sorted(times)
-    network.begin(Episode("reordering", "l0", 9.0))
+    network.begin(FaultWindow("reordering", "l0", 9.0))
     times = [time for sent in range(100) for time in arrivals(network, time=sent / 10_000)]
     assert times != sorted(times)
 
 
 def test_a_partition_of_one_way_lets_the_other_way_through() -> None:
     network = Network(random.Random(1))
-    network.begin(Episode("one-way partition", "near", 5.0, "up"))
+    network.begin(FaultWindow("one-way partition", "near", 5.0, "up"))
     assert arrivals(network, "up", 1.0) == []
     assert len(arrivals(network, "down", 1.0)) == 1
     assert len(arrivals(network, "up", 5.0)) == 1
@@ -127,47 +127,47 @@ def test_a_partition_of_one_way_lets_the_other_way_through() -> None:
 
 def test_a_clogged_link_delivers_everything_when_it_is_free_again() -> None:
     network = Network(random.Random(1))
-    network.begin(Episode("clog", "near", 5.0))
+    network.begin(FaultWindow("clog", "near", 5.0))
     assert {time for sent in range(10) for time in arrivals(network, time=sent / 10)} == {5.0}
 
 
 def test_other_places_have_their_own_weather() -> None:
     network = Network(random.Random(1))
-    network.begin(Episode("partition", "far", 5.0))
+    network.begin(FaultWindow("partition", "far", 5.0))
     assert len(arrivals(network)) == 1
 
 
 def test_more_than_was_granted_breaks_the_law_of_credit() -> None:
-    book = CreditBook(chunk_bytes=10, credit_chunks=2)
-    book.reach(b"c", Grant(transfer=7, offset=0, credit_chunks=2), is_at_broker=False)
-    book.leave(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=False)
+    checker = CreditChecker(chunk_bytes=10, credit_chunks=2)
+    checker.on_receive(b"c", Grant(transfer=7, offset=0, credit_chunks=2), is_at_broker=False)
+    checker.on_send(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=False)
     with pytest.raises(AssertionError, match="byte 30"):
-        book.leave(b"c", Chunk(transfer=7, offset=20), 10, is_from_broker=False)
-    book.reach(b"c", Credit(transfer=7, offset=10), is_at_broker=False)
-    book.leave(b"c", Chunk(transfer=7, offset=20), 10, is_from_broker=False)
+        checker.on_send(b"c", Chunk(transfer=7, offset=20), 10, is_from_broker=False)
+    checker.on_receive(b"c", Credit(transfer=7, offset=10), is_at_broker=False)
+    checker.on_send(b"c", Chunk(transfer=7, offset=20), 10, is_from_broker=False)
 
 
 def test_a_broker_sends_no_more_than_was_asked_for() -> None:
-    book = CreditBook(chunk_bytes=10, credit_chunks=1)
+    checker = CreditChecker(chunk_bytes=10, credit_chunks=1)
     with pytest.raises(AssertionError):
-        book.leave(b"c", Chunk(transfer=7, offset=0), 10, is_from_broker=True)
-    book.reach(b"c", Fetch(transfer=7, digest="0" * 64), is_at_broker=True)
-    book.leave(b"c", Chunk(transfer=7, offset=0), 10, is_from_broker=True)
-    book.reach(b"c", Credit(transfer=7, offset=10), is_at_broker=True)
-    book.leave(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=True)
+        checker.on_send(b"c", Chunk(transfer=7, offset=0), 10, is_from_broker=True)
+    checker.on_receive(b"c", Fetch(transfer=7, digest="0" * 64), is_at_broker=True)
+    checker.on_send(b"c", Chunk(transfer=7, offset=0), 10, is_from_broker=True)
+    checker.on_receive(b"c", Credit(transfer=7, offset=10), is_at_broker=True)
+    checker.on_send(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=True)
 
 
 def test_each_item_of_each_learner_has_a_lane_of_its_own() -> None:
-    lanes = [lane_of(index, item) for index in range(8) for item in range(50)]
-    total = sum(map(once, lanes))
+    counters = [item_id_of(index, item) for index in range(8) for item in range(50)]
+    total = sum(map(one_hot, counters))
     assert is_once_each(total)
-    assert counted(total) == sorted(lanes)
-    assert not is_once_each(total + once(lanes[3]))
-    assert missing(total, total - once(lanes[3])) == [lanes[3]]
+    assert counted(total) == sorted(counters)
+    assert not is_once_each(total + one_hot(counters[3]))
+    assert missing(total, total - one_hot(counters[3])) == [counters[3]]
 
 
 def test_values_come_back_from_their_bytes() -> None:
-    for value in (Pair(0), Pair(-7, once(3)), Pair(12, -once(900) - once(901)), Pair(1, once(0))):
+    for value in (Pair(0), Pair(-7, one_hot(3)), Pair(12, -one_hot(900) - one_hot(901)), Pair(1, one_hot(0))):
         assert Pair.decode(value.encode()) == value
 
 
@@ -178,7 +178,7 @@ def test_bytes_of_no_value_are_refused() -> None:
 
 
 def test_what_two_versions_share_is_added_exactly() -> None:
-    first, second = Pair(3, once(1)), Pair(5, once(1) + once(2))
+    first, second = Pair(3, one_hot(1)), Pair(5, one_hot(1) + one_hot(2))
     assert first + second - second == first
-    assert (second - first).lanes == once(2)
+    assert (second - first).counters == one_hot(2)
     assert first * 0.5 + (first - first * 0.5) == first

@@ -1,4 +1,4 @@
-"""A broker does not tell an outer of everybody who ever was. The membership and the rounds are the real ones."""
+"""Test that a broker's listings can omit past learners, using the production membership and round logic."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ INCARNATION = "ab" * 8
 UNIX = 1_700_000_000.0
 
 
-class Coming:
-    """Learners that come, work, drain, leave and fall silent at random."""
+class LearnerChurn:
+    """Learners that join, work, drain, leave and go silent at random."""
 
     def __init__(self, chance: random.Random) -> None:
         self.chance, self.now = chance, 0.0
         self.membership = Membership(SqliteIndex(IN_MEMORY), lease_seconds=5.0, num_shards=4, now=0.0)
         self.names = [f"l{number}" for number in range(chance.randint(1, 12))]
         self.num_trainers = chance.choice((0, 1, len(self.names)))
-        """Of the names, the first ones, which never drain."""
+        """The first `num_trainers` learners never drain."""
 
     def step(self) -> None:
         self.now += self.chance.choice((0.0, 0.1, 1.0))
@@ -79,7 +79,7 @@ def head(names: Collection[str]) -> VersionInfo:
 
 
 def decisions(rounds: Rounds, listing: Listing, now: float) -> list[events.Instruction]:
-    """All that an outer does about a listing until it merges or has nothing to wait for."""
+    """Return an outer's instructions for a listing, until it merges or has nothing to wait for."""
     out = rounds.handle(events.LeaseGranted(1), now)
     out += rounds.handle(events.Listed(listing), now)
     for pending in listing.pending:
@@ -94,7 +94,7 @@ def test_an_outer_decides_the_same_as_if_it_were_told_of_everybody(first_seed: i
     num_left_out = num_merged = 0
     for seed in range(first_seed, first_seed + 10):
         chance = random.Random(seed)
-        world = Coming(chance)
+        world = LearnerChurn(chance)
         sync = SyncSettings(quorum=chance.randint(1, 6), grace_max_seconds=0.5)
         num_required = chance.choice((0, 0, 1, 3, 6))
         for _ in range(40):

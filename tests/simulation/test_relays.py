@@ -1,4 +1,4 @@
-"""Relays in the world of faults: which seeds have them, and that they do there what they are for."""
+"""Test relay scenarios, routing and caching in the fault simulator."""
 
 from __future__ import annotations
 
@@ -14,55 +14,54 @@ from isles.brokers.store.blobs import FolderBlobs
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, SimulatedFiles
 from isles.ops.simulation.event_queue import Timeline
-from isles.ops.simulation.faults import RELAY_BLOWS
-from isles.ops.simulation.invariants import CreditBook
+from isles.ops.simulation.faults import RELAY_FAULTS
+from isles.ops.simulation.invariants import CreditChecker
 from isles.ops.simulation.network import LAN, Network
 from isles.ops.simulation.nodes.process import Clock, Process
-from isles.ops.simulation.relay_scenario import SITES, Relaying
-from isles.ops.simulation.scenario import Circumstances
-from isles.ops.simulation.simulator import RELAY_BLOWS as STRIKES
-from isles.ops.simulation.simulator import FaultWorld
+from isles.ops.simulation.relay_scenario import SITES, RelayScenario
+from isles.ops.simulation.scenario import Scenario
+from isles.ops.simulation.simulator import RELAY_INJECTORS, FaultWorld
 from isles.proto.client.protocol import Send
 from isles.proto.messages import Channel, Done, Hint, Message
 from support.broker_harness import blob_of
 
 WITH_RELAYS_IN_TWO_REGIONS = 20
-WITH_A_WAY_HOME = 45
+WITH_DIRECT_ROUTE = 45
 
 
-def drawn(seed: int) -> Relaying:
-    return Circumstances.draw(seed, random.Random(seed)).relaying
+def relay_scenario(seed: int) -> RelayScenario:
+    return Scenario.draw(seed, random.Random(seed)).relays
 
 
 def test_some_seeds_have_relays_of_every_sort_and_most_have_none() -> None:
-    relaying = [one for one in map(drawn, range(400)) if one.regions]
-    assert 20 < len(relaying) < 100
-    assert {one.regions for one in relaying} == set(SITES)
-    assert {one.settings.ack for one in relaying} == {"home", "region"}
-    assert {one.has_way_home for one in relaying} == {False, True}
-    assert set().union(*(one.kinds for one in relaying)) == set(RELAY_BLOWS) == set(STRIKES)
+    relays = [one for one in map(relay_scenario, range(400)) if one.regions]
+    assert 20 < len(relays) < 100
+    assert {one.regions for one in relays} == set(SITES)
+    assert {one.settings.ack for one in relays} == {"home", "region"}
+    assert {one.has_direct_route for one in relays} == {False, True}
+    assert set().union(*(one.kinds for one in relays)) == set(RELAY_FAULTS) == set(RELAY_INJECTORS)
 
 
 def test_a_seed_without_relays_has_none_of_their_faults() -> None:
     for seed in range(100):
-        circumstances = Circumstances.draw(seed, random.Random(seed))
-        if not circumstances.relaying.regions:
-            assert not circumstances.faults.kinds & set(RELAY_BLOWS)
+        scenario = Scenario.draw(seed, random.Random(seed))
+        if not scenario.relays.regions:
+            assert not scenario.faults.kinds & set(RELAY_FAULTS)
 
 
 def run(seed: int) -> tuple[FaultWorld, list[str]]:
     history: list[str] = []
-    world = FaultWorld(seed, note=history.append)
-    assert not world.run().fault
-    return world, history
+    simulator = FaultWorld(seed, note=history.append)
+    assert not simulator.run().fault
+    return simulator, history
 
 
 def test_what_learners_of_a_region_say_goes_through_its_relay() -> None:
-    world, history = run(WITH_RELAYS_IN_TWO_REGIONS)
-    for machine in world.relays.machines:
+    simulator, history = run(WITH_RELAYS_IN_TWO_REGIONS)
+    for machine in simulator.relays.machines:
         assert any(f"broker hears {machine.name}: Offer" in line for line in history)
         assert any(f"{machine.name} hears broker: VersionReply" in line for line in history)
-    behind = {place.name for place in world.places if world.relays.relay_of(place)}
+    behind = {slot.name for slot in simulator.slots if simulator.relays.relay_of(slot)}
     assert behind
     assert not any(f"broker hears {name}:" in line for line in history for name in behind)
 
@@ -76,30 +75,30 @@ def test_a_payload_is_fetched_once_for_a_region() -> None:
 
 
 def test_a_learner_with_a_way_home_takes_it_and_comes_back() -> None:
-    _, history = run(WITH_A_WAY_HOME)
+    _, history = run(WITH_DIRECT_ROUTE)
     assert any("goes to broker" in line for line in history)
     assert any("goes to relay" in line for line in history)
 
 
-class Speaker:
-    """A hub that says what it is told to, and hears nothing."""
+class FakeHost:
+    """Fake host that sends its outbox and ignores incoming messages."""
 
     def __init__(self) -> None:
         self.outbox: list[broker.Send] = []
-        self.hints: list[Hint] = []
+        self.notifications: list[Hint] = []
 
-    def hear(self, event: broker.MessageArrived) -> None:
+    def deliver(self, event: broker.MessageArrived) -> None:
         pass
 
-    def is_deaf(self, later: Callable[..., None], *arguments: Any) -> bool:
+    def drop_or_defer(self, later: Callable[..., None], *arguments: Any) -> bool:
         return False
 
     def plan_disk(self) -> None:
         pass
 
 
-class Listener:
-    """An actor that keeps what it hears."""
+class RecordingActor:
+    """Fake actor that records incoming messages."""
 
     def __init__(self) -> None:
         self.outbox: list[Send] = []
@@ -112,11 +111,11 @@ class Listener:
 @pytest.mark.parametrize("goes_elsewhere", [False, True])
 def test_a_process_that_went_elsewhere_hears_nothing_that_is_still_on_its_way(goes_elsewhere: bool) -> None:
     timeline, network = Timeline(), Network(random.Random(0))
-    speaker = Speaker()
-    before, after = (Delivery(timeline, network, hub, CreditBook(4096, 8)) for hub in (speaker, Speaker()))
-    process = Process("l0", LAN, b"", Clock(), Listener(), before)
+    host = FakeHost()
+    before, after = (Delivery(timeline, network, hub, CreditChecker(4096, 8)) for hub in (host, FakeHost()))
+    process = Process("l0", LAN, b"", Clock(), RecordingActor(), before)
     before.adopt(process)
-    speaker.outbox.append(broker.Send(Channel.CONTROL, process.connection, Done()))
+    host.outbox.append(broker.Send(Channel.CONTROL, process.connection, Done()))
     before.flush_broker()
     if goes_elsewhere:
         after.adopt(process)
@@ -145,7 +144,7 @@ def test_rot_at_a_relay_leaves_alone_what_is_being_written() -> None:
     blobs.write(1, 0, whole)
     blobs.finish(1, blob_of(whole))
     blobs.write(2, 0, partial)
-    assert blob_of(whole).digest[:12] in machine.rot()
-    assert machine.rot() == ""
+    assert blob_of(whole).digest[:12] in machine.corrupt()
+    assert machine.corrupt() == ""
     blobs.finish(2, blob_of(partial))
     assert blobs.read(blob_of(partial), 0, len(partial)) == partial

@@ -1,0 +1,1 @@
+"""Simulated brokers, relays, learners and outers."""

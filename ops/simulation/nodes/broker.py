@@ -1,7 +1,7 @@
-"""The broker of the simulated world: the real router, index and blob store around a disk in memory.
+"""Simulated broker: the production router, index and blob store on an in-memory disk.
 
-A crash loses what a crash of the process loses: the transaction under way, every message that was not sent yet,
-partial uploads, sessions. What was committed stays, and of the blobs what the disk has.
+As in production, a crash loses the open transaction, unsent messages, partial uploads and sessions. Committed
+transactions and the blobs on disk survive.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ Crash = Literal["before commit", "before answers"]
 
 
 class _CrashError(Exception):
-    """Rolls back the transaction under way."""
+    """Raised to roll back the open transaction."""
 
 
 @dataclass
 class BrokerActor:
-    """One store and the broker process on it. The world calls `hear` and `work`, and carries what is in `outbox`."""
+    """A broker process and its store. The simulator calls `deliver` and `work`, and empties `outbox`."""
 
     settings: RoutingSettings
     draw_token: Callable[[], str]
     now: float = 0.0
     on_durable: Callable[[list[broker.Instruction]], None] = lambda _: None
-    """Told the instructions of each transaction the moment it is durable, even if a crash then swallows them."""
+    """Called with each transaction's instructions once it is durable, even if a crash then discards them."""
     index: SqliteIndex = field(default_factory=lambda: SqliteIndex(IN_MEMORY))
     open_blobs: Callable[[], BlobStore] | None = None
-    """How a process that starts finds the blobs; None: in a memory that outlives it."""
+    """Opens the blob store at startup. If None, blobs are kept in memory that survives crashes."""
     outbox: list[broker.Send] = field(default_factory=list)
-    hints: list[Hint] = field(default_factory=list)
+    notifications: list[Hint] = field(default_factory=list)
     num_crashes: int = 0
     is_up: bool = True
-    orders: deque[broker.DiskOrder] = field(default_factory=deque)
-    """What the disk has still to do, the oldest first."""
+    disk_queue: deque[broker.DiskOrder] = field(default_factory=deque)
+    """Pending disk operations, oldest first."""
 
     def __post_init__(self) -> None:
         self.blobs: BlobStore = MemoryBlobs()
         self.start()
 
     def start(self) -> None:
-        """A process starts on the store, and deletes what an earlier one left half done."""
+        """Start a broker process and delete incomplete blobs left by the previous one."""
         self.is_up = True
         if self.open_blobs is not None:
             self.blobs = self.open_blobs()
@@ -64,22 +64,22 @@ class BrokerActor:
         self.router = Router(self.index, self.settings, self.draw_token(), self.draw_token, self.now, unix)
 
     def die(self) -> None:
-        """The process ends, whatever it was doing."""
+        """Kill the process and discard its queued work."""
         self.num_crashes += 1
         self.is_up = False
-        self.orders.clear()
+        self.disk_queue.clear()
         self.outbox.clear()
-        self.hints.clear()
+        self.notifications.clear()
 
     def crash(self) -> None:
-        """The process dies and another one starts on its store."""
+        """Kill the process and restart it on the same store."""
         self.die()
         self.start()
 
-    def hear(self, event: broker.Event, now: float, crash: Crash | None = None) -> bool:
-        """Handles one event as the shell does: in one transaction, answering only when that is durable.
+    def deliver(self, event: broker.Event, now: float, crash: Crash | None = None) -> bool:
+        """Handle an event as the production driver does: in one transaction, replying only once it is durable.
 
-        False if the process crashes and does not answer: whether there is another one, is up to the world.
+        Returns False if the process crashed before replying. The caller decides whether to restart it.
         """
         self.now = now
         try:
@@ -97,23 +97,23 @@ class BrokerActor:
                 case broker.Send():
                     self.outbox.append(instruction)
                 case broker.Publish(hint):
-                    self.hints.append(hint)
+                    self.notifications.append(hint)
                 case broker.Log():
                     pass
                 case _:
-                    self.orders.append(instruction)
+                    self.disk_queue.append(instruction)
         return True
 
     def work(self, now: float, crash: Crash | None = None) -> bool:
-        """Does the oldest thing that the disk was told to do; otherwise as `hear`."""
-        event = perform(self.blobs, self.orders.popleft())
-        return event is None or self.hear(event, now, crash)
+        """Execute the oldest disk operation. `crash` and the result are as in `deliver`."""
+        event = perform(self.blobs, self.disk_queue.popleft())
+        return event is None or self.deliver(event, now, crash)
 
     def tick(self, now: float) -> None:
-        self.hear(broker.Tick(self.blobs.free_bytes()), now)
+        self.deliver(broker.Tick(self.blobs.free_bytes()), now)
 
     def begin(self, record: RunRecord, parameters: bytes) -> None:
-        """Makes the run; its fragments all begin with the same parameters."""
+        """Initialise the run with the same parameters for every fragment."""
         blob = BlobRef(digest=digest_of(parameters), size_bytes=len(parameters))
         self.blobs.write(0, 0, parameters)
         self.blobs.finish(0, blob)
@@ -128,5 +128,5 @@ class BrokerActor:
         assert answer == Initialised(is_mine=True), answer
 
     def stored(self, blob: BlobRef) -> bytes:
-        """The bytes of a blob. Raises MissingBlobError or PayloadError."""
+        """Read a blob. Raises MissingBlobError or PayloadError."""
         return self.blobs.read(blob, 0, blob.size_bytes)

@@ -1,4 +1,4 @@
-"""The machine that a simulated broker runs on: it has a disk and a clock, may stand still, and may lose its power."""
+"""Host of the simulated broker, with a disk and a clock. It can freeze and lose power."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.ops.simulation.disk import FOLDER, FREE_BYTES, PowerLostError, SimulatedFiles
 from isles.ops.simulation.event_queue import Timeline
-from isles.ops.simulation.invariants import Laws
+from isles.ops.simulation.invariants import InvariantChecker
 from isles.ops.simulation.nodes.broker import BrokerActor, Crash
 from isles.ops.simulation.nodes.process import Clock
-from isles.ops.simulation.scenario import Circumstances
-from isles.ops.simulation.values import ZERO, Lane
+from isles.ops.simulation.scenario import Scenario
+from isles.ops.simulation.values import ZERO, ItemId
 from isles.proto.messages import BlobRef
 
 TICK_SECONDS: Final = 0.5
 DOWN_SECONDS: Final = (0.1, 4.0)
-"""From the end of a broker to the start of the next one, at least and at most."""
+"""Range of delays before the broker restarts."""
 ROWS_KEPT: Final = 512
 AIMED_CHANCE: Final = 0.7
-"""That what rots is a blob that somebody will soon read, if there is one; most others nobody reads again."""
+"""Probability that bit rot targets a blob likely to be read soon. Most other blobs are never read again."""
 
 
 class _Index(SqliteIndex):
-    """Reads the same row often, and checks it once."""
+    """In-memory index that caches parsed rows, so each is validated only once."""
 
     def __init__(self) -> None:
         super().__init__(IN_MEMORY)
@@ -38,41 +38,43 @@ class _Index(SqliteIndex):
 
 
 class BrokerMachine:
-    """One machine, one store, and one broker after the other."""
+    """Runs successive broker processes on one store."""
 
     def __init__(
         self,
-        drawn: Circumstances,
+        scenario: Scenario,
         timeline: Timeline,
-        chance: random.Random,
+        rng: random.Random,
         draw_clock: Callable[[], Clock],
         draw_token: Callable[[], str],
-        increment: Callable[[Lane, int], int],
+        increment: Callable[[ItemId, int], int],
         flush: Callable[[], None],
     ) -> None:
-        """`flush` puts on its way what the broker has to say; `increment` is what an inner step on an item adds."""
+        """Start the broker. `flush` sends its messages; `increment` gives the change from one step on an item."""
         self._timeline = timeline
-        self._chance = chance
+        self._rng = rng
         self._draw_clock = draw_clock
         self._flush = flush
-        self._files = SimulatedFiles(chance)
+        self._files = SimulatedFiles(rng)
         self._clock = draw_clock()
         self.broker = BrokerActor(
-            drawn.routing, draw_token, self._clock.at(0.0), index=_Index(), open_blobs=self._open_blobs
+            scenario.routing, draw_token, self._clock.at(0.0), index=_Index(), open_blobs=self._open_blobs
         )
-        self.outbox, self.hints = self.broker.outbox, self.broker.hints
-        self.laws = Laws(drawn.record.sync.num_fragments, self.broker.index, self._stored, increment)
-        self.laws.is_rotten = self._files.is_rotten
-        self.broker.on_durable = self.laws.see
-        self.broker.begin(drawn.record, ZERO.encode())
+        self.outbox, self.notifications = self.broker.outbox, self.broker.notifications
+        self.invariants = InvariantChecker(
+            scenario.record.sync.num_fragments, self.broker.index, self._stored, increment
+        )
+        self.invariants.is_corrupt = self._files.is_corrupt
+        self.broker.on_durable = self.invariants.observe
+        self.broker.begin(scenario.record, ZERO.encode())
         self._crash: Crash | None = None
-        """What the broker dies of in what it does next."""
+        """Crash to inject into the broker's next operation."""
         self._frozen_until = 0.0
         self._backlog: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._disk_seconds = self._disk_seconds_usual = drawn.disk_seconds
+        self._disk_seconds = self._disk_seconds_usual = scenario.disk_seconds
         self._disk_free_at = 0.0
         self._num_planned = 0
-        """Orders of the disk that have their moment."""
+        """Number of queued disk operations that are already scheduled."""
         timeline.plan(TICK_SECONDS, self._tick)
 
     def _open_blobs(self) -> FolderBlobs:
@@ -80,23 +82,23 @@ class BrokerMachine:
         return FolderBlobs(FOLDER, self._files, spare_bytes_max=SPARE_BYTES_MAX)
 
     def _stored(self, blob: BlobRef) -> bytes:
-        """The bytes of a blob, read by somebody else than the broker, which knows no more of it thereby."""
+        """Read a blob through a separate store object, leaving the broker's verification state unchanged."""
         return self._seen_blobs.read(blob, 0, blob.size_bytes)
 
     @property
     def now(self) -> float:
-        """What the clock of this machine shows."""
+        """Current time on this host's clock."""
         return self._clock.at(self._timeline.now)
 
-    # ------------------------------------------------------------------------------------------------------ its work
+    # --------------------------------------------------------------------------------------------------- event handling
 
-    def hear(self, event: broker.MessageArrived) -> None:
-        if not self.broker.hear(event, self.now, self._take_crash()):
+    def deliver(self, event: broker.MessageArrived) -> None:
+        if not self.broker.deliver(event, self.now, self._take_crash()):
             self._end()
-        if self.broker.orders:
+        if self.broker.disk_queue:
             self.plan_disk()
 
-    def is_deaf(self, later: Callable[..., None], *arguments: Any) -> bool:
+    def drop_or_defer(self, later: Callable[..., None], *arguments: Any) -> bool:
         if not self.broker.is_up:
             return True
         if self._frozen_until > self._timeline.now:
@@ -109,13 +111,13 @@ class BrokerMachine:
         return crash
 
     def plan_disk(self) -> None:
-        while len(self.broker.orders) > self._num_planned:
+        while len(self.broker.disk_queue) > self._num_planned:
             self._num_planned += 1
             self._disk_free_at = max(self._disk_free_at, self._timeline.now) + self._disk_seconds
             self._timeline.plan(self._disk_free_at, self._work, self.broker.num_crashes)
 
     def _work(self, num_crashes: int) -> None:
-        if num_crashes != self.broker.num_crashes or self.is_deaf(self._work, num_crashes):
+        if num_crashes != self.broker.num_crashes or self.drop_or_defer(self._work, num_crashes):
             return
         self._num_planned -= 1
         try:
@@ -130,40 +132,40 @@ class BrokerMachine:
         if self.broker.is_up and self._frozen_until <= self._timeline.now:
             try:
                 self.broker.tick(self.now)
-            except PowerLostError:  # a disk that is full gets its spares deleted
+            except PowerLostError:  # a tick deletes recycled files when the disk is full
                 self._lose_power()
             self._flush()
 
-    # ------------------------------------------------------------------------------------------------- what befalls it
+    # ----------------------------------------------------------------------------------------------------------- faults
 
     def kill(self, crash: Crash | None) -> None:
-        """The broker ends, now or in what it does next."""
+        """Kill the broker now or, if `crash` is given, at that point of its next operation."""
         if crash is None:
             self._end()
         self._crash = crash
 
     def _end(self) -> None:
-        self._timeline.say("broker ends")
+        self._timeline.trace("broker ends")
         self.broker.die()
         self._crash = None
         self._backlog.clear()
         self._frozen_until = 0.0
         self._num_planned = 0
         self._disk_free_at = self._timeline.now
-        self._timeline.plan(self._timeline.now + self._chance.uniform(*DOWN_SECONDS), self._start)
+        self._timeline.plan(self._timeline.now + self._rng.uniform(*DOWN_SECONDS), self._start)
 
     def _start(self) -> None:
-        self._timeline.say("broker starts")
+        self._timeline.trace("broker starts")
         self.broker.now = self.now
         try:
             self.broker.start()
         except PowerLostError:
             self._lose_power()
             return
-        self.laws.check_store()
+        self.invariants.check_store()
 
     def fail_power(self, after: int | None) -> None:
-        """The machine stops, now or after so many operations of its disk."""
+        """Cut power after `after` disk operations, or immediately if it is None."""
         self._files.operations_left = after
         if after is None:
             self._lose_power()
@@ -172,11 +174,11 @@ class BrokerMachine:
         if self.broker.is_up:
             self._end()
         self._files.fail_power()
-        self._timeline.say(f"the broker's machine loses power; {self._files.num_lost} files so far were torn")
+        self._timeline.trace(f"the broker's machine loses power; {self._files.num_lost} files so far were torn")
         self._clock = self._draw_clock()
 
     def freeze(self, until: float) -> None:
-        """The broker stands still, its disk too."""
+        """Suspend the broker and its disk."""
         if self.broker.is_up and self._frozen_until <= self._timeline.now:
             self._frozen_until = until
             self._timeline.plan(until, self._thaw)
@@ -187,7 +189,7 @@ class BrokerMachine:
             call(*arguments)
 
     def slow_disk(self, seconds: float, until: float) -> None:
-        """Each operation of the disk takes so long."""
+        """Make each disk operation take `seconds` until time `until`."""
         self._disk_seconds = seconds
         self._timeline.plan(until, self._speed_disk)
 
@@ -195,38 +197,38 @@ class BrokerMachine:
         self._disk_seconds = self._disk_seconds_usual
 
     def fill_disk(self, until: float) -> None:
-        """The disk has no room."""
+        """Report no free disk space until time `until`."""
         self._files.free = 0
         self._timeline.plan(until, self._empty_disk)
 
     def _empty_disk(self) -> None:
         self._files.free = FREE_BYTES
 
-    def rot(self) -> str:
-        """A blob of the store is damaged where it lies; which one and how, "" if there is none that is whole."""
-        whole = [one for one in sorted(self.broker.index.digests()) if not self._files.is_rotten(one)]
-        if not whole:
+    def corrupt(self) -> str:
+        """Corrupt a stored blob and describe the damage. Returns "" if no blob is intact."""
+        intact = [one for one in sorted(self.broker.index.digests()) if not self._files.is_corrupt(one)]
+        if not intact:
             return ""
-        wanted = [one for one in self.laws.recent_digests() if one in whole]
-        is_aimed = wanted and self._chance.random() < AIMED_CHANCE
-        digest = self._chance.choice(wanted if is_aimed else whole)
-        self.laws.note_rot(digest)
-        return f"{self._files.rot(digest)} of blob {digest[:12]}"
+        wanted = [one for one in self.invariants.recent_digests() if one in intact]
+        is_aimed = wanted and self._rng.random() < AIMED_CHANCE
+        digest = self._rng.choice(wanted if is_aimed else intact)
+        self.invariants.record_corruption(digest)
+        return f"{self._files.corrupt(digest)} of blob {digest[:12]}"
 
-    def rotten(self) -> list[str]:
-        """Digests of the blobs of the store that are damaged."""
-        return [digest for digest in sorted(self.broker.index.digests()) if self._files.is_rotten(digest)]
+    def corrupt_digests(self) -> list[str]:
+        """Return the digests of the corrupt blobs in the store."""
+        return [digest for digest in sorted(self.broker.index.digests()) if self._files.is_corrupt(digest)]
 
-    def put_copies_back(self) -> None:
-        """Somebody stops the broker and puts copies of all rotten blobs back."""
-        rotten = self.rotten()
+    def restore_blobs(self) -> None:
+        """Stop the broker and restore all corrupt blobs, as an operator would from a backup."""
+        corrupt_digests = self.corrupt_digests()
         if self.broker.is_up:
             self._end()
-        for digest in rotten:
-            self._files.mend(digest)
+        for digest in corrupt_digests:
+            self._files.restore(digest)
 
     def heal(self) -> None:
-        """Everything that is wrong with this machine ends."""
+        """Clear this host's active and scheduled faults."""
         self._crash = self._files.operations_left = None
         self._frozen_until = min(self._frozen_until, self._timeline.now)
         self._speed_disk()

@@ -1,4 +1,4 @@
-"""An outer of the simulated world: the real one, whose messages, computations and clock are the world's."""
+"""Simulated outer: the production service with a simulated connection, executor and clock."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from isles.ops.simulation.merge_backend import CountedStates, ExactArithmetic
+from isles.ops.simulation.merge_backend import CountedStates, ExactMergeBackend
 from isles.ops.simulation.nodes.broker import UNIX_AT_ZERO
-from isles.ops.simulation.values import Lane, Pair, counted
+from isles.ops.simulation.values import ItemId, Pair, counted
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import Connection, News
@@ -23,14 +23,14 @@ from isles.proto.runtime.clock import Clock
 from isles.proto.transport.memory import MemoryBroker
 
 
-class _Line(Connection):
-    """A connection whose messages are left as they are: to pack and unpack them would take longer than all else."""
+class _DirectConnection(Connection):
+    """A connection that passes message objects directly, because serialisation would dominate the run time."""
 
     def __init__(self, hello: Hello, clock: Clock, outbox: list[Send]) -> None:
         super().__init__(hello, MemoryBroker().connect(), clock)
         self._outbox = outbox
 
-    def hear(self, message: Message, payload: bytes | None) -> None:
+    def deliver(self, message: Message, payload: bytes | None) -> None:
         self._perform(self.client.handle(message, self._clock.now(), payload))
 
     def pass_time(self) -> None:
@@ -41,7 +41,7 @@ class _Line(Connection):
         return news
 
     def wake(self) -> None:
-        """Nobody sleeps."""
+        """Do nothing: `poll` never blocks."""
 
     def _perform(self, instructions: list[Instruction]) -> None:
         for instruction in instructions:
@@ -51,8 +51,8 @@ class _Line(Connection):
                 self._news.append(instruction)
 
 
-class _Calls(Executor):
-    """Computes at once, or when the process has its next turn."""
+class _SimulatedExecutor(Executor):
+    """Runs each task either immediately or in the outer's next loop iteration."""
 
     def __init__(self, is_late: Callable[[], bool]) -> None:
         self._is_late = is_late
@@ -77,10 +77,10 @@ class _Calls(Executor):
 
 
 class _Outer(Outer):
-    """The whole process but for its tensors."""
+    """The production outer with exact integers instead of tensors."""
 
-    def __init__(self, actor: OuterActor, line: _Line, calls: _Calls) -> None:
-        super().__init__(actor.settings, line, actor.logger, actor, calls)
+    def __init__(self, actor: OuterActor, connection: _DirectConnection, executor: _SimulatedExecutor) -> None:
+        super().__init__(actor.settings, connection, actor.logger, actor, executor)
         self._actor = actor
 
     def draw_token(self) -> str:
@@ -89,40 +89,42 @@ class _Outer(Outer):
     def open_states(self) -> CountedStates:
         return self._actor.states
 
-    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> ExactArithmetic:
-        return ExactArithmetic(self._actor.is_spoiled)
+    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> ExactMergeBackend:
+        return ExactMergeBackend(self._actor.rejects)
 
 
 @dataclass(eq=False)
 class OuterActor:
-    """One incarnation of one outer. The world calls `receive` and `tick`, and carries what is in `outbox`."""
+    """One incarnation of an outer. The simulator calls `receive` and `tick`, and empties `outbox`."""
 
     name: str
     incarnation: str
     settings: OuterSettings
-    is_poisoned: Callable[[Lane, str], bool]
-    """(lane, outer) -> whether this outer rejects a contribution with this item: opinions differ."""
+    is_poisoned: Callable[[ItemId, str], bool]
+    """(item ID, outer name) -> whether that outer rejects contributions with the item. Outers may disagree."""
     draw_token: Callable[[], str]
     is_late: Callable[[], bool]
-    """Whether what is to be computed now takes until the next turn."""
+    """Decides whether a computation is deferred to the next loop iteration."""
     logger: Logger
     outbox: list[Send] = field(default_factory=list)
-    given_up: str = ""
-    """Why it cannot go on, if it cannot."""
+    fatal_error: str = ""
+    """Message of the fatal error that stopped the outer, or "" if there was none."""
     _now: float = 0.0
 
     def __post_init__(self) -> None:
         self.states = CountedStates()
-        self._line = _Line(Hello(role="outer", id=self.name, incarnation=self.incarnation), self, self.outbox)
-        self._calls = _Calls(self.is_late)
-        self._outer = _Outer(self, self._line, self._calls)
-        self.client: Client = self._line.client
+        self._connection = _DirectConnection(
+            Hello(role="outer", id=self.name, incarnation=self.incarnation), self, self.outbox
+        )
+        self._executor = _SimulatedExecutor(self.is_late)
+        self._outer = _Outer(self, self._connection, self._executor)
+        self.client: Client = self._connection.client
 
-    def is_spoiled(self, delta: Pair) -> bool:
-        """Whether it rejects a delta."""
-        return any(self.is_poisoned(lane, self.name) for lane in counted(delta.lanes))
+    def rejects(self, delta: Pair) -> bool:
+        """Return whether a delta contains an item that this outer considers poisoned."""
+        return any(self.is_poisoned(item_id, self.name) for item_id in counted(delta.counters))
 
-    # --------------------------------------------------------------------------------------------- what the world calls
+    # ---------------------------------------------------------------------------------------------- simulator interface
 
     def start(self, now: float) -> None:
         self._now = now
@@ -130,25 +132,25 @@ class OuterActor:
 
     def receive(self, message: Message, payload: bytes | None, now: float) -> None:
         self._now = now
-        self._line.hear(message, payload)
+        self._connection.deliver(message, payload)
         self._turn()
 
     def tick(self, now: float) -> None:
-        """Time passes."""
+        """Advance the timers and run one loop iteration."""
         self._now = now
-        self._line.pass_time()
+        self._connection.pass_time()
         self._turn()
 
     def _turn(self) -> None:
-        if self.given_up or self.client.is_refused:
+        if self.fatal_error or self.client.is_refused:
             return
-        self._calls.catch_up()
+        self._executor.catch_up()
         try:
             self._outer.turn()
         except (RefusedError, StoreError) as error:
-            self.given_up = str(error)
+            self.fatal_error = str(error)
 
-    # -------------------------------------------------------------------------------------------------------- its clock
+    # -------------------------------------------------------------------------------------------------- Clock interface
 
     def now(self) -> float:
         return self._now

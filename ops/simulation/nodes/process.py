@@ -1,54 +1,62 @@
-"""A process of the simulated world: its actor, its clock, whether it lives, and what waits for it while it sleeps."""
+"""State of a simulated process: its actor, clock, liveness and the events queued while it is frozen."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from isles.ops.simulation.nodes.learner import Checkpoint
 
 if TYPE_CHECKING:
-    from isles.ops.simulation.delivery import Delivery
     from isles.ops.simulation.event_queue import Timeline
 
 OFFSET_SECONDS: Final = 10_000.0
-"""Between two clocks, at most; no process may compare its clock with another's."""
+"""Maximum offset between two clocks. Processes must never compare times from different clocks."""
 RATES: Final = (0.7, 1.4)
-"""How fast clocks run, at least and at most."""
+"""Range of clock rates relative to simulated time."""
 
 Actor = TypeVar("Actor")
 
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """Of one process."""
+    """A process's local clock, with offset and drift."""
 
     offset: float = 0.0
     rate: float = 1.0
 
     @classmethod
-    def draw(cls, chance: random.Random, *, is_skewed: bool) -> Clock:
-        """One that is off and runs at its own rate, or the world's."""
-        return cls(chance.uniform(0.0, OFFSET_SECONDS), chance.uniform(*RATES)) if is_skewed else cls()
+    def draw(cls, rng: random.Random, *, is_skewed: bool) -> Clock:
+        """Return a clock with a random offset and rate if `is_skewed`, otherwise an exact one."""
+        return cls(rng.uniform(0.0, OFFSET_SECONDS), rng.uniform(*RATES)) if is_skewed else cls()
 
     def at(self, time: float) -> float:
-        """What it shows."""
+        """Convert simulated time to local time."""
         return self.offset + self.rate * time
 
 
 @dataclass
 class Log:
-    """The logger of one process."""
+    """Logger that shows a process's events alongside the trace."""
 
     timeline: Timeline
     name: str
 
     def debug(self, event: str, **fields: Any) -> None:
-        self.timeline.say_logged(self.name, event, fields)
+        self.timeline.trace_log(self.name, event, fields)
 
     info = warning = error = debug
+
+
+class Route(Protocol):
+    """A process's view of the `Delivery` that connects it to a broker or relay."""
+
+    processes: dict[bytes, Process[Any]]
+
+    def flush(self, process: Process[Any]) -> None:
+        """Send the messages in a process's outbox."""
 
 
 @dataclass(eq=False)
@@ -60,42 +68,41 @@ class Process(Generic[Actor]):
     connection: bytes
     clock: Clock
     actor: Actor
-    delivery: Delivery
-    """Who carries what it says: to the home broker, or to a relay."""
+    delivery: Route
+    """Current route, to either the home broker or a relay."""
     is_alive: bool = True
     frozen_until: float = 0.0
     is_zombie: bool = False
-    """Another incarnation has taken its place."""
+    """Whether another incarnation has replaced this one."""
     backlog: list[Callable[[], None]] = field(default_factory=list)
-    """What it will find when it wakes."""
+    """Events that arrived while the process was frozen."""
 
     def thaw(self) -> None:
-        """It finds what has come while it stood still."""
+        """Handle the events queued while frozen."""
         backlog, self.backlog = self.backlog, []
         for call in backlog:
             call()
 
 
 @dataclass
-class Place:
-    """What of a learner outlives its processes."""
+class LearnerSlot:
+    """A learner's identity, timing and checkpoints, which persist across restarts."""
 
     name: str
     index: int
     region: str
     step_seconds: float
-    look_seconds: float = 0.0
-    """Between two looks at what it was hinted at."""
+    poll_seconds: float = 0.0
+    """Interval between polls for announced versions."""
     checkpoints: list[Checkpoint] = field(default_factory=list)
 
 
 @dataclass
-class Rhythm:
-    """When a learner will do next what it does now and then, in the world's time."""
+class LearnerTimers:
+    """Due times of a learner's periodic actions, in simulated time."""
 
-    look_at: float = 0.0
-    """Asks for what it was hinted at."""
+    poll_at: float = 0.0
+    """Next poll for announced versions."""
     refresh_at: float = 0.0
-    """Asks for everything."""
-    beat_at: float = 0.0
-    """Says that it lives."""
+    """Next poll of all fragments."""
+    heartbeat_at: float = 0.0

@@ -1,7 +1,7 @@
-"""The relays of a simulated world, and by which way each learner goes: through one of them, or to the home broker.
+"""Simulated relays and each learner's route: through a relay or directly to the home broker.
 
-When a process takes the other way is decided by its own clock (`isles.proto.client.failover`). Here chance decides, so that it
-happens at moments at which it never should, too.
+Production failover is driven by timeouts (`isles.proto.client.failover`). Here it is random, which also covers switches
+at moments when they should never happen.
 """
 
 from __future__ import annotations
@@ -13,40 +13,40 @@ from typing import Any, Final
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.network import LAN
 from isles.ops.simulation.nodes.learner import LearnerActor
-from isles.ops.simulation.nodes.process import Clock, Place, Process
+from isles.ops.simulation.nodes.process import Clock, LearnerSlot, Process
 from isles.ops.simulation.nodes.relay import RelayMachine
-from isles.ops.simulation.relay_scenario import Relaying
+from isles.ops.simulation.relay_scenario import RelayScenario
 
 LEAVE_CHANCE: Final = 0.01
-"""That a learner leaves its relay between two steps, though nothing may be wrong with it."""
-FLEE_CHANCE: Final = 0.2
-"""The same if the relay is down."""
+"""Probability per step that a learner leaves a running relay."""
+FAILOVER_CHANCE: Final = 0.2
+"""Probability per step that a learner leaves a relay that is down."""
 RETURN_CHANCE: Final = 0.05
 COPY_SECONDS: Final = 15.0
-"""Between two copies of a relay's disk, one of which is put back some day."""
+"""Interval between backups of a relay's disk, which a fault may later restore."""
 
 
 class Relays:
-    """All of them."""
+    """All relays of one simulation."""
 
     def __init__(
         self,
-        drawn: Relaying,
+        scenario: RelayScenario,
         home: Delivery,
-        chance: random.Random,
+        rng: random.Random,
         draw_clock: Callable[[], Clock],
         draw_token: Callable[[], str],
     ) -> None:
-        """They start at once."""
-        self._drawn = drawn
+        """Create and start the relays."""
+        self._scenario = scenario
         self._home = home
-        self._chance = chance
+        self._rng = rng
         self.machines = [
-            RelayMachine(f"relay-{number}", region, drawn.settings, home, chance, draw_clock, draw_token)
-            for number, region in enumerate(drawn.regions)
+            RelayMachine(f"relay-{number}", region, scenario.settings, home, rng, draw_clock, draw_token)
+            for number, region in enumerate(scenario.regions)
         ]
         if self.machines:
-            home.timeline.plan(COPY_SECONDS * chance.random(), self._copy_disks)
+            home.timeline.plan(COPY_SECONDS * rng.random(), self._copy_disks)
 
     def _copy_disks(self) -> None:
         self._home.timeline.plan(self._home.timeline.now + COPY_SECONDS, self._copy_disks)
@@ -55,40 +55,40 @@ class Relays:
 
     @property
     def deliveries(self) -> list[Delivery]:
-        """What carries messages within each region."""
+        """Each relay's `Delivery` for its local clients."""
         return [machine.delivery for machine in self.machines]
 
     @property
     def are_empty(self) -> bool:
-        """Whether the home broker has all that they were given."""
+        """Whether all relays have forwarded their outboxes to the home broker."""
         return all(machine.is_empty for machine in self.machines)
 
-    def relay_of(self, place: Place) -> RelayMachine | None:
-        """The relay that a learner knows, for good: with two in its region, one of them."""
-        near = [machine for machine in self.machines if machine.region == place.region]
-        return near[place.index // 3 % len(near)] if near else None
+    def relay_of(self, slot: LearnerSlot) -> RelayMachine | None:
+        """Return the relay permanently assigned to a learner, or None if its region has none."""
+        near = [machine for machine in self.machines if machine.region == slot.region]
+        return near[slot.index // 3 % len(near)] if near else None
 
-    def first_way(self, place: Place) -> Delivery:
-        """Who carries what a learner says when it starts."""
-        machine = self.relay_of(place)
+    def initial_route(self, slot: LearnerSlot) -> Delivery:
+        """Return the route that a learner uses at startup."""
+        machine = self.relay_of(slot)
         return self._home if machine is None else machine.delivery
 
-    def consider_way(self, process: Process[LearnerActor], place: Place) -> bool:
-        """A learner may take the other way; whether it does."""
-        machine = self.relay_of(place)
-        if machine is None or not self._drawn.has_way_home:
+    def maybe_switch_route(self, process: Process[LearnerActor], slot: LearnerSlot) -> bool:
+        """Randomly switch a learner to its other route, and return whether it switched."""
+        machine = self.relay_of(slot)
+        if machine is None or not self._scenario.has_direct_route:
             return False
         if process.delivery is self._home:
-            is_leaving = machine.is_up and self._chance.random() < RETURN_CHANCE
+            is_leaving = machine.is_up and self._rng.random() < RETURN_CHANCE
             target = machine.delivery
         else:
-            is_leaving = self._chance.random() < (LEAVE_CHANCE if machine.is_up else FLEE_CHANCE)
+            is_leaving = self._rng.random() < (LEAVE_CHANCE if machine.is_up else FAILOVER_CHANCE)
             target = self._home
         if is_leaving:
-            self._home.timeline.say(f"{process.name} goes to {target.name}")
+            self._home.timeline.trace(f"{process.name} goes to {target.name}")
             target.adopt(process)
         return is_leaving
 
-    def region_of(self, process: Process[Any], place: Place) -> str:
-        """Whose weather its messages meet."""
-        return place.region if process.delivery is self._home else LAN
+    def region_of(self, process: Process[Any], slot: LearnerSlot) -> str:
+        """Return the region whose latency and network faults apply to the process's messages."""
+        return slot.region if process.delivery is self._home else LAN
