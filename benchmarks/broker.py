@@ -1,17 +1,15 @@
-"""What does it cost that a broker keeps what it is sent, and that nobody else can read it?
+"""Measure the cost of the broker's durability and encryption.
 
     .venv/bin/python -P benchmarks/broker.py [--only files|pipes|memory] [--seed 1] [--short]
 
-files    a contribution without keys, from OFFER to ACCEPTED, against a file of the same bytes that is written and
-         synced on the same disk
-pipes    a contribution with keys, against two pyzmq sockets in two processes with CURVE that move the same chunks and
-         do nothing else
-memory   the largest resident memory of the broker above that before the first upload, by how many are open at once
+files    an unencrypted contribution, from OFFER to ACCEPTED, against writing and syncing the same bytes on the same
+         disk
+pipes    an encrypted contribution against sending the same chunks between two processes over bare pyzmq CURVE sockets
+memory   the broker's peak resident memory above its level before the first upload, by number of concurrent uploads
 
-The broker is a process as an operator starts it, with an empty store; the figures of the first two are wall-clock times
-of neighbours in time, and more than 1 is faster. As in a run, a payload is deleted before later ones come; with --keep
-it stays, so that each needs new room on the disk. Ends with 0 if all bars are reached, else 1; --short only shows that
-everything works.
+The broker runs as a normal process with an empty store. The first two tables show wall-clock ratios of back-to-back
+runs; above 1 is faster. As in training, each payload is deleted before later ones arrive. With --keep, payloads stay,
+so each needs new disk space. Exits with 0 if all targets are met, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.curve_pipe import CurvePipe
 from benchmarks.measure.host import announce
@@ -75,28 +73,27 @@ MIB: Final = 1 << 20
 SHARE_MIN: Final = 0.5
 BRIEF_MIB: Final = 64
 BRIEF_FACTOR: Final = 5
-"""Payloads of up to BRIEF_MIB take a few hundredths of a second each, and so differ more: they are moved so many times
-as often."""
+"""Repetition multiplier for payloads up to BRIEF_MIB, which take tens of milliseconds and so vary more."""
 MEMORY_BYTES_BASE: Final = 64 * MIB
 MEMORY_BYTES_PER_UPLOAD: Final = 8 * MIB
 ASK_SECONDS: Final = 300.0
 LOOK_SECONDS: Final = 0.05
 STOP_SECONDS: Final = 20.0
 TAIL_BYTES: Final = 8
-"""By which the payloads of one learner differ."""
+"""Number of trailing bytes that make each of a learner's payloads unique."""
 OPEN_EACH: Final[dict[int, tuple[int, ...]]] = {16: (1, 8, 32), 256: (1, 4)}
 """MiB of a fragment -> uploads that are open at once."""
 
 
 @dataclass(frozen=True)
 class Served:
-    """A broker that listens."""
+    """A running broker."""
 
     address: str
     keys: KeyFolder | None
     pid: int
     blobs: Path
-    """Where payloads are."""
+    """Payload directory."""
 
     def key(self, name: str, role: KeyRole) -> Path | None:
         """The key file of a new client, if there are keys."""
@@ -124,7 +121,7 @@ def broker(folder: Path, *, has_keys: bool) -> Iterator[Served]:
 
 
 class Client:
-    """Somebody who asks the broker."""
+    """A broker client."""
 
     def __init__(self, served: Served, role: KeyRole, name: str) -> None:
         self._address = served.address
@@ -145,10 +142,10 @@ class Client:
 
 
 class Learner(Client):
-    """Hands in one contribution after the other, each to the next fragment; what is in it is no matter."""
+    """Submits contributions with arbitrary contents to successive fragments."""
 
     def __init__(self, served: Served, name: str, manifest: Manifest, payload: bytearray) -> None:
-        """The last TAIL_BYTES of `payload` are this learner's to write on."""
+        """Create a learner that may overwrite the last TAIL_BYTES of `payload`."""
         super().__init__(served, "worker", name)
         self._manifest, self._payload = manifest, payload
         self._digest = begin_digest()
@@ -156,7 +153,7 @@ class Learner(Client):
         self.sent: list[Contribution] = []
 
     def start_run(self) -> None:
-        """The record of a run with this manifest, whose first versions are some bytes."""
+        """Initialise the run with this manifest and placeholder initial versions."""
         text = b"version 0 of everything"
         blob = BlobRef(digest=digest_of(text), size_bytes=len(text))
         self._ask(Upload(blob=blob), Stored, text)
@@ -175,7 +172,7 @@ class Learner(Client):
         self._ask(Init(run_record=record, versions=versions), Initialised)
 
     def contribute(self) -> None:
-        """From OFFER to ACCEPTED."""
+        """Send OFFER and wait for ACCEPTED."""
         self._payload[-TAIL_BYTES:] = secrets.token_bytes(TAIL_BYTES)
         digest = self._digest.copy()
         digest.update(self._payload[-TAIL_BYTES:])
@@ -214,7 +211,7 @@ class Outer(Client):
 
 
 def manifest_of(payload_bytes: int, num_fragments: int) -> Manifest:
-    """Fragments whose parameters take so many bytes each."""
+    """Build a manifest with `payload_bytes` of parameters per fragment."""
     return make_manifest(payload_bytes // 4 * num_fragments, num_fragments)
 
 
@@ -226,7 +223,7 @@ def payload_of(size: int, seed: int) -> bytearray:
 
 
 def write_file(path: Path, payload: bytearray) -> None:
-    """A file that survives a power failure."""
+    """Write and sync a file."""
     with path.open("wb", buffering=0) as file:
         view = memoryview(payload)
         while view:
@@ -236,7 +233,7 @@ def write_file(path: Path, payload: bytearray) -> None:
 
 
 def compare(scratch: Path, arguments: argparse.Namespace, *, has_keys: bool) -> bool:
-    """Contributions against files, or with keys against pipes; whether the bar is reached for every size."""
+    """Compare contributions with file writes, or with CURVE pipes if `has_keys`. Return whether all targets are met."""
     other = "CURVE pipe" if has_keys else "synced file"
     print(f"\n{'with' if has_keys else 'without'} keys, against a {other}: medians")
     columns = f"{'fragment':<12}{'pairs':>6}{'broker MB/s':>13}{other + ' MB/s':>18}{'broker CPU s/GB':>17}"
@@ -289,7 +286,7 @@ def _ratio(learner: Learner, outer: Outer | None, reference: Callable[[], object
 
 
 def compare_memory(scratch: Path, arguments: argparse.Namespace) -> bool:
-    """Uploads at once, each by a learner of its own; whether all stay under the bar."""
+    """Measure memory with one learner per concurrent upload, and return whether all targets are met."""
     print("\nmemory of the broker, in MiB")
     print(f"{'fragment':<12}{'keys':<6}{'open':>5}{'idle':>8}{'peak':>8}{'more':>8}{'bar':>8}")
     reached = []
@@ -333,19 +330,19 @@ def _measure_memory(folder: Path, size: int, num_open: int, seed: int, *, has_ke
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of the payloads")
-    parser.add_argument("--only", choices=("files", "pipes", "memory"), help="one of the three tables")
-    parser.add_argument("--sizes", type=int, nargs="+", default=[16, 256], help="of a fragment's payload, in MiB")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the payloads")
+    parser.add_argument("--only", choices=("files", "pipes", "memory"), help="run only one of the three tables")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[16, 256], help="payload sizes in MiB")
     parser.add_argument(
         "--pairs",
         type=int,
         default=7,
-        help=f"times that each is done, in turns with the other; {BRIEF_FACTOR} x as many up to {BRIEF_MIB} MiB",
+        help=f"repetitions, alternating with the baseline; {BRIEF_FACTOR} x as many up to {BRIEF_MIB} MiB",
     )
-    parser.add_argument("--keep", action="store_true", help="no payload is deleted before the end")
-    parser.add_argument("--open", type=int, nargs="+", default=[], help="memory: uploads at once")
+    parser.add_argument("--keep", action="store_true", help="keep all payloads until the end")
+    parser.add_argument("--open", type=int, nargs="+", default=[], help="memory: numbers of concurrent uploads")
     parser.add_argument("--scratch", type=Path, help="folder on the disk that is measured; needs 6 GB")
-    parser.add_argument("--short", action="store_true", help="small payloads: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: small payloads")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.sizes, arguments.pairs, arguments.open = [4], 2, [2]

@@ -1,20 +1,21 @@
-"""Does a run go on, whatever dies? The same run without and with a fault every few seconds.
+"""Compare a fault-free run with the same run under a fault every few seconds.
 
     .venv/bin/python -P benchmarks/campaign.py [--minutes 10] [--every 10] [--seed 1] [--keep DIR] [--short]
 
-Four paced workers in two regions, two outers, a broker and an evaluator share this machine; together they keep little
-more than one core busy, so that a death does not make the others faster. Both runs end at the same merged tokens. In
-the second, processes are killed and frozen beyond their leases, links are delayed, reset and cut, and once all
-processes are killed together. Then everything is checked (`isles check`), and these figures have bars:
+Four paced workers in two regions, two outers, a broker and an evaluator share this machine. Together they use little
+more than one core, so killing one does not speed up the others. Both runs end at the same number of merged tokens. In
+the second, processes are killed or frozen beyond their leases, links are delayed, reset and cut, and all processes are
+killed together once. The run is then verified with `isles check`. These metrics have targets:
 
-steps lost     inner steps that a worker fell behind its usual pace in the ten seconds after anybody else's fault
-relaunch       seconds from loaded libraries to the first accepted contribution of a worker that was killed,
-               if no other fault hits it or the broker meanwhile
-fail-over      seconds from the death or freezing of the outer that merges to another one's lease
-goodput        merged tokens per second, as a share of the calm run's
-loss           validation loss at the end, relative to the calm run's
+steps lost     inner steps by which a worker fell behind its normal pace in the ten seconds after another process's
+               fault
+relaunch       seconds from loaded libraries to a killed worker's first accepted contribution, if no other fault hits it
+               or the broker meanwhile
+fail-over      seconds from killing or freezing the active outer until another outer holds the lease
+goodput        merged tokens per second, relative to the fault-free run
+loss           final validation loss, relative to the fault-free run
 
-Ends with 0 if nothing was lost and all bars are reached, else 1; --short only shows that everything works.
+Exits with 0 if nothing was lost and all targets are met, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from isles.ops.chaos.plan import Fault, Kind, Plan, RandomPlan, draw
@@ -43,7 +44,7 @@ WORKERS = "us=2,eu=2"
 NUM_WORKERS = 4
 LEARNER_LEASE_SECONDS, OUTER_LEASE_SECONDS = 5.0, 3.0
 FAULT_SECONDS = 6.5
-"""Beyond both leases."""
+"""Fault duration, longer than both leases."""
 KINDS: tuple[Kind, ...] = ("kill", "kill", "freeze", "delay", "reset", "cut")
 TASK = {"layers": 2, "width": 64, "heads": 2, "context": 64, "batch_size": 8, "validation_windows": 64}
 STEP_SECONDS = 0.16
@@ -59,7 +60,7 @@ RUN_SECONDS_MAX = 7200.0
 
 
 def make_plan(seconds: float, every: float, seed: int) -> Plan:
-    """Faults all over the run; all processes die together in the middle."""
+    """Spread faults over the run, and kill all processes at its midpoint."""
     wanted = RandomPlan(
         seed=seed, every_seconds=every, for_seconds=seconds, kinds=KINDS, regions=("eu", "us"), seconds=FAULT_SECONDS
     )
@@ -79,7 +80,7 @@ def write_plan(path: Path, plan: Plan) -> Path:
 
 
 def train(folder: Path, plan: Plan, tokens: int, arguments: argparse.Namespace) -> dict[str, Any]:
-    """One run; its summary, its report, and the cores that it kept busy."""
+    """Train once and return the summary, the report and the number of busy cores."""
     command = isles_command(
         "up", "--run-dir", str(folder), "--workers", WORKERS, "--tokens", str(tokens), "--seed", str(arguments.seed),
         "--outers", "2", "--step-seconds", str(arguments.step_seconds), "--sync.interval-steps", "24",
@@ -106,13 +107,13 @@ def train(folder: Path, plan: Plan, tokens: int, arguments: argparse.Namespace) 
 
 
 def of_workers(restarts: list[dict[str, Any]], name: str) -> list[float]:
-    """Of those that no other fault hit meanwhile."""
+    """Collect metric `name` from the worker restarts that no other fault interrupted."""
     workers = [one for one in restarts if one["child"].partition("-")[0] in ("us", "eu")]
     return [one[name] for one in workers if one[name] is not None and one["disturbed_by"] is None]
 
 
 Row = tuple[str, str, str, bool]
-"""Figure, value, bar, and whether it is reached."""
+"""Metric, value, target, and whether the target is met."""
 
 
 def at_most(name: str, numbers: list[float], unit: str, most: float) -> Row:
@@ -156,13 +157,13 @@ def judge(calm: dict[str, Any], disturbed: dict[str, Any]) -> list[Row]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=10.0, help="length of the calm run")
+    parser.add_argument("--minutes", type=float, default=10.0, help="duration of the fault-free run")
     parser.add_argument("--every", type=float, default=10.0, help="seconds between two faults")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--step-seconds", type=float, default=STEP_SECONDS, help="an inner step takes at least so long")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="any setting of isles")
+    parser.add_argument("--step-seconds", type=float, default=STEP_SECONDS, help="minimum duration of an inner step")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a setting")
     parser.add_argument("--keep", type=Path, help="keep both run folders here")
-    parser.add_argument("--short", action="store_true", help="half a minute: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: half a minute")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.minutes, arguments.every = 0.5, 8.0

@@ -1,21 +1,21 @@
-"""What does a codec cost: bits, error, and time?
+"""Measure the size, error and speed of each codec.
 
     .venv/bin/python -P benchmarks/codec.py [--seed 1] [--values 67108864] [--pairs 5] [--only step] [--short]
 
-Gaussian values of one deviation, as the deltas of a fragment are within a block. For each codec:
+The input is Gaussian with uniform variance, like a fragment's delta within a block. Columns:
 
-    entropy   order-0 entropy of the levels, in bits a value; what no code of single levels can beat
-    bits      size of the whole payload in bits a value, scales, header and checksums included; its ratio to the entropy
-    error     root of the mean square of what one contribution leaves to the next, in standard deviations
-    encode    the account anchor - theta computed, quantised, packed and compressed, as a learner does it
-    decode    decompressed, unpacked, and added to the merge of a round by `mean`, as the outer does it
+    entropy   order-0 entropy of the levels in bits per value, the lower bound for coding levels independently
+    bits      payload bits per value, including scales, header and checksums, and their ratio to the entropy
+    error     RMS of the residual carried to the next contribution, in standard deviations
+    encode    computing anchor - theta, quantising, packing and compressing, as a learner does
+    decode    decompressing, unpacking and adding to a `mean` merge, as the outer does
 
-Bits are those of 2^20 values, the smallest fragment that the bar is for, and of all. Speeds are ratios of the thread's
-processor time to that of a numpy copy of as many singles, done in turns; more is faster. The copy goes to memory that
-is there already.
+Bits are reported for 2^20 values, the smallest fragment that the target applies to, and for all values. Speeds use
+thread CPU time and are relative to an interleaved numpy copy of as many float32 values into preallocated memory. Higher
+is faster.
 
-Ends with 0 if every step codec takes at most 1.04 of its entropy and reaches both speeds, else 1; --short only shows
-that everything works.
+Exits with 0 if every step codec stays within 1.04 times its entropy and meets both speed targets, otherwise 1. --short
+is a smoke test.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
@@ -56,15 +56,15 @@ BITS_OVER_ENTROPY_MAX: Final = 1.04
 ENCODE_RATIO_MIN: Final = 0.08
 DECODE_RATIO_MIN: Final = 0.10
 PARAMETER_SCALE: Final = 20.0
-"""Parameters beside a delta of one deviation."""
+"""Scale of the parameters relative to the delta's standard deviation."""
 
 
 class Row(NamedTuple):
-    """What one codec costs."""
+    """Measurements of one codec."""
 
     name: str
     entropy: float | None
-    """None where values are not cut to levels."""
+    """None for codecs that do not quantise to levels."""
     bits_of_few: float
     bits: float
     error: float
@@ -78,7 +78,7 @@ class Row(NamedTuple):
 
     @property
     def reaches_bars(self) -> bool:
-        """Whether a step codec keeps what it promises; of the others nothing is asked."""
+        """Whether the codec meets its targets. Only step codecs have targets."""
         if self.name in CODEC_NAMES:
             return True
         return (
@@ -89,7 +89,7 @@ class Row(NamedTuple):
 
 
 class Fragment:
-    """A learner's fragment: the last version, where training has brought it, and memory for the account."""
+    """A learner's fragment: its anchor, trained parameters and delta buffer."""
 
     def __init__(self, num_values: int, seed: int) -> None:
         random = np.random.default_rng(seed)
@@ -103,21 +103,20 @@ class Fragment:
         self.slices = (TensorSlice("weight", 0, num_values, (num_values,)),)
 
     def copy(self) -> None:
-        """The measure."""
+        """Run the baseline: a copy into preallocated memory."""
         np.copyto(self.target, self.delta)
 
     def copy_anew(self) -> None:
-        """The same with memory of its own, which costs about twice as much."""
+        """Copy into newly allocated memory, which costs about twice as much."""
         self.delta.copy()
 
     def encode(self, name: str) -> bytes:
-        """What a learner sends."""
+        """Encode the delta as a learner does."""
         account = torch.from_numpy(self.buffer)
         fill = partial(contribution_in, account, self.account, torch.from_numpy(self.theta))
         return encode_with_stats(name, account, fill).payload
 
     def measure(self, name: str, num_pairs: int) -> Row:
-        """Everything about one codec."""
         few = self.delta[:FEW_VALUES]
         payload, payload_of_few = self.encode(name), encode(name, few)
         merge = Merge(self.slices, num_pairs + 1)
@@ -133,7 +132,7 @@ class Fragment:
 
 
 class Merge:
-    """A merge by `mean` of so many contributions."""
+    """A `mean` merge of a fixed number of contributions."""
 
     def __init__(self, slices: tuple[TensorSlice, ...], num_contributions: int) -> None:
         sync = SyncSettings(merge_rule="mean")
@@ -152,12 +151,12 @@ class Merge:
         self._adder = Adder(start_merge(recipe, slices, sync), slices[-1].stop)
 
     def add(self, payload: bytes) -> None:
-        """What the outer does with a contribution."""
+        """Decode and accumulate a contribution as the outer does."""
         assert self._adder.add(payload) is None
 
 
 def entropy_bits(name: str, payload: bytes, num_values: int) -> float | None:
-    """Order 0, of the levels that a payload was made of, in bits a value; None where there are none."""
+    """Return the order-0 entropy of a payload's levels in bits per value, or None if it has no levels."""
     codec, values = codec_named(name), decode(payload, num_values=num_values)
     if isinstance(codec, StepCodec):
         units, block_values = read_step_scales(codec, *unpack(payload, num_values=num_values)), STEP_BLOCK_VALUES
@@ -172,7 +171,7 @@ def entropy_bits(name: str, payload: bytes, num_values: int) -> float | None:
 
 
 def relative_error(values: Vector, decoded: Vector) -> float:
-    """Root of the mean square of what is lost, as a share of that of the values."""
+    """Return the RMS error relative to the RMS of the values."""
     return float(np.linalg.norm((values - decoded).astype(np.float64)) / np.linalg.norm(values.astype(np.float64)))
 
 
@@ -187,7 +186,7 @@ def show(row: Row) -> None:
 
 
 def compare(arguments: argparse.Namespace) -> bool:
-    """Prints the table; whether every step codec keeps its bars."""
+    """Print the table and return whether every step codec meets its targets."""
     fragment = Fragment(arguments.values, arguments.seed)
     print(f"{arguments.values} Gaussian values, seed {arguments.seed}; {arguments.pairs} pairs\n")
     print(f"| codec | entropy | bits of {FEW_VALUES} | bits of all | over entropy | error | encode | decode, add |")
@@ -209,11 +208,11 @@ def compare(arguments: argparse.Namespace) -> bool:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of all values")
+    parser.add_argument("--seed", type=int, default=1, help="seed for all values")
     parser.add_argument("--values", type=int, default=1 << 26, help="values of the fragment; 2^26 take 256 MiB")
-    parser.add_argument("--pairs", type=int, default=5, help="times that each is done, in turns with the measure")
-    parser.add_argument("--only", default="", help="codecs whose name has this in it")
-    parser.add_argument("--short", action="store_true", help="few values: only shows that this works")
+    parser.add_argument("--pairs", type=int, default=5, help="repetitions, alternating with the baseline")
+    parser.add_argument("--only", default="", help="select codecs by name substring")
+    parser.add_argument("--short", action="store_true", help="smoke test: few values")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.values, arguments.pairs = 1 << 21, 2

@@ -1,16 +1,15 @@
-"""Does the goodput simulation foresee what a real run with faults reaches?
+"""Validate the goodput simulation against a real run with faults.
 
     .venv/bin/python -P benchmarks/goodput.py [FOLDER] [--short]
 
-FOLDER is what `benchmarks/campaign.py --keep FOLDER` left: the same training without and with faults, both with their
-reports. Without FOLDER a campaign is run first, which takes half an hour; with --short it takes two minutes and only
-shows that this works.
+FOLDER is the output of `benchmarks/campaign.py --keep FOLDER`: the same training with and without faults, and both
+reports. Without FOLDER, that benchmark runs first, which takes half an hour, or two minutes as a --short smoke test.
 
-The prediction knows which fault hit whom and when, how long a worker took from its death until it trained again (the
-median over single deaths, and that over the death of all), and the settings of the run. What the faults did to training
-it does not know: that is simulated, event by event, and compared with the merged tokens per second that were measured.
+The prediction uses the fault schedule, the run's settings and the median worker restart times (separately for single
+kills and for killing all processes). The effect of the faults on training is simulated event by event and compared with
+the measured merged tokens per second.
 
-Ends with 0 if prediction and measurement are at most three points apart, else 1.
+Exits with 0 if prediction and measurement differ by at most three percentage points, otherwise 1.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 import numpy as np
 
@@ -38,11 +37,11 @@ from isles.ops.planning.goodput.trace import Floats, Stop, Trace
 
 POINTS_MAX = 3.0
 NEVER_YEARS = 1e6
-"""Between two failures of a chip: all faults of a campaign are its plan's."""
+"""Time between chip failures, long enough that only the planned faults occur."""
 MESSAGE_SECONDS, TRANSFER_SECONDS, SYNC_SECONDS = 0.005, 0.03, 0.05
 """On one machine, for a fragment of 33,000 values; they matter for the participation and hardly for the goodput."""
 LENGTHS_TRIED = 8
-"""The run is as long as its work takes, and so are the faults that hit it: a few rounds of each settle both."""
+"""Fixed-point iterations: the run's length and the faults that hit it depend on each other."""
 
 
 def read(folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -76,7 +75,7 @@ def relaunch_seconds(report: dict[str, Any], names: Sequence[str]) -> dict[str, 
 
 
 def stops_of(report: dict[str, Any], workers: Sequence[str], began: float) -> tuple[Stop, ...]:
-    """When which worker stands still, if only the faults and the usual time of a relaunch are known."""
+    """Estimate each worker's downtime from the faults and the typical restart time."""
     seconds = relaunch_seconds(report, workers)
     stops: list[Stop] = []
     for fault in report["faults"]:
@@ -98,7 +97,7 @@ def stops_of(report: dict[str, Any], workers: Sequence[str], began: float) -> tu
 
 
 def broker_outages(report: dict[str, Any], began: float) -> Floats:
-    """When there is no broker: its deaths, until it serves again, and its freezes."""
+    """Return the intervals in which the broker was down or frozen."""
     seconds = relaunch_seconds(report, ["broker"])
     found: list[tuple[float, float]] = []
     for fault in report["faults"]:
@@ -136,7 +135,7 @@ def scenario_of(settings: dict[str, Any], num_workers: int, seconds: float) -> S
 
 
 def predict(report: dict[str, Any], settings: dict[str, Any], calm_seconds: float) -> tuple[Outcome, float]:
-    """The simulated run, and how long it takes for what the calm one does in `calm_seconds`."""
+    """Simulate the run and the time it needs for the work that takes `calm_seconds` without faults."""
     workers = workers_of(settings)
     began = min(fault["began_unix"] for fault in report["faults"]) - report["plan"]["fault"][0]["at"]
     stops, outages = stops_of(report, workers, began), broker_outages(report, began)
@@ -188,8 +187,8 @@ def compare(folder: Path) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path, nargs="?", help="what a campaign left; none = run one")
-    parser.add_argument("--short", action="store_true", help="a short campaign: only shows that this works")
+    parser.add_argument("folder", type=Path, nargs="?", help="output folder of campaign.py; if omitted, run it first")
+    parser.add_argument("--short", action="store_true", help="smoke test: a short campaign")
     arguments = parser.parse_args()
     announce()
     if arguments.folder is not None:

@@ -1,23 +1,23 @@
-"""What does one hostile learner of eight cost the run?
+"""Measure the effect of one malicious learner out of eight on the loss.
 
     .venv/bin/python -P benchmarks/hostile.py [--short] [--seeds 1] [--only NAME]
 
-Learners of one process train the small byte-level GPT of `benchmarks/convergence` on its clock, counted in inner steps.
-The arithmetic and every decision are the product's own: accounts, codecs, the screen of books and payloads, the
-judgement of a round, recipes, merges and outer steps. One learner trains like the others and says something else:
+All learners train the small byte-level GPT of `benchmarks/convergence` in one process on its virtual clock. Pending
+deltas, codecs, metadata and payload screening, outlier detection, merges and outer steps use production code. One
+learner trains normally but submits:
 
-    sign-flipped    the opposite of what it has learned
-    scaled x100     a hundred times what it has learned
-    not finite      NaN
-    random          noise of the same length
-    claims          what it has learned, as 10^12 tokens
-    flipped and claims   the opposite, as 10^12 tokens
-    boldest         noise, somewhat opposed, as long and as heavy as the limits let pass: not defended against
+    sign-flipped         its negated delta
+    scaled x100          its delta times 100
+    not finite           NaN
+    random               noise with the same norm
+    claims               its delta, reported as 10^12 tokens
+    flipped and claims   its negated delta, reported as 10^12 tokens
+    boldest              partly opposed noise with the largest norm and weight that pass screening (no defence)
 
-The figure is the validation loss of the global parameters at the end, in nats per byte, beside that of eight honest
-learners and that of the seven others alone. Every row has equal initial parameters, data and time. Ends with 0 if no
-row of one hostile learner is more than 3 % above that of eight honest ones and nothing honest was clipped or rejected;
-`boldest` and the rows without the screen are only shown.
+The metric is the final validation loss of the global parameters in nats per byte, compared with eight and with seven
+honest learners. All rows have the same initial parameters, data and time. Exits with 0 if no attack raises the loss
+more than 3 % above that of eight honest learners and no honest contribution is clipped or rejected. `boldest` and the
+rows without screening do not affect the exit code.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.cases import EVEN, INTERVAL_STEPS, TASK
 from benchmarks.convergence.world import LATENCY, Learner, Open, Round, World
@@ -66,7 +66,7 @@ LOSS_RATIO_MAX: Final = 1.03
 NUM_LEARNERS: Final = 8
 CONTEXT: Final = 64
 HOSTILE: Final = "l3"
-"""One in the middle: neither the fastest nor the slowest."""
+"""The malicious learner, which is neither the fastest nor the slowest."""
 CLAIMED_TOKENS: Final = 10**12
 BEGUN_UNIX: Final = 1e9
 NO_LIMITS: Final = Limits(0.0, 0.0, 0.0, 0.0, 1.0)
@@ -76,7 +76,7 @@ ATTACKS: Final = ("sign-flipped", "scaled x100", "not finite", "random", "claims
 
 
 class HostileWorld(World):
-    """A world with one learner that does not say what it has learned, and an outer that screens."""
+    """A simulation with one malicious learner and an outer that screens contributions."""
 
     def __init__(self, task: Task, sync: SyncSettings, *, attack: str, limits: Limits, seed: int, **sizes: Any) -> None:
         super().__init__(task, sync, seed=seed, spread=EVEN, **sizes)
@@ -88,7 +88,7 @@ class HostileWorld(World):
         self.clipped: Counter[str] = Counter()
         """Contributions of each learner, like `rejected`."""
         self.dismissed: set[str] = set()
-        """Learners that the round under way does without."""
+        """Learners excluded from the current round."""
         self.loss = float("nan")
         if attack == "absent":
             (absent,) = (learner for learner in self.learners if learner.name == HOSTILE)
@@ -101,7 +101,7 @@ class HostileWorld(World):
     # ------------------------------------------------------------------------------------------------------ a learner
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
-        """What arrives at the outer; the learner's own books stay those of an honest one."""
+        """Return the contribution as the outer receives it. The attacker's local state stays honest."""
         honest = super().contribute(learner, fragment)
         is_hostile = learner.name == HOSTILE and self.attack
         sent, payload = self.spoiled(honest) if is_hostile else (honest, encode(self.sync.codec_up, honest.decoded))
@@ -137,7 +137,7 @@ class HostileWorld(World):
         return noise * np.float32(l2_norm(delta) / l2_norm(noise))
 
     def discard(self, learner: Learner, fragment: int) -> None:
-        """Its contribution was rejected: it begins again at the newest version, as the protocol has it."""
+        """Reset a learner to the latest version after a rejection, as the protocol requires."""
         learner.opened.pop(fragment, None)
         version, values, _ = learner.arrived.pop(fragment, (learner.bases[fragment], None, False))
         account = learner.accounts[fragment]
@@ -228,7 +228,7 @@ class HostileWorld(World):
 
 
 def not_finite(codec_name: str, num_values: int) -> bytes:
-    """What no encoder of ours writes: a payload of the run's block or step codec whose scales are NaN."""
+    """Forge a block or step codec payload with NaN scales, which the real encoders never produce."""
     codec = codec_named(codec_name)
     assert isinstance(codec, BlockCodec | StepCodec)
     scales = np.full((codec.num_blocks(num_values), 1), np.nan, "<f2").view(np.uint8)
@@ -242,7 +242,7 @@ def not_finite(codec_name: str, num_values: int) -> bytes:
 
 
 def run(attack: str, task: Task, limits: Limits, arguments: argparse.Namespace) -> list[HostileWorld]:
-    """One world for each seed, at its end."""
+    """Run one simulation per seed and return them."""
     # Its codec is stated, so that a row compares with those of other defaults.
     sync = SyncSettings(
         interval_steps=INTERVAL_STEPS, codec_up="int4", codec_down="int4", merge_rule=arguments.merge_rule
@@ -275,12 +275,12 @@ def show(name: str, worlds: Sequence[HostileWorld], honest_loss: float | None, s
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n", maxsplit=1)[0])
-    parser.add_argument("--short", action="store_true", help="a tiny model, few steps: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, few steps")
     parser.add_argument("--seeds", type=int, default=1, help="runs of each row, from seed 1 on")
     parser.add_argument("--steps", type=int, default=240, help="inner steps of an average learner")
-    parser.add_argument("--only", default="", help="attacks whose name has this in it")
+    parser.add_argument("--only", default="", help="select attacks by name substring")
     parser.add_argument("--merge-rule", choices=("mean", "rda"), default="mean")
-    parser.add_argument("--unlimited", action="store_true", help="also what each does where only payloads are screened")
+    parser.add_argument("--unlimited", action="store_true", help="also run each attack with payload screening only")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.steps, arguments.seeds = 60, 1

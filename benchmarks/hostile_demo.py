@@ -1,27 +1,28 @@
-"""What does one hostile learner of eight cost the demo?
+"""Measure the effect of one malicious worker out of eight on the demo run.
 
     .venv/bin/python -P benchmarks/hostile_demo.py [--only NAME] [--tokens N] [--seed 1] [--step-seconds S] [--short]
 
-Each row is a run of `isles up` with its default task, with keys, broker, outer, evaluator and seven workers. The eighth
-worker is a process of its own, which joins the run's broker with the run's worker key, as one on somebody else's
-machine would. It trains like the others and says something else:
+Each row runs `isles up` with the default task, keys, a broker, an outer, an evaluator and seven workers. The eighth
+worker is a separate process that joins with the run's worker key, as a remote worker would. It trains normally but
+submits:
 
-    none           what it has learned, so that eight equal processes train
-    absent         nothing: there are seven
-    sign-flipped   the opposite of it
-    scaled x100    a hundred times as much
+    none           its true delta, giving eight honest workers
+    absent         nothing, leaving seven workers
+    sign-flipped   its negated delta
+    scaled x100    its delta times 100
     not finite     NaN
-    random         noise of the same length
+    random         noise with the same norm
 
-What it says is put in place of what it has learned before anything is encoded, and its own books stay those of an
-honest one. When it dies, or is put in quarantine, it is started again like anybody, half a minute later.
+The delta is replaced before encoding, and the attacker's local state stays honest. If it exits or is quarantined, it
+restarts after half a minute.
 
-All runs have equal parameters to begin with and end at equal honest work, with the round in which it reaches the
-budget of merged tokens. What is rejected counts for nothing, and the others make up for it. Noise is merged and
-counts, so that run gets a seventh more. Beside eight honest workers is what the run would have come to without the
-attack. Seven of them show what the eighth is worth: at equal tokens they take more steps each, over more rounds, and
-end lower. Ends with 0 if all runs reach their budget, no attack's validation loss is more than 3 % above that of
-eight honest workers, and nothing of the others was rejected, else with 1; --short only shows that everything works.
+All runs start from the same parameters and end after equal honest work, in the round that reaches the budget of merged
+tokens. Rejected work does not count, so the others make up for it. Noise is merged and does count, so that run's budget
+is one seventh larger. Eight honest workers are the baseline without an attack. Seven show the eighth's effect: at equal
+tokens they take more steps each, over more rounds, and reach a lower loss.
+
+Exits with 0 if all runs reach their budget, no attack raises the validation loss more than 3 % above the baseline and
+no honest contribution is rejected, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from isles.ops.cli.history import pages
@@ -64,7 +65,7 @@ ABSENT: Final = "absent"
 REFERENCES: Final = (HONEST, ABSENT)
 ATTACKS: Final = ("sign-flipped", "scaled x100", "not finite", "random")
 MERGED: Final = frozenset({"random"})
-"""Attacks that no screen tells from work: what they say counts for the budget."""
+"""Attacks that pass screening, so their tokens count toward the budget."""
 LOSS_RATIO_MAX: Final = 1.03
 
 WORKERS: Final = "us=4,eu=3"
@@ -74,7 +75,7 @@ NUM_WORKERS: Final = 8
 
 SHORT_WORKERS: Final = "us=2,eu=2"
 SHORT_NUM_WORKERS: Final = 5
-"""With the eighth: one more than what directions are compared from."""
+"""Number of workers including the attacker: one more than the minimum for comparing directions."""
 SHORT: Final = (
     "task.layers=1", "task.width=32", "task.heads=1", "task.context=32", "task.batch_size=4",
     "task.validation_windows=16", "sync.num_fragments=2", "sync.interval_steps=6",
@@ -82,7 +83,7 @@ SHORT: Final = (
 SHORT_TOKENS: Final = 40_000
 
 AGAIN_SECONDS: Final = 30.0
-"""Before the eighth is started again: the longest delay that `isles up` has, which does not make it hammer."""
+"""Delay before the attacker restarts, equal to the longest restart backoff of `isles up`."""
 POLL_SECONDS: Final = 0.1
 STOP_SECONDS: Final = 10.0
 RUN_SECONDS_MAX: Final = 7200.0
@@ -100,7 +101,7 @@ REASONS: Final = {
 
 
 class Liar:
-    """Stands where a courier encodes and decodes: what goes out is a lie, what its learner subtracts is not."""
+    """Replaces the `CommThread`'s codec calls to send forged deltas while the learner subtracts the honest ones."""
 
     def __init__(self, attack: str, seed: int) -> None:
         import torch
@@ -111,7 +112,7 @@ class Liar:
         """Digest of a payload that was sent -> the honest one."""
 
     def encode_account(self, order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
-        """In place of that of `isles.workers.comm.delta_encoding`, with the same arguments and result."""
+        """Encode a forged delta. Has the signature of the encoder in `isles.workers.comm.delta_encoding`."""
         import torch
 
         from isles.workers.comm.delta_encoding import Encoded, encode_account
@@ -137,13 +138,13 @@ class Liar:
         return sent
 
     def decode(self, payload: bytes, *, num_values: int) -> torch.Tensor:
-        """In place of that of `isles.proto.codec.torch_codec`, which a courier calls for its own payloads alone."""
+        """Replace the decoder of `isles.proto.codec.torch_codec`, which `CommThread` uses only for its own payloads."""
         from isles.proto.codec.torch_codec import decode
 
         return decode(self._honest.get(digest_of(payload), payload), num_values=num_values)
 
     def _spoiled(self, unmerged: torch.Tensor) -> torch.Tensor:
-        """Another account of a fragment, [num_values] float32."""
+        """Return the forged delta, float32 [num_values]."""
         import torch
 
         match self._attack:
@@ -157,7 +158,7 @@ class Liar:
 
 
 def work(attack: str, seed: int, words: list[str]) -> int:
-    """One worker that says what the attack has it say; `words` are those of `isles worker`."""
+    """Run a worker that performs `attack`. `words` are the arguments of `isles worker`."""
     from isles.ops.cli.main import run
 
     liar = Liar(attack, seed)
@@ -170,7 +171,7 @@ def work(attack: str, seed: int, words: list[str]) -> int:
 
 @dataclass
 class Outcome:
-    """What came of one run."""
+    """Results of one run."""
 
     summary: dict[str, Any]
     tokens: dict[str, float]
@@ -182,7 +183,7 @@ class Outcome:
     num_others_rejected: int = 0
     is_quarantined: bool = False
     num_starts: int = 0
-    """Of the eighth."""
+    """Number of times the eighth worker was started."""
 
     @property
     def loss(self) -> float:
@@ -190,7 +191,7 @@ class Outcome:
 
 
 class Eighth:
-    """The process that does not belong to `isles up`; started again after it died, as anybody would."""
+    """The eighth worker's process, which runs outside `isles up` and is restarted when it exits."""
 
     def __init__(self, folder: RunFolder, attack: str, seed: int) -> None:
         own = [
@@ -213,14 +214,14 @@ class Eighth:
             with self._output.open("ab") as output:
                 self._process = subprocess.Popen(
                     self._command,
-                    stdin=subprocess.PIPE,  # its end tells it that this process is gone
+                    stdin=subprocess.PIPE,  # EOF tells the child that its parent has exited
                     stdout=output,
                     stderr=output,
                     env=child_environment(NUM_WORKERS),
                 )
 
     def close(self) -> None:
-        """It has nobody to talk to any more."""
+        """Stop the process once the run has ended."""
         if self._process is not None:
             self._process.terminate()
             try:
@@ -231,7 +232,7 @@ class Eighth:
 
 
 def outcome(attack: str, path: Path, arguments: argparse.Namespace) -> Outcome:
-    """The figures of one run, which takes place unless it was kept."""
+    """Return a run's results, training first unless the run was kept."""
     folder = RunFolder(path)
     if (folder.read_summary() or {}).get("status") != "finished":
         train(attack, folder, arguments)
@@ -239,7 +240,7 @@ def outcome(attack: str, path: Path, arguments: argparse.Namespace) -> Outcome:
 
 
 def budget(attack: str, arguments: argparse.Namespace) -> int:
-    """In merged tokens, for equal honest work."""
+    """Return the budget in merged tokens that gives equal honest work."""
     num_workers = SHORT_NUM_WORKERS if arguments.short else NUM_WORKERS
     share = num_workers / (num_workers - 1) if attack in MERGED else 1.0
     tokens: int = arguments.tokens
@@ -255,7 +256,7 @@ def train(attack: str, folder: RunFolder, arguments: argparse.Namespace) -> None
         "--tokens", str(budget(attack, arguments)),
         *(part for assignment in (*assignments, *arguments.set) for part in ("--set", assignment)), "--json",
     )  # fmt: skip
-    environment = child_environment(NUM_WORKERS)  # which has all eight in mind
+    environment = child_environment(NUM_WORKERS)  # sized for all eight workers
     eighth = Eighth(folder, attack, arguments.seed)
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment) as up:
         try:
@@ -268,7 +269,7 @@ def train(attack: str, folder: RunFolder, arguments: argparse.Namespace) -> None
 
 
 def _watch(up: subprocess.Popen[bytes], folder: RunFolder, eighth: Eighth | None) -> None:
-    """Until the run has ended. The eighth starts with the others."""
+    """Start the eighth worker with the others and wait for the run to end."""
     log, is_begun = LogReader(folder.log("up")), False
     deadline = time.monotonic() + RUN_SECONDS_MAX
     while up.poll() is None:
@@ -312,7 +313,7 @@ def merged_tokens(store: Path) -> dict[str, float]:
 
 
 def kind_of(reason: str) -> str:
-    """In one word why something was rejected."""
+    """Classify a rejection reason in one word."""
     return next((kind for words, kind in REASONS.items() if words in reason), "other")
 
 
@@ -349,15 +350,13 @@ def scratch(kept: Path | None) -> Iterator[Path]:
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--only", default="", help="attacks whose name has this in it, beside eight and seven honest workers"
-    )
-    parser.add_argument("--tokens", type=int, default=0, help="of honest work, merged; 0 = the demo's")
+    parser.add_argument("--only", default="", help="select attacks by name substring; both honest baselines always run")
+    parser.add_argument("--tokens", type=int, default=0, help="budget in merged honest tokens; 0 = the demo's")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--step-seconds", type=float, default=0.0, help="an inner step takes at least so long")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="any setting of isles")
-    parser.add_argument("--keep", type=Path, help="keep the run folders here, and take finished ones as they are")
-    parser.add_argument("--short", action="store_true", help="a tiny model: only shows that this works")
+    parser.add_argument("--step-seconds", type=float, default=0.0, help="minimum duration of an inner step")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a setting")
+    parser.add_argument("--keep", type=Path, help="keep the run folders here and reuse finished runs")
+    parser.add_argument("--short", action="store_true", help="smoke test: a tiny model")
     parser.add_argument("--as-worker", choices=(HONEST, *ATTACKS), help=argparse.SUPPRESS)
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     found = parser.parse_args(arguments)

@@ -1,17 +1,16 @@
-"""How much memory does a learner take beside its model and its inner optimizer?
+"""Measure a learner's memory overhead beyond its model and inner optimizer.
 
     .venv/bin/python -P benchmarks/learner_memory.py [--seed 1] [--layers 57] [--short]
 
-One training loop runs bare, and then with a `Learner` under each rule of applying versions, each time in a process of
-its own with a broker and an outer beside it, until every fragment has had some versions with this learner's own work.
-The figure is the difference of the kernel's peaks of resident memory (VmHWM), in which joining, contributing and
-applying all count. It is given in copies of the model in single precision, of which each rule may take so many, and two
-fragments more:
+The same training loop runs without isles and then with a `Learner` under each apply rule. Each run is a separate
+process, alongside a broker and an outer, and lasts until every fragment has several versions with the learner's work.
+The metric is the difference in peak resident memory (VmHWM), which covers joining, contributing and applying. It is
+given in float32 copies of the model. The limit is two fragments plus:
 
-    rebase                     one: the anchors
-    overwrite, blend, hybrid   two: the anchors, and what is left of the account
+    rebase                     one copy: the anchors
+    overwrite, blend, hybrid   two copies: the anchors and the residuals
 
-Ends with 0 if every rule keeps within that, else 1; --short only shows that everything works.
+Exits with 0 if every rule stays within its limit, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from benchmarks.scale.processes import Watch, broker_and_outer, read_cost
@@ -37,12 +36,12 @@ NUM_FRAGMENTS_MORE: Final = 2
 NUM_FRAGMENTS: Final = 4
 INTERVAL_STEPS: Final = 12
 VERSIONS: Final = 3
-"""Of every fragment: by then contributions and versions of different fragments have met."""
+"""Versions per fragment, enough for transfers of different fragments to overlap."""
 BATCH_SIZE: Final = 2
 BARE_STEPS: Final = 40
-"""About as many as the loop with a learner takes: the heap of either grows by some holes from step to step."""
+"""Baseline steps, about as many as with a learner, because heap fragmentation grows with each step."""
 STEP_SECONDS: Final = 0.3
-"""Of the loop with a learner: a step that is over sooner waits, so that contributions are merged in time."""
+"""Minimum step duration with a learner, so that contributions are merged in time."""
 RUN_SECONDS_MAX: Final = 900.0
 MIB: Final = 1 << 20
 
@@ -138,11 +137,11 @@ def compare(arguments: argparse.Namespace, scratch: Path) -> bool:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of the initial parameters and the data")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the data")
     parser.add_argument("--layers", type=int, default=57, help="square layers of the model")
-    parser.add_argument("--width", type=int, default=1024, help="of each of them")
+    parser.add_argument("--width", type=int, default=1024, help="layer width")
     parser.add_argument("--rules", nargs="+", choices=tuple(COPIES), default=list(COPIES), help="apply rules")
-    parser.add_argument("--short", action="store_true", help="a small model: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: a small model")
     parser.add_argument("--train", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--rule", default="", help=argparse.SUPPRESS)
     parser.add_argument("--broker", default="", help=argparse.SUPPRESS)

@@ -1,14 +1,14 @@
-"""Is it worth having more learners, and what does one learner pay for isles?
+"""Measure the loss gained from more learners, and the throughput that isles costs one learner.
 
     .venv/bin/python -P benchmarks/learning.py [--seed 1] [--only loss|speed] [--short]
 
-loss     Four workers and one worker train the built-in task from equal parameters, each worker with the same number of
-         inner steps. The figure is the validation loss of the global parameters at the end, in nats per byte.
-speed    One training loop runs bare and with a `Learner`, a broker and an outer, in turns, each time in a process of
-         its own with one thread. Broker and outer are kept to the last core. The figure is tokens per second after a
-         warm-up, as the ratio of neighbouring runs.
+loss     Four workers and one worker train the built-in task from the same parameters, with equal inner steps per
+         worker. The metric is the final validation loss of the global parameters in nats per byte.
+speed    A training loop runs alternately without isles and with a `Learner`, a broker and an outer, each time in a new
+         single-threaded process. The broker and outer are pinned to the last core. The metric is the ratio of tokens
+         per second in consecutive runs, after warm-up.
 
-Ends with 0 if both bars are reached, else 1; --short only shows that everything works.
+Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from isles.ops.launcher.child_process import ChildProcess, child_environment, isles_command
@@ -35,7 +35,7 @@ from isles.ops.launcher.run_dir import choose_address
 LOSS_GAIN_MIN = 0.1
 """Nats per byte by which four workers must be ahead of one."""
 SPEED_RATIO_MIN = 0.97
-"""Share of the bare loop's tokens per second that is left with isles."""
+"""Minimum throughput with isles, as a fraction of the plain loop's."""
 RUN_SECONDS_MAX = 3600.0
 STOP_SECONDS = 20.0
 
@@ -186,11 +186,13 @@ def compare_speeds(arguments: argparse.Namespace, scratch: Path) -> bool:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of the initial parameters and the order of the data")
-    parser.add_argument("--short", action="store_true", help="a tiny model and few steps: only shows that this works")
-    parser.add_argument("--only", choices=("loss", "speed"), help="one of the two comparisons")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the order of the data")
+    parser.add_argument("--short", action="store_true", help="smoke test: a tiny model and few steps")
+    parser.add_argument("--only", choices=("loss", "speed"), help="run only one of the two comparisons")
     parser.add_argument("--steps-per-worker", type=int, default=1572, help="loss: inner steps of each worker")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="loss: for isles up")
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="loss: setting override"
+    )
     parser.add_argument("--repeats", type=int, default=5, help="speed: pairs of runs")
     parser.add_argument("--steps", type=int, default=240, help="speed: measured inner steps")
     parser.add_argument("--warmup", type=int, default=48, help="speed: inner steps before the measured ones")

@@ -1,21 +1,21 @@
-"""What does the outer step of a large fragment cost, beside moving its bytes?
+"""Compare the outer step of a large fragment with the cost of moving its bytes.
 
     .venv/bin/python -P benchmarks/outer_step.py [--seed 1] [--values 50000000] [--contributions 8] [--short]
 
-The measure is K copies of the fragment and three passes over it, in numpy: every merge of K deltas reads K of them, and
-a step reads and writes parameters, momentum and remainder. Each row is done in turns with it, on one thread, and the
-figure is the ratio of the thread's processor times; more is faster. Deltas are decoded already, and two are added at a
-time, as the outer does; the version is then made in the memory that they had been decoded to.
+The baseline is K numpy copies of the fragment plus three passes over it: a merge reads K deltas, and a step reads and
+writes parameters, momentum and the downlink residual. Each row alternates with the baseline on one thread. The metric
+is the ratio of thread CPU times; higher is faster. Deltas are already decoded and are added two at a time, as in the
+outer. The new version reuses their decode buffers.
 
-    merge        K deltas added, by `mean` or by `rda`, and the outer gradient made of them
-    outer step   momentum and step from the gradient; parameters and remainder once the update is decoded
-    together     these two, as the product does them
-    update       the step encoded for the learners, and decoded again, since what they decode is the official version
-    digests      of the new parameters, and of momentum and remainder
-    version      all of that
+    merge        combining K deltas into the outer gradient with `mean` or `rda`
+    outer step   computing momentum and step, then parameters and residual from the decoded update
+    together     both of the above, as in production
+    update       encoding the step and decoding it again, since the decoded update defines the version
+    digests      hashing the new parameters, momentum and residual
+    version      all of the above
 
-Ends with 0 if merge and outer step together reach the bar by either rule, else 1; update and digests are shown beside
-them: the one is the codec's cost, the other that of BLAKE3. --short only shows that everything works.
+Exits with 0 if `together` meets the target under both rules, otherwise 1. `update` (the codec) and `digests` (BLAKE3)
+are informational. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
@@ -55,17 +55,17 @@ Vector = npt.NDArray[np.float32]
 
 RATIO_MIN: Final = 0.25
 NUM_PASSES: Final = 3
-"""Over parameters, momentum and remainder."""
+"""One pass each over parameters, momentum and the downlink residual."""
 SHIFT_VALUES: Final = 4096
-"""Deltas are windows of NUM_NOISES noises in turn, so far apart: they all differ, and take the memory of so many."""
+"""Offset between deltas, which are distinct views into NUM_NOISES noise buffers to save memory."""
 NUM_NOISES: Final = AT_ONCE_MAX
-"""So no two that are added at once share memory, and none finds the other in the cache."""
+"""Enough buffers that deltas added together share neither memory nor cache lines."""
 RULES: Final[tuple[MergeRule, ...]] = ("mean", "rda")
 FRACTION: Final = 0.75
 
 
 class Fragment:
-    """One synthetic fragment: its state, the deltas of a round, and what the round's recipe says."""
+    """A synthetic fragment with its state and one round's deltas."""
 
     def __init__(self, num_values: int, num_contributions: int, seed: int) -> None:
         manifest = make_manifest(num_values, 1)
@@ -89,7 +89,7 @@ class Fragment:
         return np.empty(self.num_values, np.float32)
 
     def recipe(self, sync: SyncSettings) -> Recipe:
-        """What the deltas are merged by; their weights differ."""
+        """Build a merge record with unequal weights."""
         ingredients = tuple(
             Ingredient(
                 id=ContributionId(f"l{number:02}", 0, "ab" * 8, 1),
@@ -107,7 +107,7 @@ class Fragment:
         )
 
     def copies_and_passes(self) -> None:
-        """The measure."""
+        """Run the baseline."""
         for delta in self.deltas:
             np.copyto(self._target, delta)
         for _ in range(NUM_PASSES):
@@ -121,14 +121,11 @@ class Fragment:
         return merge.result()
 
     def step(self, gradient: Vector, sync: SyncSettings) -> Vector:
-        """How far the parameters shall move."""
+        """Compute the desired parameter change."""
         return take_step(self.state, gradient, self.recipe(sync), sync, self.slices, self._spares[0])[1]
 
     def advance(self, wanted: Vector) -> None:
-        """Parameters and remainder, with an update that is there already.
-
-        Both are written on, so they soon hold something else; that costs no more or less.
-        """
+        """Apply a precomputed update to the parameters and residual in place. Their drift does not affect timing."""
         advance(self.state, wanted, self._spares[1])
 
     def together(self, sync: SyncSettings) -> None:
@@ -136,12 +133,12 @@ class Fragment:
         self.advance(self.step(self.merge(sync), sync))
 
     def version(self, sync: SyncSettings) -> NewVersion:
-        """Everything."""
+        """Compute a complete version."""
         return finish_version(self.state, self.merge(sync), self.recipe(sync), sync, self.slices, tuple(self._spares))
 
 
 def rows(fragment: Fragment) -> dict[str, Callable[[], object]]:
-    """Name -> what is done."""
+    """Return the operation to time for each row name."""
     syncs = {rule: SyncSettings(merge_rule=rule) for rule in RULES}
     sync = syncs["mean"]
     gradient, state = fragment.merge(sync), fragment.state
@@ -163,7 +160,7 @@ def rows(fragment: Fragment) -> dict[str, Callable[[], object]]:
 
 
 def compare(arguments: argparse.Namespace) -> bool:
-    """Prints the table; whether merge and outer step reach the bar by both rules."""
+    """Print the table and return whether merge plus outer step meets the target under both rules."""
     fragment = Fragment(arguments.values, arguments.contributions, arguments.seed)
     print(
         f"a fragment of {fragment.num_values} values, {arguments.contributions} contributions, seed {arguments.seed}; "
@@ -185,11 +182,11 @@ def _verdict(rule: str, is_reached: bool) -> str:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of all synthetic values")
+    parser.add_argument("--seed", type=int, default=1, help="seed for all synthetic values")
     parser.add_argument("--values", type=int, default=50_000_000, help="parameters of the fragment")
     parser.add_argument("--contributions", type=int, default=8, help="deltas that are merged")
-    parser.add_argument("--pairs", type=int, default=5, help="times that each row is done, in turns with the measure")
-    parser.add_argument("--short", action="store_true", help="a small fragment: only shows that this works")
+    parser.add_argument("--pairs", type=int, default=5, help="repetitions, alternating with the baseline")
+    parser.add_argument("--short", action="store_true", help="smoke test: a small fragment")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.values, arguments.pairs = 1_000_000, 2

@@ -23,7 +23,7 @@ from threading import Barrier
 import torch
 from torch import nn
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from isles.proto.run_record import Budget, SyncSettings
@@ -72,7 +72,7 @@ def main() -> int:
     parser.add_argument("--interval", type=int, default=48, help="the sync interval H")
     parser.add_argument("--runs", type=int, default=3, help="number of repetitions")
     parser.add_argument("--port", type=int, default=17740, help="where the benchmark's broker listens")
-    parser.add_argument("--short", action="store_true", help="one run: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: one run")
     arguments = parser.parse_args()
     announce()
     count, is_on_target = len(arguments.step_seconds), True

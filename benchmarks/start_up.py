@@ -1,9 +1,9 @@
-"""CPU seconds that the commands of isles cost before they do anything.
+"""Measure the startup CPU time of isles commands.
 
     .venv/bin/python -P benchmarks/start_up.py [--runs 20]
 
-Each command runs in a process of its own; the figure is its user and system time, not the wall clock, so that other
-load on the machine matters little. A bare interpreter is measured beside it, interleaved.
+Each command runs in a new process. The metric is user plus system time, which depends less on other load than
+wall-clock time does. A bare interpreter is measured in alternation as the baseline.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 
@@ -42,7 +42,7 @@ def cpu_seconds(command: list[str]) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=20, help="times that each command is started")
-    parser.add_argument("--short", action="store_true", help="start each command twice: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: start each command twice")
     arguments = parser.parse_args()
     runs = 2 if arguments.short else arguments.runs
     for command in COMMANDS.values():

@@ -1,7 +1,7 @@
-"""The rows of the benchmark, as data: what each one trains with, and what it is compared with.
+"""Cases of the convergence benchmark: each row's settings and reference row.
 
-A row states only what it is about; everything else is the default or its preset's. Rows that come out as the same
-settings are one row, measured once, whatever groups they are in.
+A case overrides only the settings under study; the rest come from the defaults or its preset. Cases with identical
+settings are measured once, even across groups.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ EVEN: Final = 0.18
 WIDE: Final = 1.2
 """Step times from 0.4 to 1.6 of the average."""
 OUTAGE: Final = (0.3, 0.6)
-"""When the learner of a row with an outage dies and returns, as shares of the run."""
+"""Start and end of a learner's outage, as fractions of the run."""
 
 
 @dataclass(frozen=True)
 class Size:
-    """What all rows of a campaign have alike; figures of two sizes are never compared."""
+    """Problem size shared by all cases. Results of different sizes are never compared."""
 
     num_learners: int = 8
     num_steps: int = 240
@@ -62,20 +62,20 @@ class Case:
     group: str
     name: str
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """Of the synchronisation."""
+    """Overrides of the sync settings."""
     reference: str = ""
     """Row of the same group that its loss is compared with."""
     spread: float = EVEN
     outage: tuple[float, float] | None = None
     rate_factor: float | None = None
-    """Data parallel in a single process, with so many times the task's learning rate."""
+    """If set, train data-parallel in one process with this multiple of the task's learning rate."""
 
     def sync(self, stated: Mapping[str, Any]) -> SyncSettings:
         """The settings of the row; `stated` ones win."""
         return SyncSettings.model_validate({"interval_steps": INTERVAL_STEPS, **FP32, **self.settings, **stated})
 
     def key(self, stated: Mapping[str, Any]) -> str:
-        """Names what is measured: rows with equal keys have equal figures."""
+        """Return a cache key. Cases with equal keys have equal results."""
         if self.rate_factor is not None:
             return f"data parallel, rate x{self.rate_factor:g}"
         outage = "" if self.outage is None else f", outage {self.outage[0]:g}-{self.outage[1]:g}"
@@ -123,7 +123,7 @@ NOBODY_WAITS: Final = MappingProxyType({"grace_max_seconds": 0.0, "has_cues": Fa
 
 
 def methods() -> Iterator[Case]:
-    """Presets and apply rules beside one process that has all batches in each step."""
+    """Yield cases that compare presets and apply rules with data-parallel training."""
     yield Case("methods", DATA_PARALLEL, rate_factor=1.0)
     rows: dict[str, dict[str, Any]] = {
         "diloco": {"preset": "diloco"},
@@ -140,7 +140,7 @@ def methods() -> Iterator[Case]:
 
 
 def faults() -> Iterator[Case]:
-    """What unequal learners, dead ones and rounds of one cost."""
+    """Yield cases with unequal speeds, learner failures and single-participant rounds."""
     group = "faults"
     for rule in RULES:
         settings: dict[str, Any] = {"merge_rule": rule}
@@ -154,7 +154,7 @@ def faults() -> Iterator[Case]:
 
 
 def merging() -> Iterator[Case]:
-    """The tables of the pages on merging, presets and dynamic steps."""
+    """Yield cases for merge rules, presets and dynamic steps."""
     group = "merging"
     short = {"grace_max_seconds": 1.5}
     rows: dict[str, dict[str, Any]] = {
@@ -188,9 +188,9 @@ CASES: Final = (*both_ways(), *one_way(), *methods(), *faults(), *merging())
 
 
 def chosen(only: list[str], *, is_short: bool) -> list[Case]:
-    """Rows whose group is one of `only` or whose name has it in it, with their references; all without `only`.
+    """Select cases by group or name substring, together with their references.
 
-    In short, without `only`, two rows of each group.
+    If `only` is empty, select all cases, or two per group if `is_short`.
     """
     if not only:
         groups = dict.fromkeys(case.group for case in CASES)

@@ -1,9 +1,8 @@
-"""The models of all learners in one process, with their parameters stacked so that gradients of many are one pass.
+"""Stack all learners' models in one process to compute their gradients in a single pass.
 
-A learner's parameters stand still from the begin of an inner step to its end, when the step is taken. So the gradients
-of all steps that are under way can be found together as soon as one of them ends, and nothing is computed that would
-not be computed one by one: each learner has its own parameters, its own batch and its own norm to clip. What is saved
-is the price of starting an operation, most of the time of a model as small as this.
+Parameters do not change during an inner step, so the gradients of all steps in progress can be computed as soon as one
+ends. The computation is the same as for separate models: each learner has its own parameters, batch and clipping norm.
+Batching saves per-operation overhead, which dominates for such a small model.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from isles.workers.tasks.base import Task
 Vector = npt.NDArray[np.float32]
 
 NORM_FLOOR: Final = 1e-6
-"""What `torch.nn.utils.clip_grad_norm_` adds to a norm."""
+"""The epsilon of `torch.nn.utils.clip_grad_norm_`."""
 
 
 class Loss(torch.nn.Module):
@@ -64,9 +63,9 @@ class Fleet:
         self.values = torch.zeros(num_members, size)
         self.gradients = torch.zeros_like(self.values)
         self.batches: dict[int, Sequence[torch.Tensor]] = {}
-        """Member -> the batch of its step under way."""
+        """Member -> batch of its current step."""
         self.begun: dict[int, Sequence[torch.Tensor]] = {}
-        """The same, of those steps whose gradient is not known yet."""
+        """The subset of `batches` whose gradients are not yet computed."""
         for model, values, gradients in zip(self.models, self.values, self.gradients, strict=True):
             self._settle(model, values, gradients)
 
@@ -88,15 +87,15 @@ class Fleet:
         self.batches[member] = self.begun[member] = batch
 
     def begin_again(self, member: int) -> None:
-        """With the same batch, from other parameters."""
+        """Restart the current step with the same batch and changed parameters."""
         self.begun[member] = self.batches[member]
 
     def forget(self, member: int) -> None:
-        """The step under way will never end."""
+        """Abandon the current step."""
         self.begun.pop(member, None)
 
     def end(self, member: int) -> None:
-        """Has the gradient of the member's step in its model, clipped as the task says."""
+        """Store the step's gradient in the member's model, clipped as the task specifies."""
         if member in self.begun:
             self._compute(sorted(self.begun))
             self.begun.clear()

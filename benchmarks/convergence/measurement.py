@@ -1,4 +1,4 @@
-"""One run of one row: from its settings to its figures."""
+"""Train one case with one seed and collect its metrics."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from isles.workers.tasks.base import Task
 from isles.workers.tasks.discovery import load_task
 
 NICENESS: Final = 10
-"""At least: a campaign takes hours, and whoever else works on the machine comes first."""
+"""Minimum niceness. The benchmark takes hours and should yield to other work."""
 
 
 def settle() -> None:
-    """For a process that measures and does nothing else."""
+    """Configure a process that is dedicated to measurements."""
     os.nice(max(0, NICENESS - os.nice(0)))
     torch.set_num_threads(1)
 
@@ -84,5 +84,5 @@ def data_parallel(task: Task, size: Size, *, seed: int, rate_factor: float) -> f
 
 @lru_cache(maxsize=1)
 def _task(settings: tuple[tuple[str, int | float], ...]) -> Task:
-    """Kept: its corpus takes seconds to read."""
+    """Build the task. Cached because its corpus takes seconds to read."""
     return load_task("gpt", dict(settings))

@@ -1,4 +1,4 @@
-"""Loss against bits, as a picture: what a codec saves, and what it costs."""
+"""Plot each codec's loss against its bits per parameter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INK: Final = "#24292f"
 PALE: Final = "#737d88"
 BAND: Final = "#2f7d4f"
 TOLERANCE_PERCENT: Final = 0.5
-"""What a default codec may cost."""
+"""Acceptable loss increase for a default codec."""
 TICKS: Final = (1, 2, 4, 8, 16, 32, 64)
 BITS_SHOWN: Final = (0.75, 80)
 LABEL: Final = {"xytext": (2, 5), "rotation": 35, "rotation_mode": "anchor", "ha": "left"}

@@ -1,7 +1,7 @@
-"""What was measured, in one JSON file that a stopped campaign goes on from, and what is said about it. Pure but for it.
+"""Store convergence results in a resumable JSON file and format them as tables.
 
-Rows are compared seed by seed: a run and the one of its reference with the same seed have equal initial parameters,
-data and step times, so their difference varies far less than either loss does.
+Comparisons are paired by seed. A run and its reference share initial parameters, data and step times, so their
+difference varies far less than either loss.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ class Run:
     """One run of one row."""
 
     key: str
-    """Of the row: `Case.key`."""
+    """The row's `Case.key`."""
     seed: int
     loss: float
     """Nats per byte on held-out text, infinite if the run diverged beyond single precision."""
     bits_up: float | None = None
-    """Per parameter, of the encoded payloads of contributions; None where nothing is sent."""
+    """Encoded contribution bits per parameter, or None if nothing is sent."""
     bits_down: float | None = None
-    """The same of updates, to one learner."""
+    """Encoded update bits per parameter, to one learner."""
     num_rounds: int | None = None
     participants: float | None = None
     """Mean over the rounds before the last contributions are collected."""
@@ -41,7 +41,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """Of a row from its reference, in per cent of the reference's loss, over the seeds that both have."""
+    """A row's loss difference from its reference, in per cent of the reference loss, over their common seeds."""
 
     percent: float
     standard_error: float | None
@@ -56,7 +56,7 @@ class Difference:
 
 
 def difference(losses: Mapping[int, float], references: Mapping[int, float]) -> Difference | None:
-    """Of losses by seed; None if no seed has both."""
+    """Compute the paired difference of losses, or None if there is no common seed."""
     seeds = sorted(losses.keys() & references.keys())
     if not seeds:
         return None
@@ -76,7 +76,7 @@ class Results:
 
     @classmethod
     def load(cls, path: Path | None, size: Mapping[str, Any]) -> Results:
-        """What is in the file, nothing if there is none; raises SystemExit for one of another size."""
+        """Load the results, if the file exists. Raises SystemExit if they are for another size."""
         if path is None or not path.exists():
             return cls(size)
         data = json.loads(path.read_text(encoding="utf-8"))
@@ -89,7 +89,7 @@ class Results:
         )
 
     def save(self, path: Path | None) -> None:
-        """Whole or not at all: a campaign may be stopped at any time."""
+        """Write the results atomically, because the benchmark may be interrupted at any time."""
         if path is None:
             return
         runs = [asdict(run) for run in sorted(self.runs, key=lambda run: (run.key, run.seed))]
@@ -114,7 +114,7 @@ class Results:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A case with what was measured of it."""
+    """A case and its measurements."""
 
     case: Case
     runs: Sequence[Run]
@@ -123,12 +123,12 @@ class Row:
     """None without a reference, or without a run of it."""
 
     def mean(self, name: str) -> float | None:
-        """Of a figure over the seeds; None if it has none."""
+        """Return a metric's mean over the seeds, or None if it has no values."""
         values = [value for run in self.runs if (value := asdict(run)[name]) is not None]
         return statistics.fmean(values) if values else None
 
     def shown(self, name: str, form: str) -> str:
-        """The same as text."""
+        """Format a metric's mean."""
         mean = self.mean(name)
         return "" if mean is None else format(mean, form)
 

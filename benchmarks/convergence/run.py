@@ -1,20 +1,20 @@
-"""Does it train? One small GPT, equal tokens, many settings: what does each cost in loss, and what in bits?
+"""Compare loss and communication across sync settings, training a small GPT on equal tokens.
 
     .venv/bin/python -P benchmarks/convergence/run.py [--json PATH] [--seeds 3] [--jobs 2] [--only TEXT] [--short]
     .venv/bin/python -P benchmarks/convergence/run.py --json PATH --no-runs [--table PATH] [--plot PATH]
 
-codecs     codecs up and down, under both merge rules, beside fp32 both ways
+codecs     uplink and downlink codecs under both merge rules, against fp32 in both directions
 up, down   one codec at a time
-methods    presets and apply rules, beside one process that averages all learners' gradients in every step
-faults     unequal speeds, a learner that dies and returns, rounds of one
-merging    what the pages on merging, presets and dynamic steps show
+methods    presets and apply rules, against one process that averages all learners' gradients at every step
+faults     unequal speeds, a learner that fails and returns, single-participant rounds
+merging    merge rules, presets and dynamic steps
 
-Learners of one process train a byte-level GPT on a clock that is counted in inner steps (`world.py`); the arithmetic is
-the product's own. The figure is the validation loss of the global parameters at the end, in nats per byte, after all
-learners have handed in what they had, and its difference from the reference row, seed by seed, in per cent with its
-standard error. Bits are those of the encoded payloads, headers included.
+All learners train a byte-level GPT in one process on a virtual clock (`world.py`), using the production numerics. The
+metric is the final validation loss of the global parameters in nats per byte, after all learners have drained.
+Differences from the reference row are paired by seed and given in per cent with their standard error. Bits count
+encoded payloads, including headers.
 
-With --json every run is kept as it ends, and what the file has is not run again.
+With --json, each run is saved as it ends and saved runs are skipped.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce, commit
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", type=Path, help="where runs are kept, and what is not run again")
+    parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--seeds", type=int, default=3, help="runs of each row, with equal seeds in all rows")
-    parser.add_argument("--seed", type=int, default=1, help="the first of them")
-    parser.add_argument("--jobs", type=int, default=1, help="processes, of one thread each")
+    parser.add_argument("--seed", type=int, default=1, help="first seed")
+    parser.add_argument("--jobs", type=int, default=1, help="number of single-threaded processes")
     parser.add_argument(
-        "--only", action="append", default=[], help="a group, or a part of rows' names; may be repeated"
+        "--only", action="append", default=[], help="select rows by group or name substring; repeatable"
     )
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a sync setting of every row")
-    parser.add_argument("--learners", type=int, help="how many")
+    parser.add_argument("--learners", type=int, help="number of learners")
     parser.add_argument("--steps", type=int, help="inner steps of an average learner")
-    parser.add_argument("--no-runs", action="store_true", help="only show what the file has")
+    parser.add_argument("--no-runs", action="store_true", help="show saved results without training")
     parser.add_argument("--table", type=Path, help="write the tables into this Markdown file too")
     parser.add_argument("--plot", type=Path, help="draw loss against bits into this SVG file")
-    parser.add_argument("--short", action="store_true", help="a tiny model, few steps: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, few steps")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.seeds = 1

@@ -1,11 +1,10 @@
-"""Learners and an outer of one process, on a clock that is counted in inner steps and never measured.
+"""Simulate learners and an outer in one process, on a virtual clock that counts inner steps.
 
-The learners' step times are spread, each step varies, a message takes half a step. Everything that decides and all the
-arithmetic is the product's own: accounts, codecs, recipes, merges, outer steps, quorum and grace. What is left out is
-what moves bytes and keeps them.
+Step times vary between learners and between steps, and a message takes half a step. Pending deltas, codecs, merge
+records, merges, outer steps, quorum and grace windows use production code. Transport and storage are omitted.
 
-A run ends after a number of inner steps of all learners together, so that runs of one size have equal tokens whatever
-the speeds. Learning rates follow the share of them that is done.
+A run ends after a fixed total of inner steps, so runs of one size train on equal tokens regardless of speed. Learning
+rates follow the completed fraction of that total.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ Vector = npt.NDArray[np.float32]
 
 JITTER: Final = 0.10
 LATENCY: Final = 0.5
-"""Of a message one way, in inner steps of an average learner."""
+"""One-way message latency, in inner steps of an average learner."""
 LEASE: Final = 8.0
 """How long rounds still count a learner that is dead, in the same unit."""
 SHARDS_EACH: Final = 32
@@ -49,7 +48,7 @@ SHARDS_EACH: Final = 32
 
 @dataclass(frozen=True)
 class Outage:
-    """One learner is killed, and comes back without a checkpoint; times as shares of the run's."""
+    """One learner is killed and returns without a checkpoint. Times are fractions of the run."""
 
     dies_at: float
     returns_at: float
@@ -58,7 +57,7 @@ class Outage:
 
 @dataclass
 class Open:
-    """A contribution under way, and what its payload decodes to."""
+    """A contribution in flight and its decoded payload."""
 
     contribution: Contribution
     decoded: Vector
@@ -66,7 +65,7 @@ class Open:
 
 @dataclass
 class Learner:
-    """One learner: its clock, and its books of every fragment."""
+    """A learner's clock and per-fragment sync state."""
 
     member: int
     """Its row of the fleet."""
@@ -87,7 +86,7 @@ class Learner:
     cues: set[int] = field(default_factory=set)
     num_drawn: int = 0
     life: int = 0
-    """Steps of an earlier one never end."""
+    """Incarnation number. Steps of earlier incarnations are discarded."""
     is_up: bool = True
     is_live: bool = True
     """As the broker sees it: until its lease ends."""
@@ -195,7 +194,7 @@ class World:
         return min(1.0, self.num_done / self.num_steps_all)
 
     def run(self) -> float:
-        """The loss at the end: that of the global parameters, after all learners have handed in what they have."""
+        """Train, drain all learners and return the final loss of the global parameters."""
         now = 0.0
         while self.events:
             now, _, what, details = heapq.heappop(self.events)
@@ -285,7 +284,7 @@ class World:
     # -------------------------------------------------------------------------------------------------------- a death
 
     def on_death(self, now: float, learner: Learner) -> None:
-        """Its work is lost but for what it has sent, and is done again by the others."""
+        """Kill a learner. Its unsent work is lost and redone by the others."""
         self.fleet.forget(learner.member)
         sent = [learner.opened[one].contribution.steps if one in learner.opened else 0 for one in self.fragments]
         self.num_done -= sum(had - out for had, out in zip(learner.steps, sent, strict=True)) / len(self.fragments)
@@ -302,7 +301,7 @@ class World:
                 self.consider(now, fragment)
 
     def on_return(self, now: float, learner: Learner) -> None:
-        """From the head, with a new inner optimizer."""
+        """Restart a learner from the head version with a new inner optimizer."""
         pending = [one for one in self.fragments if learner.name in self.rounds[one].pending]
         assert not pending, "an outage lasts longer than any round"
         fresh = self.make_learner(learner.member, learner.step_time)
@@ -328,7 +327,7 @@ class World:
         self.consider(now, fragment)
 
     def consider(self, now: float, fragment: int) -> None:
-        """Merges what is pending, if nobody is left to wait for, or later, if there is a quorum."""
+        """Merge now if all expected contributions have arrived, or schedule a merge if there is a quorum."""
         one = self.rounds[fragment]
         live = live_learners([self.info_of(learner) for learner in self.learners])
         if has_everyone(one.pending, live):
@@ -378,7 +377,7 @@ class World:
         )
 
     def drain(self, now: float) -> None:
-        """What every learner still has, as one last full round of each fragment, which no mean counts."""
+        """Merge all remaining work in one final round per fragment, excluded from the statistics."""
         num_rounds = len(self.participants)
         for fragment in self.fragments:
             for learner in self.learners:

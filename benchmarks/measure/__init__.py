@@ -1,1 +1,1 @@
-"""What every program here does alike: it says where its figures come from, and compares what runs side by side."""
+"""Shared benchmark helpers for host information, baselines and paired timing."""

@@ -1,4 +1,4 @@
-"""The least that moving bytes secretly costs: two sockets of libzmq in two processes, with CURVE and nothing else."""
+"""Baseline for encrypted transfers: two bare libzmq CURVE sockets in two processes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _open(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[byte
 
 
 def receive(secret: str) -> None:
-    """The other process: says so when it has a payload, until whoever started it has ended."""
+    """Run the receiver, acknowledging each payload until the parent exits."""
     threading.Thread(target=_end_with_parent, daemon=True).start()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     socket = _open(context, zmq.ROUTER)

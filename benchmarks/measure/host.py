@@ -1,4 +1,4 @@
-"""Where figures come from: the machine, the commit and the command, printed above every table."""
+"""Print the machine, commit and command line above benchmark results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LIBRARIES: Final = ("numpy", "torch", "zstandard", "pyzmq")
 
 
 def announce() -> None:
-    """Prints three lines: the machine, what the program is made of, and how it was called."""
+    """Print the machine, software versions and command line."""
     print(f"{platform.platform()}, {_processor()}, {os.cpu_count()} cores")
     versions = ", ".join(f"{name} {version}" for name in LIBRARIES if (version := _version(name)))
     print(f"commit {commit()}, Python {platform.python_version()}, {versions}")

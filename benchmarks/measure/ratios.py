@@ -1,7 +1,7 @@
-"""Ratios of two things that are done in turns, by the processor time of the calling thread.
+"""Compare the speed of two interleaved operations by the calling thread's CPU time.
 
-A machine that others use is slower for minutes at a time; neighbours in time suffer alike, so each pair gives a ratio
-and the median of them is the figure.
+A shared machine can be slow for minutes at a time. Back-to-back runs are affected equally, so the result is the median
+of the per-pair ratios.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Ratio:
-    """How fast something is, as a share of the speed of what it is compared with."""
+    """Speed relative to a baseline."""
 
     median: float
     least: float

@@ -1,7 +1,6 @@
-"""What synchronising the whole model once adds to the training thread: isles against torchft, in turns.
+"""Compare the training-thread time of one full model synchronisation in isles and torchft.
 
-Each way of torchft is compared with isles in as many fragments: what a message or a collective costs whatever its size
-counts as often on both sides.
+Runs alternate. Both systems use the same number of fragments, so fixed costs per message or collective count equally.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from benchmarks.peers.processes import Row, UnavailableError
 from benchmarks.peers.systems import System, intervals, isles, plan_of, run, syncs_of_isles, torchft
 
 COST_RATIO_MAX: Final = 0.1
-"""Share of torchft's cost of a synchronisation that one of isles may have."""
+"""Maximum synchronisation cost of isles, as a fraction of torchft's."""
 FRAGMENTS: Final = {"whole": 1, "streaming": NUM_LAYERS}
-"""Way of torchft -> fragments in which it moves the model."""
+"""torchft mode -> number of fragments."""
 PACE_SECONDS: Final = {"1.06 M": 0.05, "9.46 M": 0.4}
 """Inner steps that leave two slow cores time for broker, outer and both learners."""
 MILLI: Final = 1e3
@@ -28,7 +27,7 @@ MILLI: Final = 1e3
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Of one synchronisation of the whole model by one learner, in seconds."""
+    """One learner's cost for one full model synchronisation, in seconds."""
 
     wall: float
     """Time that the training thread spent in it."""
@@ -39,7 +38,7 @@ class Cost:
 
 
 def compare_costs(arguments: argparse.Namespace, scratch: Path) -> bool:
-    """Prints the table; whether the bar is reached against whatever could be measured."""
+    """Print the table and return whether the target is met against every available peer."""
     print("\nWhat one synchronisation of the whole model adds to the training thread")
     print(
         f"2 learners, H = {arguments.interval}, medians of {arguments.syncs} synchronisations a run and of "
@@ -62,7 +61,7 @@ def compare_costs(arguments: argparse.Namespace, scratch: Path) -> bool:
 def _measure_in_turns(
     systems: Sequence[System], size: str, arguments: argparse.Namespace, scratch: Path
 ) -> tuple[dict[str, list[Cost]], dict[str, str]]:
-    """Name -> a cost for each repeat; name -> why there is none."""
+    """Return the costs per repeat and the reasons for missing measurements, both by system name."""
     costs: dict[str, list[Cost]] = {system.name: [] for system in systems}
     reasons: dict[str, str] = {}
     for number in range(arguments.repeats):
@@ -90,9 +89,9 @@ def _measure(system: System, size: str, arguments: argparse.Namespace, folder: P
 
 
 def cost_of_peer(records: Sequence[list[Row]], plan: Plan, skipped: int) -> Cost:
-    """Of learners that wait for each other: the one that came last has only the synchronisation to wait for.
+    """Compute the cost for learners that block on each other.
 
-    So the lesser time of both is taken of each synchronisation, which leaves out what the slower learner costs.
+    Uses the shorter of the two times for each synchronisation, which excludes waiting for the slower learner.
     """
     each = [intervals(rows, plan, skipped) for rows in records]
     wall = [min(sum(row.wall for row in rows) for rows in pair) for pair in zip(*each, strict=True)]
@@ -101,7 +100,7 @@ def cost_of_peer(records: Sequence[list[Row]], plan: Plan, skipped: int) -> Cost
 
 
 def cost_of_isles(system: System, records: Sequence[list[Row]], plan: Plan, skipped: int) -> Cost:
-    """Of learners that never wait: all that `step` took in an interval, by the synchronisations in one."""
+    """Compute the cost for non-blocking learners: time in `step` divided by the number of synchronisations."""
     each = [intervals(rows, plan, skipped) for rows in records]
     syncs = syncs_of_isles(system, records, plan, skipped)
     wall = statistics.median(sum(row.wall for row in rows) for learner in each for rows in learner)
@@ -110,13 +109,13 @@ def cost_of_isles(system: System, records: Sequence[list[Row]], plan: Plan, skip
 
 
 def _others_cpu(each: Sequence[list[list[Row]]]) -> float:
-    """Of one interval, mean of all."""
+    """Return the mean CPU time of background threads per interval."""
     spent = [rows[-1].others_cpu - rows[0].others_cpu for learner in each for rows in learner]
     return statistics.mean(spent)
 
 
 def _print_costs(size: str, pair: tuple[System, System], costs: dict[str, list[Cost]], reasons: dict[str, str]) -> bool:
-    """A line for isles and one for its peer, if that was tried; whether the bar is reached."""
+    """Print the rows for isles and its peer, and return whether the target is met."""
     is_reached = True
     for system in pair:
         head = f"{size if system is pair[0] else '':<12}{system.name:<28}"

@@ -1,4 +1,4 @@
-"""What a learner loses when its peer, or what both meet at, is killed with -9."""
+"""Measure a learner's lost work when its peer or the coordinator is killed with SIGKILL."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from benchmarks.peers.with_isles import BrokerAndOuter
 SIZE: Final = "1.06 M"
 PACE_SECONDS: Final = 0.1
 COMMITS_MIN: Final = 8
-"""So many synchronisations of a part of the model go before the kill."""
+"""Number of fragment synchronisations before the kill."""
 EXIT_SECONDS_MAX: Final = 150.0
 """How long a learner whose call does not return is watched."""
 LOST_STEPS_MAX: Final = 0.5
-"""What a disturbed machine may add to a loss of 0 steps."""
+"""Tolerance for timing noise when no steps should be lost."""
 PEER: Final = "peer"
 MEETING: Final = "meeting"
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """What the kill cost the survivor, and what became of it."""
+    """The survivor's lost work and outcome."""
 
     seconds: float
-    """Time in calls of its system, beyond what those take in as long before the kill."""
+    """Extra time in synchronisation calls, compared with an equal period before the kill."""
     steps: float
     """The same in inner steps."""
     longest: float
@@ -73,7 +73,7 @@ def compare_failures(arguments: argparse.Namespace, scratch: Path) -> bool:
 
 
 def measure(system: System, plan: Plan, killed: str, arguments: argparse.Namespace, folder: Path) -> Loss:
-    """One run: kills in the middle of an interval, watches the survivor, and has it hand in what it has if it can."""
+    """Kill a process mid-interval, observe the survivor and drain it if possible."""
     with learners(system, plan, folder) as (processes, meeting):
         survivor = processes[0]
         survivor.wait_for(lambda rows: _is_ready(rows, plan), EXIT_SECONDS_MAX)
@@ -105,7 +105,7 @@ def _is_ready(rows: list[Row], plan: Plan) -> bool:
 
 
 def _watch(survivor: Process, killed_at: float, until: float) -> None:
-    """Until it has gone on for long enough, or has ended, or has not come back from a call."""
+    """Wait until the survivor has run long enough, exited or hung."""
     while survivor.exit_code is None and time.monotonic() < killed_at + EXIT_SECONDS_MAX:
         if survivor.rows()[-1].at >= until:
             return
@@ -128,7 +128,7 @@ def loss_of(rows: list[Row], plan: Plan, killed_at: float, outcome: str) -> Loss
 
 
 def loss_of_ended(rows: list[Row], plan: Plan, killed_at: float, code: int | None) -> Loss:
-    """Of a survivor that has just ended, or never came back: its last call, and what it had not synchronised yet."""
+    """Compute the loss of a survivor that exited or hung: its last call and its unsynchronised work."""
     now, last = time.monotonic(), rows[-1]
     seconds = now - last.at
     what = "is still in its call" if code is None else f"ends with code {code}"
@@ -137,7 +137,7 @@ def loss_of_ended(rows: list[Row], plan: Plan, killed_at: float, code: int | Non
 
 
 def _discarded(before: list[Row], after: list[Row], plan: Plan) -> float:
-    """isles says it itself; of torchft, the intervals whose end brought no commit."""
+    """Count discarded steps. isles reports them; for torchft they are the intervals without a commit."""
     if "discarded" in after[-1].extra:
         return float(after[-1].extra["discarded"] - before[-1].extra["discarded"])
     ends = sum(row.step % plan.interval == 0 for row in after)

@@ -1,4 +1,4 @@
-"""What a process of a comparison hears from the program that started it."""
+"""Commands from the benchmark driver to its child processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ READ_BYTES: Final = 64
 
 
 class Orders:
-    """What the parent says; this process and its children end with the parent."""
+    """Receives the parent's commands. This process and its children exit with the parent."""
 
     def __init__(self) -> None:
         self.go = threading.Event()

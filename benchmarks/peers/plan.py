@@ -1,4 +1,4 @@
-"""Which MLP is trained, and what one learner is to do with it."""
+"""MLP sizes and the training plan of one learner."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ WIDTHS: Final = {"1.06 M": 512, "9.46 M": 1536}
 
 
 def num_parameters(width: int) -> int:
-    """Of the MLP with layers this wide."""
+    """Return the MLP's parameter count for a layer width."""
     return NUM_LAYERS * (width + 1) * width + (width + 1) * NUM_CLASSES
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What one learner is to do; travels as JSON on its command line."""
+    """One learner's configuration, passed as JSON on its command line."""
 
     name: str
     index: int
-    """0, 1, ..: decides the data, and who offers what the others dial."""
+    """Zero-based index that determines the data and which learner accepts connections."""
     width: int
     record: str
     """File that gets a line for each inner step."""
     address: str = ""
-    """Where the others are found."""
+    """Rendezvous address."""
     seed: int = 1
     interval: int = 20
     """Inner steps between two synchronisations of the whole model: H."""
@@ -39,7 +39,7 @@ class Plan:
     """Shortest time of an inner step: the rest is slept, as if an accelerator were at work."""
     counts_bytes: bool = False
     options: dict[str, str] = field(default_factory=dict)
-    """What only one system knows."""
+    """System-specific options."""
 
     def text(self) -> str:
         return json.dumps(asdict(self))

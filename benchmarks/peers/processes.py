@@ -1,4 +1,4 @@
-"""The processes of a comparison: started by role, told to stop, killed, and never left behind."""
+"""Start, stop and clean up the processes of a comparison."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class Process:
         self._process.wait()
 
     def tell(self, word: str) -> None:
-        """Gives the order "go" or "stop"."""
+        """Send the command "go" or "stop"."""
         with contextlib.suppress(BrokenPipeError):
             assert self._process.stdin is not None
             self._process.stdin.write(f"{word}\n".encode())
@@ -121,7 +121,7 @@ class Process:
         return [_row(json.loads(line)) for line in lines if line.endswith("\n")]
 
     def wait_for(self, is_reached: Callable[[list[Row]], bool], timeout_seconds: float) -> list[Row]:
-        """The record once it is so. Raises UnavailableError if the process ends before, or not in time."""
+        """Return the record once `is_reached` holds. Raises UnavailableError on early exit or timeout."""
         deadline = time.monotonic() + timeout_seconds
         while not is_reached(rows := self.rows()):
             if self.exit_code is not None:
@@ -169,13 +169,13 @@ class Group:
         return str(self.folder / f"{name}.jsonl")
 
     def read_address(self, process: Process, timeout_seconds: float = START_SECONDS_MAX) -> str:
-        """What a process that others dial has written down with `write_address`."""
+        """Read the address that a process published with `write_address`."""
         rows = process.wait_for(bool, timeout_seconds)
         return str(rows[0].extra["address"])
 
 
 def write_address(plan: Plan, address: str) -> None:
-    """For processes that others dial: says where, in the record."""
+    """Publish this process's listening address in its record."""
     line = json.dumps({"step": 0, "address": address})
     Path(plan.record).write_text(f"{line}\n", encoding="utf-8")
 

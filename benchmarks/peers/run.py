@@ -1,18 +1,16 @@
-"""isles beside its peers, on one machine: what a synchronisation costs, how many bytes it takes, what a kill -9 costs.
+"""Compare isles with other systems on one machine: synchronisation time, traffic and the cost of failures.
 
     .venv/bin/python -P benchmarks/peers/run.py [--only cost|traffic|failures] [--codecs UP/DOWN ...] [--short]
 
-cost       What one synchronisation of the whole model adds to the training thread, against torchft's DiLoCo wrapper
-           with the whole model as one fragment, and with four fragments that are reduced while training goes on; isles
-           has as many.
-traffic    Bytes that a learner's processes send and receive for it, as the kernel counts them for each TCP connection,
-           against torchft (fp32), hivemind (8 bit) and Flower (fp32).
-failures   What the survivor of two learners loses when the other is killed with -9, and when what both meet at is.
+cost       Training-thread time per full model synchronisation, against torchft's DiLoCo wrapper with one fragment and
+           with four fragments reduced during training. isles uses the same number of fragments.
+traffic    Bytes sent and received per learner and synchronisation, from the kernel's TCP counters, against torchft
+           (fp32), hivemind (8 bit) and Flower (fp32).
+failures   Work that a learner loses when the other learner or the coordinator is killed with SIGKILL.
 
-Two learners train one MLP with 1.06 M and 9.46 M parameters, each at a pace that leaves the machine time. The peers are
-optional: `pip install -e '.[train,bench]'`. One that is not installed, or does not run here, has a line that says why.
-Ends with 0 if every bar is reached that could be tried, else 1; --short measures nothing of peers, and only shows that
-the rest works.
+Two learners train an MLP with 1.06 M or 9.46 M parameters, paced to leave spare CPU time. The peers are optional:
+`pip install -e '.[train,bench]'`. A peer that is missing or cannot run is listed with the reason. Exits with 0 if every
+measurable target is met, otherwise 1. --short is a smoke test that skips the peers.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 
@@ -39,18 +37,18 @@ if TYPE_CHECKING:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=("cost", "traffic", "failures"), help="one of the three comparisons")
-    parser.add_argument("--short", action="store_true", help="isles alone, few steps: only shows that this works")
-    parser.add_argument("--seed", type=int, default=1, help="of the initial parameters and the data")
+    parser.add_argument("--only", choices=("cost", "traffic", "failures"), help="run only one of the three comparisons")
+    parser.add_argument("--short", action="store_true", help="smoke test: isles alone, few steps")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the data")
     parser.add_argument("--sizes", nargs="+", choices=("1.06 M", "9.46 M"), default=["1.06 M", "9.46 M"])
     parser.add_argument(
-        "--codecs", nargs="+", default=[""], metavar="UP/DOWN", help="of isles; the last has to reach the bar of bytes"
+        "--codecs", nargs="+", default=[""], metavar="UP/DOWN", help="isles codecs; the traffic target is for the last"
     )
     parser.add_argument("--interval", type=int, default=20, help="H: inner steps between two synchronisations")
     parser.add_argument("--warmup", type=int, default=3, help="synchronisations before the measured ones")
     parser.add_argument("--syncs", type=int, default=8, help="measured synchronisations of a run")
     parser.add_argument("--repeats", type=int, default=3, help="cost: runs of each system")
-    parser.add_argument("--pace", type=float, default=0.0, help="least seconds of an inner step; 0 = by the size")
+    parser.add_argument("--pace", type=float, default=0.0, help="minimum seconds per inner step; 0 = by model size")
     parser.add_argument("--watch", type=float, default=20.0, help="failures: seconds that the survivor is watched")
     parser.add_argument("--down", type=float, default=5.0, help="failures: seconds until broker and outer come back")
     parser.add_argument("--keep", action="store_true", help="leave records and logs in the scratch folder")
@@ -64,7 +62,7 @@ def parse() -> argparse.Namespace:
 
 
 def _role(name: str) -> Callable[[Plan, Orders], None]:
-    """What a process of this role does; only what it needs is imported."""
+    """Return a role's entry point, importing only the modules it needs."""
     if name == "isles":
         from benchmarks.peers import with_isles
 
@@ -83,7 +81,7 @@ def _role(name: str) -> Callable[[Plan, Orders], None]:
 
 
 def play(role: str, plan_text: str) -> None:
-    """One process of a comparison, to its end. A peer's threads do not always end, so the process is ended for them."""
+    """Run one role, then force the process to exit because a peer's threads may never stop."""
     from benchmarks.peers.orders import Orders
     from benchmarks.peers.plan import Plan
 

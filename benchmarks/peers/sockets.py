@@ -1,7 +1,7 @@
-"""Bytes on the sockets of a process and its children, as the kernel counts them for each TCP connection.
+"""Count a process tree's network traffic with the kernel's per-connection TCP counters (Linux only).
 
-The counters are those of `ss -ti`: payload bytes of TCP, without headers, acknowledgements and repetitions. What a
-learner's processes say to one another does not count, even if they say it over TCP. Only Linux has this.
+These are the counters of `ss -ti`: TCP payload bytes without headers, acknowledgements or retransmissions. Traffic
+between a learner's own processes is excluded.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ BYTES_SENT_AT: Final = 200
 """Offsets in `struct tcp_info`; bytes that were sent again follow those that were sent. Linux 4.19 and newer."""
 INODE_AT: Final = 68
 HEAD_BYTES: Final = 72
-"""Of `struct inet_diag_msg`, whose last field is the inode."""
+"""Size of `struct inet_diag_msg`, whose last field is the inode."""
 
 
 class SocketBytes:
-    """Counts the TCP payload of a process tree; to be looked at often, since what is closed is no longer counted."""
+    """Counts a process tree's TCP payload. Sample often, because closed connections lose their counters."""
 
     def __init__(self, root: int = 0) -> None:
         """`root` is the process at the top of the tree; 0 = this one. Raises OSError where the kernel tells nothing."""

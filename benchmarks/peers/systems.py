@@ -1,4 +1,4 @@
-"""The systems that are compared, and one run of any of them: two learners of the same MLP on this machine."""
+"""Define the compared systems and run each with two local learners on the same MLP."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ RUN_SECONDS_MAX: Final = 1800.0
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """One system in one way to use it."""
+    """One configuration of a system."""
 
     name: str
     role: str
-    """Of its learners."""
+    """Role of its learner processes."""
     distribution: str = ""
-    """What has to be installed; nothing for isles."""
+    """Required Python distribution. Empty for isles."""
     meeting_role: str = ""
-    """Of the process that its learners are told of; isles brings a broker and an outer itself."""
+    """Role of its coordinator process. isles starts its own broker and outer instead."""
     options: Mapping[str, str] = field(default_factory=dict)
     complaint: str = ""
-    """What its learners print when a synchronisation was not complete, though it did not fail."""
+    """Text that its learners print after an incomplete synchronisation that did not fail."""
 
 
 def isles(codec: str = "", num_fragments: int = 0) -> System:
-    """isles with this codec, UP/DOWN, and so many fragments; nothing = the project's."""
+    """Describe isles with a codec (UP/DOWN) and fragment count. Empty values select the defaults."""
     options = {"codec": codec}
     if not num_fragments:
         return System(f"isles, {codec_text(options)}", "isles", options=options)
@@ -56,7 +56,7 @@ FLOWER: Final = System("Flower, FedAvg", "flower", "flwr", "flower-server")
 
 @contextmanager
 def learners(system: System, plan: Plan, folder: Path) -> Iterator[tuple[list[Process], Process | BrokerAndOuter]]:
-    """Two learners under way, and what they meet at; ends them all. Raises UnavailableError if that cannot be had."""
+    """Run two learners and their coordinator within the context. Raises UnavailableError if they cannot start."""
     plan = replace(plan, options={**plan.options, **system.options})
     with Group(folder) as group:
         if system.meeting_role:
@@ -85,7 +85,7 @@ def _start(group: Group, system: System, plan: Plan) -> list[Process]:
 
 
 def run(system: System, plan: Plan, folder: Path) -> list[list[Row]]:
-    """Both learners to the end of the plan; their records."""
+    """Run both learners to the end of the plan and return their records."""
     with learners(system, plan, folder) as (processes, _):
         for process in processes:
             process.wait(RUN_SECONDS_MAX)
@@ -98,7 +98,7 @@ def run(system: System, plan: Plan, folder: Path) -> list[list[Row]]:
 
 
 def _check(rows: list[Row], plan: Plan) -> None:
-    """A synchronisation that did not take place costs nothing. Raises UnavailableError if there were any such."""
+    """Raise UnavailableError if a synchronisation was skipped, which would understate the cost."""
     wanted = (plan.num_steps - 1) // plan.interval - 1
     found = window(rows, plan, 0)[-1].extra["commits"]
     if found < wanted:
@@ -134,7 +134,7 @@ def syncs_of_isles(system: System, records: Sequence[list[Row]], plan: Plan, ski
 
 
 def plan_of(arguments: argparse.Namespace, size: str, pace_seconds: float, **more: Any) -> Plan:
-    """The plan of both learners, less what tells one from the other."""
+    """Build the part of the plan that both learners share."""
     steps = (arguments.warmup + arguments.syncs) * arguments.interval + 1
     given = {"num_steps": steps, "pace_seconds": arguments.pace or pace_seconds, **more}
     return Plan("", 0, WIDTHS[size], "", seed=arguments.seed, interval=arguments.interval, **given)

@@ -1,4 +1,4 @@
-"""Bytes that one learner sends and receives for each synchronisation of the whole model, read off its sockets."""
+"""Measure one learner's socket traffic per full model synchronisation."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from benchmarks.peers.processes import UnavailableError
 from benchmarks.peers.systems import FLOWER, HIVEMIND, System, isles, plan_of, run, syncs_of_isles, torchft, window
 
 SHARES_MAX: Final = {"torchft": 1 / 8, "hivemind": 1 / 2.5, "flwr": 1 / 16}
-"""Share of each peer's bytes that isles may have."""
+"""Maximum traffic of isles, as a fraction of each peer's."""
 PACE_SECONDS: Final = {"1.06 M": 0.1, "9.46 M": 0.4}
 
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Of one learner and one synchronisation of the whole model, in bytes of TCP payload."""
+    """TCP payload bytes per learner and full model synchronisation."""
 
     sent: float
     received: float
@@ -30,7 +30,7 @@ class Traffic:
 
 
 def compare_traffic(arguments: argparse.Namespace, scratch: Path) -> bool:
-    """Prints the table; whether the bars are reached by the last of our codecs against whatever could be measured."""
+    """Print the table and return whether the last codec meets the targets against every available peer."""
     print("\nBytes of one learner for one synchronisation of the whole model")
     print(f"2 learners, H = {arguments.interval}, mean of {arguments.syncs} synchronisations of both, TCP payload")
     print(f"{'parameters':<12}{'':<28}{'sent':>13}{'received':>13}{'both':>13}{'bits each':>11}   shares of peers")

@@ -1,4 +1,4 @@
-"""What each learner of each system does here: inner steps of one MLP at a pace, and a line of record for each."""
+"""Paced MLP training loop shared by all systems. It records one line per inner step."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Added:
         self.wall = self.cpu = self._begun = self._begun_cpu = 0.0
 
     def begin(self, *_: object) -> None:
-        """Counts from now, in seconds of the wall clock and of this thread's processor time.
+        """Start measuring wall-clock and thread CPU time.
 
-        The latter is asked first, and last in `end`: that is a system call, at whose end others take their turn.
+        CPU time is read first here and last in `end`, because that system call may yield to other threads.
         """
         self._begun_cpu = time.thread_time()
         self._begun = time.perf_counter()

@@ -1,7 +1,6 @@
-"""Flower: a server with FedAvg, and clients that train the MLP between two of its rounds, in fp32.
+"""Flower baseline: a FedAvg server and clients that train the MLP between rounds, in fp32.
 
-Server and clients are the library's own, started as functions: `start_server` and `start_client`, which speak to each
-other without the further processes of a Flower deployment.
+Uses the library's `start_server` and `start_client` directly, without the other processes of a Flower deployment.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from benchmarks.peers.processes import write_address
 from benchmarks.peers.training import Loop
 
 ROUNDS_MAX: Final = 10_000
-"""More than any comparison lets it make."""
+"""Round limit that no comparison reaches."""
 
 
 def serve(plan: Plan, _: Orders) -> None:

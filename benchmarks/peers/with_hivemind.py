@@ -15,7 +15,7 @@ AVERAGING_SECONDS_MAX: Final = 60.0
 
 
 def introduce(plan: Plan, orders: Orders) -> None:
-    """The member of the hash table that learners are told of; it takes no part in the averaging."""
+    """Run the DHT bootstrap node, which takes no part in averaging."""
     table = _join([])
     write_address(plan, ",".join(str(address) for address in table.get_visible_maddrs()))
     orders.stop.wait()
@@ -23,7 +23,7 @@ def introduce(plan: Plan, orders: Orders) -> None:
 
 
 def _join(known: list[str]) -> Any:
-    """A member of the hash table that keeps to loopback: without what finds a way through a router."""
+    """Start a DHT node on loopback, without NAT traversal."""
     import hivemind
 
     return hivemind.DHT(

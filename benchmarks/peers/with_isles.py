@@ -1,4 +1,4 @@
-"""isles as a peer among its peers: a learner around the MLP, and the broker and the outer that it needs."""
+"""The isles side of the comparison: an MLP learner, a broker and an outer."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def learn(plan: Plan, orders: Orders) -> None:
 
 
 def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
-    """By `codec` = UP/DOWN and `fragments`; nothing leaves what the project has."""
+    """Build sync settings from the options `codec` (UP/DOWN) and `fragments`, with defaults for the rest."""
     from isles.proto.run_record import SyncSettings
 
     up, _, down = options.get("codec", "").partition("/")
@@ -88,7 +88,7 @@ def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
 
 
 def codec_text(options: Mapping[str, str]) -> str:
-    """What a learner with these options has, as UP/DOWN."""
+    """Return the effective codecs as UP/DOWN."""
     sync = sync_settings(options)
     return f"{sync.codec_up}/{sync.codec_down}"
 
@@ -122,7 +122,7 @@ class BrokerAndOuter:
         self._children = [self._start("broker", broker), self._start("outer", ["--broker", str(self.address)])]
 
     def kill(self) -> None:
-        """Both, with -9."""
+        """Kill both with SIGKILL."""
         for child in self._children:
             child.kill()
         for child in self._children:

@@ -1,8 +1,8 @@
-"""Does bulk starve control? One region whose link is full of payloads in both directions, with and without a relay.
+"""Measure control latency on a regional link saturated in both directions, with and without a relay.
 
-Measured behind the link: a worker's heartbeat (PROGRESS to ALIVE), an outer's lease (LEASE to LEASED), and how much
-later than beside the broker a hint arrives, as a cue does. First while nothing else is sent, then while four workers
-always have payloads to send and to fetch; and how much of that time the link was sending.
+The probes are a worker's heartbeat (PROGRESS to ALIVE), an outer's lease (LEASE to LEASED) and the extra delay of a
+notification, such as a sync request, relative to the broker's site. They run first on an idle link and then while four
+workers continuously upload and download. Link utilisation is also reported.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ MOVERS: Final = 4
 REGION: Final = "us"
 SITE: Final = 1
 BUFFER_BYTES: Final = 512 << 10
-"""What is called one socket buffer in the bar."""
+"""Socket buffer size assumed by the latency target."""
 SPARE_SECONDS: Final = 0.1
-"""For processes of a machine with two cores to have their turn."""
+"""Allowance for scheduling delays on a two-core machine."""
 LEASE_SHARE_MAX: Final = 0.5
 KINDS: Final = ("heartbeat", "lease", "hint")
 
@@ -43,7 +43,7 @@ class Latency:
     greatest: float
     num: int
     bar: float
-    """For `p99`."""
+    """Target for `p99`."""
 
     @property
     def is_reached(self) -> bool:
@@ -52,7 +52,7 @@ class Latency:
 
 @dataclass(frozen=True)
 class Load:
-    """What one way of joining the regions made of a full link."""
+    """Results for one route on a saturated link."""
 
     way: str
     latencies: dict[str, Latency]
@@ -69,7 +69,7 @@ class Load:
 
 
 def measure(sites: Sites, scratch: Path, shape: Shape, arguments: argparse.Namespace, connections: int) -> Load:
-    """`connections` of the relay to the home broker; 0 = no relay, so everybody dials home."""
+    """Measure one route. `connections` counts the relay's upstream connections; 0 means no relay."""
     names = [f"{REGION}-{number}" for number in range(MOVERS)]
     made = world(
         sites,
@@ -105,7 +105,7 @@ def _measure(here: World, names: list[str], shape: Shape, arguments: argparse.Na
     idle = _take(reporter, prober)
     for mover in movers:
         mover.tell("move")
-    # A relay has something to hand over by then, and TCP has found its pace.
+    # Wait for the relay's outbox to fill and for TCP to reach a steady rate.
     time.sleep(arguments.ramp_seconds)
     _take(reporter, prober)
     here.sites.shape_each()
@@ -126,7 +126,7 @@ def _measure(here: World, names: list[str], shape: Shape, arguments: argparse.Na
 
 
 def _take(reporter: Any, prober: Any) -> dict[str, list[float]]:
-    """What was measured since the last call."""
+    """Return the samples since the last call."""
     for speaker in (reporter, prober):
         speaker.tell("take")
     said, found = reporter.answer()["hints"], prober.answer()

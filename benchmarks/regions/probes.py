@@ -1,12 +1,11 @@
-"""The processes of the second experiment: who starts the run, who moves payloads without end, who measures control.
+"""Processes of the control latency experiment.
 
-founder     a worker at home: writes version 0 of many fragments
-reporter    an evaluator at home: reports a figure now and then, so that the broker publishes a hint; when it hears it
-mover       a worker of the region: offers payloads and fetches others, always more than the link can carry
-prober      a worker of the region, and an outer behind the same link: how long heartbeats and leases take, and when
-            hints arrive
+founder     a worker at the home site that writes version 0 of many fragments
+reporter    an evaluator at the home site that reports metrics periodically and timestamps the resulting notifications
+mover       a regional worker that saturates the link with uploads and downloads
+prober      a regional worker and outer that time heartbeats, leases and notifications
 
-All are told what to do by lines of standard input; times are of the one monotonic clock of the machine.
+Commands arrive as lines on standard input. All times use the machine's monotonic clock.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ def connect(arguments: argparse.Namespace, role: Role, name: str, relay: str) ->
 
 
 def ask(connection: Connection, message: Message, kind: type[Message], payload: bytes | None = None) -> Any:
-    """The answer to a question. Ends the process with a sentence if it is of another kind, or does not come."""
+    """Send a request and return its reply. Exits with an error on timeout or an unexpected reply type."""
     connection.ask(message, payload)
     deadline = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < deadline:
@@ -86,7 +85,7 @@ def blob_of(payload: bytes) -> BlobRef:
 
 
 def found(arguments: argparse.Namespace) -> None:
-    """Writes the run: random bytes as the parameters of each fragment, since nobody computes with them."""
+    """Initialise the run with random bytes as parameters, which are never used in computation."""
     connection = connect(arguments, "worker", "founder", "")
     manifest = make_manifest(arguments.values, arguments.fragments)
     generator = np.random.default_rng(arguments.seed)
@@ -111,7 +110,7 @@ def found(arguments: argparse.Namespace) -> None:
     print(json.dumps({"is_ready": True}), flush=True)
 
 
-# ----------------------------------------------------------------------------------------------------- who moves bytes
+# ------------------------------------------------------------------------------------------------------ load generation
 
 
 class Mover:
@@ -130,7 +129,7 @@ class Mover:
         self.num_bytes = {"up": 0, "down": 0}
 
     def prepare(self) -> None:
-        """Learns what there is to fetch; each mover begins elsewhere."""
+        """List the payloads to fetch. Each mover starts at a different one."""
         for fragment in range(self._fragments):
             history = ask(self._connection, AskHistory(fragment=fragment, num_max=1), History)
             assert history.versions[0].parameters is not None
@@ -140,7 +139,7 @@ class Mover:
         ]
 
     def move(self, stop: threading.Event) -> None:
-        """Until told to stop."""
+        """Transfer payloads until `stop` is set."""
         while not stop.is_set():
             while self._open_offers < OPEN_MAX and self._next < self._fragments:
                 self._offer()
@@ -190,11 +189,11 @@ def move(arguments: argparse.Namespace) -> None:
     stop.set()
 
 
-# ------------------------------------------------------------------------------------------------------- who measures
+# --------------------------------------------------------------------------------------------------------------- probes
 
 
 class Series:
-    """What one thread measures, over and over, and what came of it since somebody last asked."""
+    """Samples that a background thread has collected since they were last read."""
 
     def __init__(self, measure: Callable[[], Iterator[Any]]) -> None:
         self._lock = threading.Lock()
@@ -225,7 +224,7 @@ def round_trips(connection: Connection, make: Callable[[], Message], kind: type[
 
 
 def heartbeats(connection: Connection) -> Iterator[tuple[str, float]]:
-    """Round trips of PROGRESS, and on the way when each hint was heard: ("beat", seconds) or (seq, moment)."""
+    """Yield ("beat", seconds) for PROGRESS round trips and (seq, arrival time) for notifications."""
     while True:
         begun, message = time.monotonic(), Progress(steps=1, tokens=1)
         connection.ask(message)
@@ -257,7 +256,7 @@ def probe(arguments: argparse.Namespace) -> None:
 
 
 def reports(connection: Connection) -> Iterator[tuple[str, float]]:
-    """Has hints published, and says when each was heard beside the broker."""
+    """Trigger notifications and yield their arrival times at the broker's site."""
     number = 0
     while True:
         number += 1
@@ -270,7 +269,7 @@ def reports(connection: Connection) -> Iterator[tuple[str, float]]:
 
 
 def report(arguments: argparse.Namespace) -> None:
-    """The same for the evaluator at home."""
+    """Run the reporter, answering each input line with its new samples."""
     series = Series(lambda: reports(connect(arguments, "evaluator", "reporter", "")))
     print(json.dumps({"is_ready": True}), flush=True)
     for _ in sys.stdin:

@@ -1,14 +1,13 @@
-"""What do relays save on long links, how long does work take to come back, and does bulk starve control?
+"""Measure relay traffic savings, contribution latency and control latency on slow links.
 
     .venv/bin/python -P benchmarks/regions/run.py [--only training|control] [--seed 1] [--json FILE] [--short]
 
-Two regions of four workers, each region behind a link of 20 Mbit/s and 80 ms; the home broker and the outer are at a
-third site. All are processes of their own with keys, in network namespaces that one program joins: the same links for
-all. `training.py` says what the first table has, for links without limits and for those, without and with relays;
-`control.py` what the second one has.
+Two regions have four workers each, behind links of 20 Mbit/s and 80 ms. The home broker and the outer are at a third
+site. All are separate processes with keys, in network namespaces joined by one link emulator. `training.py` produces
+the first table, for unlimited and slow links, with and without relays. `control.py` produces the second.
 
-Ends with 0 if with relays each payload crosses once (1.02 bytes for each of its bytes) and control keeps its bar, else
-1; --short only shows that everything works. Needs Linux and root: `benchmarks/wan/links.py` says what for.
+Exits with 0 if, with relays, each payload crosses the link once (at most 1.02 bytes per payload byte) and control
+latency meets its target, otherwise 1. --short is a smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce, commit
 from benchmarks.wan.links import Shape, Sites, fault
@@ -30,33 +29,37 @@ ROLES: Final = ("worker", "founder", "reporter", "mover", "prober")
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=("training", "control"), help="one of the two experiments")
-    parser.add_argument("--seed", type=int, default=1, help="of parameters, steps and payloads")
-    parser.add_argument("--json", type=Path, help="file that all figures are written to")
-    parser.add_argument("--megabits", type=float, default=20.0, help="a second, each way, of the link of a region")
-    parser.add_argument("--milliseconds", type=float, default=80.0, help="of its round trip")
-    parser.add_argument("--percent-lost", type=float, default=0.0, help="of packets, on the way")
-    parser.add_argument("--congestion", default="reno", help="how TCP finds its pace")
-    parser.add_argument("--short", action="store_true", help="little of everything: only shows that this works")
+    parser.add_argument("--only", choices=("training", "control"), help="run only one of the two experiments")
+    parser.add_argument("--seed", type=int, default=1, help="seed for parameters, steps and payloads")
+    parser.add_argument("--json", type=Path, help="write all results to this file")
+    parser.add_argument("--megabits", type=float, default=20.0, help="regional link rate in Mbit/s, per direction")
+    parser.add_argument("--milliseconds", type=float, default=80.0, help="round-trip time of a regional link")
+    parser.add_argument("--percent-lost", type=float, default=0.0, help="packet loss in per cent")
+    parser.add_argument("--congestion", default="reno", help="TCP congestion control algorithm")
+    parser.add_argument("--short", action="store_true", help="smoke test: small sizes, few steps")
     parser.add_argument("--workers-each", type=int, default=4, help="training: workers of each region")
     parser.add_argument("--values", type=int, default=8_000_000, help="training: parameters of the model")
     parser.add_argument("--fragments", type=int, default=2, help="training: fragments")
-    parser.add_argument("--codec", default="int4", help="training: of contributions and updates")
-    parser.add_argument("--interval-steps", type=int, default=24, help="training: H")
+    parser.add_argument("--codec", default="int4", help="training: codec for contributions and updates")
+    parser.add_argument("--interval-steps", type=int, default=24, help="training: sync interval H")
     parser.add_argument("--pace-seconds", type=float, default=0.5, help="training: length of an inner step")
     parser.add_argument("--steps", type=int, default=144, help="training: inner steps that are measured")
-    parser.add_argument("--quiet-seconds", type=float, default=12.0, help="training: without payloads, at its end")
-    parser.add_argument("--connections", type=int, default=1, help="training: of a relay to the home broker")
-    parser.add_argument("--ways", choices=("both", "direct", "relay"), default="both", help="training: which")
-    parser.add_argument("--links", choices=("both", "unlimited", "slow"), default="both", help="training: which")
+    parser.add_argument("--quiet-seconds", type=float, default=12.0, help="training: idle time that ends a run")
+    parser.add_argument("--connections", type=int, default=1, help="training: upstream connections per relay")
+    parser.add_argument("--ways", choices=("both", "direct", "relay"), default="both", help="training: routes")
+    parser.add_argument("--links", choices=("both", "unlimited", "slow"), default="both", help="training: link types")
     parser.add_argument(
-        "--connections-each", type=int, nargs="+", default=[0, 1, 2, 4], help="control: the same; 0 = without a relay"
+        "--connections-each",
+        type=int,
+        nargs="+",
+        default=[0, 1, 2, 4],
+        help="control: upstream connections per relay; 0 = no relay",
     )
-    parser.add_argument("--ramp-seconds", type=float, default=6.0, help="control: of load before it is measured")
-    parser.add_argument("--idle-seconds", type=float, default=15.0, help="control: measured without load")
-    parser.add_argument("--load-seconds", type=float, default=30.0, help="control: measured under load")
+    parser.add_argument("--ramp-seconds", type=float, default=6.0, help="control: warm-up time under load")
+    parser.add_argument("--idle-seconds", type=float, default=15.0, help="control: measurement time without load")
+    parser.add_argument("--load-seconds", type=float, default=30.0, help="control: measurement time under load")
     parser.add_argument("--blobs", type=int, default=64, help="control: payloads to fetch, and fragments to offer for")
-    parser.add_argument("--blob-bytes", type=int, default=2 << 20, help="control: length of each")
+    parser.add_argument("--blob-bytes", type=int, default=2 << 20, help="control: size of each payload")
     parser.add_argument("--keep", type=Path, help="folder in which stores and logs are left")
     parser.add_argument("--role", choices=ROLES, help=argparse.SUPPRESS)
     for name in ("home", "relay", "region", "name", "key", "keys", "log"):
@@ -78,7 +81,7 @@ def link_of(arguments: argparse.Namespace) -> Shape:
 
 
 def act(arguments: argparse.Namespace) -> None:
-    """Is one of the processes of an experiment."""
+    """Run as one child process of an experiment."""
     arguments.region = arguments.region or "local"
     if arguments.role == "worker":
         from benchmarks.regions.worker import serve

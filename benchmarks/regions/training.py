@@ -1,4 +1,4 @@
-"""What crosses the link of each region while four workers train there, and how long their work takes to come back."""
+"""Measure each region's link traffic and the delay from offer to applied version while four workers train."""
 
 from __future__ import annotations
 
@@ -16,18 +16,21 @@ from benchmarks.wan.links import Shape, Sites, Traffic
 
 WORKERS_EACH: Final = 4
 QUIET_BYTES: Final = 64 << 10
-"""Of a link in a second: heartbeats and hints of four workers take a tenth of it, a payload a multiple."""
+"""Bytes per second below which a link is idle.
+
+Four workers' control traffic is a tenth of this; a payload exceeds it.
+"""
 QUIET_SECONDS_MAX: Final = 240.0
 LAST_SECONDS: Final = 20.0
 """Contributions that are offered so late are not counted: their versions may come after the last step."""
 RATIO_MAX: Final = 1.02
 PAYLOAD_BYTES_MIN: Final = 1 << 20
-"""Of payloads for which the bar holds."""
+"""Smallest payload size to which the target applies."""
 
 
 @dataclass(frozen=True)
 class Region:
-    """What one region did."""
+    """Measurements of one region."""
 
     region: str
     num_contributions: int
@@ -39,7 +42,7 @@ class Region:
     """Bytes of all TCP streams over the link."""
     stream_down: int
     packets_up: int
-    """The same with the heads of packets of the emulated link."""
+    """Bytes on the emulated link, including packet headers."""
     packets_down: int
     busy_up: float
     """Share of the time of training for which the link was sending."""
@@ -50,10 +53,10 @@ class Region:
     num_unapplied: int
     """Offers long before the end that were in no version by then."""
     speed_share: float
-    """Of the steps that the pace allows, mean."""
+    """Mean step rate, as a fraction of the rate that the pace allows."""
     late_share: float
     blocked_share: float
-    """Of the time, spent in `Learner.step`."""
+    """Fraction of time spent in `Learner.step`."""
 
     @property
     def ratio_up(self) -> float:
@@ -79,7 +82,7 @@ class Training:
 
     @property
     def is_reached(self) -> bool:
-        """Whether each payload crossed once, as far as it is a relay's and long enough."""
+        """Whether each payload crossed once. Applies only with relays and sufficiently large payloads."""
         is_long = min(self.update_bytes, self.contribution_bytes) >= PAYLOAD_BYTES_MIN
         if self.way == "direct" or not is_long:
             return True
@@ -94,7 +97,7 @@ def names_of(region: str, num: int) -> list[str]:
 
 
 def measure(sites: Sites, scratch: Path, shape: Shape, arguments: argparse.Namespace, *, with_relays: bool) -> Training:
-    """All regions train at once; nobody joins and nothing is under way when the measurement begins and ends."""
+    """Train in all regions at once. No join or transfer is in progress at the start or end of the measurement."""
     workers = {region: names_of(region, arguments.workers_each) for region in REGIONS}
     with world(sites, scratch, with_relays=with_relays, workers=workers, connections=arguments.connections) as here:
         here.shape(Shape())
@@ -149,9 +152,9 @@ def _train(speakers: dict[str, Speaker], num_steps: int) -> dict[str, dict[str, 
 
 
 def _await_quiet(here: World, quiet_seconds: float) -> dict[str, tuple[Traffic, Traffic]]:
-    """Until no payload has crossed for so long, by default more than a round waits for others.
+    """Wait until no payload has crossed for `quiet_seconds`, by default longer than a grace window.
 
-    Returns what passed up and down since the shapes were set, by region.
+    Returns each region's upstream and downstream traffic since the links were configured.
     """
     sums = {region: (Traffic(), Traffic()) for region in REGIONS}
     deadline, quiet_since = time.monotonic() + QUIET_SECONDS_MAX, time.monotonic()
@@ -176,7 +179,7 @@ def _add(total: Traffic, more: Traffic) -> None:
 
 
 class Logs:
-    """What the processes wrote down about a measurement."""
+    """The processes' logs for one measurement."""
 
     def __init__(self, here: World, begun_unix: float, trained_unix: float) -> None:
         self.here = here
@@ -193,7 +196,7 @@ class Logs:
         return [one for one in self.here.events(name, event) if _unix(one) >= self.begun_unix]
 
     def payload_down(self, region: str) -> int:
-        """What the relay fetched; without one, every update."""
+        """Return the bytes that the relay fetched or, without a relay, the size of all updates."""
         if self.here.with_relays:
             return sum(one["bytes"] for one in self.since_begin(f"relay-{region}", "blob.fetched"))
         return sum(self.updates.values())

@@ -1,8 +1,8 @@
-"""A worker of a region: a real `Learner` of long vectors, whose inner steps are trivial and of one length.
+"""Regional worker: a real `Learner` over large vectors, with trivial fixed-length inner steps.
 
-What crosses the links is as of any model of this size; what an inner step computes is one addition, so that eight such
-workers leave the processor to those that are measured. Orders come as lines of standard input, "train STEPS"; answers
-are lines of JSON. What happens to contributions and versions stands in its log.
+Its traffic matches any model of this size, but each step is a single addition, so eight workers leave the CPU to the
+measured processes. It reads "train STEPS" commands from standard input, replies with JSON lines, and logs contributions
+and versions.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner import Learner
 
 TOKENS: Final = 64
-"""Of a step."""
+"""Tokens per step."""
 SCALE: Final = 1e-4
-"""Of what a step changes."""
+"""Scale of the parameter change per step."""
 JOIN_SECONDS: Final = 300.0
 
 
@@ -61,7 +61,7 @@ class Loop:
 
     @torch.no_grad()
     def train(self, num_steps: int) -> dict[str, Any]:
-        """So many steps; how long they took, and how many were longer than the pace before isles had its part."""
+        """Train, then report the duration and how many steps exceeded the pace before calling isles."""
         num_late, begun = 0, time.monotonic()
         blocked = 0.0
         for _ in range(num_steps):
@@ -85,7 +85,7 @@ class Loop:
 
 
 def serve(arguments: argparse.Namespace) -> None:
-    """The whole program of a worker's process: does what it is told until standard input ends."""
+    """Execute commands until standard input closes."""
     torch.set_num_threads(1)
     loop = Loop(arguments)
     loop.learner.start()

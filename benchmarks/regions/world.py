@@ -1,4 +1,4 @@
-"""Home and two regions on one machine: a network namespace each, a home broker and an outer, and perhaps relays."""
+"""Run a home site and two regions in network namespaces, with a broker, an outer and optional relays."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COMPUTING: Final = 8
 
 @dataclass
 class World:
-    """What runs where. Processes are started here and end with it."""
+    """Starts the processes at each site and stops them on close."""
 
     sites: Sites
     scratch: Path
@@ -43,22 +43,22 @@ class World:
         return f"tcp://{address(0)}:{PORT}"
 
     def door(self, region: str) -> str:
-        """Whom the workers of a region dial."""
+        """Return the address that a region's workers connect to."""
         return f"tcp://{address(1 + REGIONS.index(region))}:{PORT}" if self.with_relays else self.home
 
     def key(self, name: str) -> Path:
         return self.keys.path / f"{name}.key"
 
     def shape(self, shape: Shape) -> None:
-        """Makes the links of the regions so."""
+        """Configure the regional links."""
         self.sites.shape_each([Shape(), *([shape] * len(REGIONS))])
 
     def log(self, name: str) -> Path:
-        """What a process says, in JSON."""
+        """Return the path of a process's JSON log."""
         return self.scratch / f"{name}.jsonl"
 
     def events(self, name: str, event: str) -> list[dict[str, Any]]:
-        """All that a process has said of one kind, in order."""
+        """Return a process's log events of one type, in order."""
         path = self.log(name)
         lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
         return [said for line in lines if f'"{event}"' in line and (said := json.loads(line))["event"] == event]
@@ -94,7 +94,7 @@ class World:
         return child
 
     def wait_for(self, path: Path) -> None:
-        """Until a process has written a file. Ends the program with a sentence if that takes too long."""
+        """Wait for a file to appear. Exits with an error on timeout."""
         deadline = time.monotonic() + START_SECONDS
         while not path.exists():
             self.check()
@@ -103,13 +103,13 @@ class World:
             time.sleep(0.05)
 
     def check(self) -> None:
-        """Ends the program with a sentence if one of the processes has ended by itself."""
+        """Exit with an error if any process has ended unexpectedly."""
         for child in self.children:
             if child.poll() not in (None, 0):
                 raise SystemExit(f"{child.args!r:.300} ended with {child.returncode}: {self.errors()}")
 
     def errors(self) -> str:
-        """The last of what processes printed."""
+        """Return the tail of the processes' output."""
         path = self.scratch / "errors"
         return path.read_text(encoding="utf-8", errors="replace")[-2000:] if path.exists() else "nothing was printed"
 
@@ -136,7 +136,7 @@ def _end(child: subprocess.Popen[Any]) -> None:
 
 
 class Speaker:
-    """A process that takes orders as lines of standard input and answers each with a line of JSON."""
+    """A process that reads commands from standard input and answers each with a JSON line."""
 
     def __init__(self, process: subprocess.Popen[Any]) -> None:
         self._process = process
@@ -148,7 +148,7 @@ class Speaker:
         given.flush()
 
     def answer(self) -> dict[str, Any]:
-        """The answer to the oldest order that has none yet; the first one says that it is ready."""
+        """Read the next reply. The first one signals readiness."""
         said: IO[str] | None = self._process.stdout
         assert said is not None
         line = said.readline()

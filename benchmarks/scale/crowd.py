@@ -1,8 +1,7 @@
-"""Many synthetic learners in one thread: each has the real protocol core, all share one ZeroMQ context.
+"""Many synthetic learners in one thread, with the production client protocol and a shared ZeroMQ context.
 
-What a learner costs the broker is complete: three connections, a session, a heartbeat, every hint. What it costs this
-process is kept small, since the broker is what is measured: the hints of all but the first member are received and
-dropped unread.
+Each puts a full learner's load on the broker: three connections, a session, heartbeats and all notifications. To keep
+this process cheap, all but the first member discard notifications unparsed.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival, Bytes
 
 TICK_SECONDS: Final = 0.25
-"""Between two looks at what each member has to repeat."""
+"""Interval between checks for requests to retry."""
 BEAT_SECONDS: Final = 1.0
 """Between two PROGRESS messages of a member, as the broker asks of learners by default."""
 COPY_BELOW_BYTES: Final = 65_536
@@ -63,7 +62,7 @@ class MemberTransport:
         return arrivals
 
     def wake(self) -> None:
-        """Nobody waits in `poll`."""
+        """Do nothing: `poll` never blocks."""
 
     def close(self) -> None:
         for socket in self.sockets.values():
@@ -86,7 +85,7 @@ class Member:
 
 
 class Crowd:
-    """All members; `turn` is their common life. Waits are bounded by whoever calls it."""
+    """All synthetic learners, driven by `turn`. The caller bounds every wait."""
 
     def __init__(self, address: str, num_members: int) -> None:
         _permit_files(num_members)
@@ -111,7 +110,7 @@ class Crowd:
         return member
 
     def join(self, timeout_seconds: float) -> None:
-        """Brings all members into the run. Ends the process with a sentence if that takes too long."""
+        """Join the run with all members. Exits with an error on timeout."""
         for member in self.members:
             member.connection.start()
         waiting = {member.name for member in self.members}
@@ -120,7 +119,7 @@ class Crowd:
                 waiting.discard(member.name)
 
     def turns(self, timeout_seconds: float, is_done: Callable[[], bool], what: str) -> Iterator[tuple[Member, News]]:
-        """All news until `is_done`. Ends the process with a sentence after `timeout_seconds`."""
+        """Yield events until `is_done`. Exits with an error after `timeout_seconds`."""
         deadline = self.clock.now() + timeout_seconds
         while not is_done():
             if self.clock.now() >= deadline:
@@ -128,7 +127,7 @@ class Crowd:
             yield from self.turn(TICK_SECONDS)
 
     def turn(self, timeout_seconds: float) -> Iterator[tuple[Member, News]]:
-        """What came for anybody, waiting at most so long for the first; heartbeats and repetitions on the way."""
+        """Yield all members' events, waiting up to the timeout for the first, and send heartbeats and retries."""
         woken: dict[str, Member] = {}
         for socket, _ in self._poller.poll(max(0, round(1000 * min(timeout_seconds, TICK_SECONDS)))):
             member, channel = self._owners[socket]
@@ -163,7 +162,7 @@ class Crowd:
             member.connection.ask(Progress(steps=member.steps, tokens=member.tokens, step_seconds=0.1))
 
     def ask(self, member: Member, message: Message, timeout_seconds: float, payload: bytes | None = None) -> Message:
-        """Asks for one member and waits for the answer; other news is dropped."""
+        """Send one member's request and wait for the reply, dropping other events."""
         answers: list[Message] = []
         member.connection.ask(message, payload)
         for _, news in self.turns(timeout_seconds, lambda: bool(answers), f"for an answer to {type(message).__name__}"):
@@ -185,7 +184,7 @@ def hinted_version(news: News) -> tuple[int, int] | None:
 
 
 def expect(reply: object, kind: type) -> None:
-    """Ends the process with the broker's own sentence if the reply is of another kind."""
+    """Exit with the broker's error message if the reply has an unexpected type."""
     if not isinstance(reply, kind):
         raise SystemExit(f"the broker answered {getattr(reply, 'text', None) or reply!r:.300}, not {kind.__name__}")
 

@@ -1,11 +1,11 @@
-"""8, 64, 256 learners on one broker and one outer, each contributing at the same fixed pace.
+"""Measure one broker and one outer with 8, 64 and 256 learners that contribute at a fixed pace.
 
-Member m of N hands in its k-th contribution, to fragment k mod P, at `pace * (k + m / N)`; with a quorum of N and no
-grace window a round takes everybody, and there is one commit each `pace` seconds. What grows with N is the traffic.
+Member m of N submits its k-th contribution, to fragment k mod P, at `pace * (k + m / N)`. With a quorum of N and no
+grace window, every round includes all members and one commit occurs every `pace` seconds. Traffic grows with N.
 
-Commit latency: from ACCEPTED of a round's last contribution to the hint that its version is the head, both as the first
-member receives them. Accept latency: from OFFER to ACCEPTED, as each member sees them. CPU seconds are those of the
-measured rounds alone; the first round of each fragment is not measured.
+Commit latency runs from ACCEPTED of a round's last contribution to the notification of its version, both as the first
+member receives them. Accept latency runs from OFFER to ACCEPTED at each member. CPU time covers only the measured
+rounds, which exclude each fragment's first.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ MEGABYTE: Final = 1e6
 
 @dataclass
 class Figures:
-    """What one crowd cost."""
+    """Measurements for one learner count."""
 
     num_learners: int
     num_contributions: int = 0
     seconds: float = 0.0
     late_seconds: float = 0.0
-    """By how much the worst contribution missed its moment."""
+    """Largest delay of a contribution behind its schedule."""
     accept_seconds: list[float] = field(default_factory=list)
     commit_seconds: list[float] = field(default_factory=list)
     broker: Cost = field(default_factory=Cost)
@@ -97,7 +97,7 @@ class Schedule:
             yield from self._crowd.turn(left)
 
     def _wait_for_base(self, turn: int, due: float) -> Iterator[tuple[Member, News]]:
-        """The version that this contribution is measured from; long there, unless somebody is overloaded."""
+        """Wait for the contribution's base version, which is already available unless a process is overloaded."""
         fragment, base = turn % FRAGMENTS, turn // FRAGMENTS
         seconds = max(1.0, LATE_SECONDS_MAX + due - self._crowd.clock.now())
         yield from self._crowd.turns(seconds, lambda: self._heads[fragment] >= base, f"for version {base}")

@@ -1,8 +1,7 @@
-"""A large model through one whole cycle: every fragment gets a version, and a real learner applies it.
+"""Measure one sync cycle of a large model: every fragment gets a version, which a real learner applies.
 
-Broker and outer are the processes that an operator starts, `roles.py` has the others. With a quorum of K and no grace
-window each version has exactly K contributions. The cycle is measured from the first OFFER to the last version applied
-by the learner.
+The broker and outer are normal processes; `roles.py` defines the others. With a quorum of K and no grace window, each
+version has exactly K contributions. The cycle runs from the first OFFER until the learner applies the last version.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ from isles.ops.launcher.child_process import child_environment
 LEASE_SECONDS: Final = 120.0
 """A synthetic learner whose process is busy must stay live, or the quorum would sink."""
 MEMORY_BYTES_PER_PARAMETER: Final = 14
-"""Of all processes together: the learner's parameters and anchors, and what the outer and the system cache."""
+"""Memory for all processes: the learner's parameters and anchors, and the outer's and system's caches."""
 MEMORY_BYTES_BASE: Final = 1 << 30
 DISK_BYTES_PER_PARAMETER: Final = 32
 """Version 0, eight payloads, a checkpoint, and the outer's scratch file."""
 LOOK_SECONDS: Final = 0.05
-"""Between two looks at whether the learner has joined."""
+"""Interval between checks for whether the learner has joined."""
 
 
 @dataclass
 class Cycle:
-    """What one whole cycle cost."""
+    """Measurements of one cycle."""
 
     contributions: int
     seconds: dict[str, float] = field(default_factory=dict)
@@ -152,7 +151,7 @@ def _wait_for_join(folder: Path, learner: subprocess.Popen[str], arguments: argp
 
 
 def check_room(arguments: argparse.Namespace, scratch: Path) -> None:
-    """Ends the process with a sentence if this machine has too little memory or disk for the model."""
+    """Exit with an error if this machine has too little memory or disk space for the model."""
     memory_needed = MEMORY_BYTES_PER_PARAMETER * arguments.size + MEMORY_BYTES_BASE
     available = os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     with suppress(OSError, StopIteration):
@@ -172,7 +171,7 @@ def check_room(arguments: argparse.Namespace, scratch: Path) -> None:
 
 
 def compare_cycles(arguments: argparse.Namespace, scratch: Path) -> bool:
-    """One cycle for each number of contributions, and the table; whether the bar for memory was kept."""
+    """Run a cycle per contribution count, print the table and return whether the memory target is met."""
     check_room(arguments, scratch)
     num_values = make_manifest(arguments.size, arguments.fragments).num_values
     cycles = []

@@ -1,4 +1,4 @@
-"""The measured processes: a broker and an outer as an operator starts them, and what they cost."""
+"""Start a broker and an outer, and monitor their CPU time and memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final, Self
 from isles.ops.launcher.child_process import ChildProcess, child_environment
 
 SAMPLE_SECONDS: Final = 0.2
-"""Between two looks at /proc; the peak is the kernel's own, only the sum over processes is sampled."""
+"""Sampling interval for /proc. Per-process peaks come from the kernel; only their sum is sampled."""
 STOP_SECONDS: Final = 600.0
 """An outer that stops may have a large state to write down first."""
 START_SECONDS: Final = 60.0
@@ -24,7 +24,7 @@ GIB: Final = 1 << 30
 
 @dataclass
 class Cost:
-    """What one process has cost so far."""
+    """A process's resource usage so far."""
 
     cpu_seconds: float = 0.0
     peak_bytes: int = 0
@@ -34,7 +34,7 @@ class Cost:
 
 @dataclass
 class Watch:
-    """A thread that looks at /proc now and then, so that the figures of a process outlive it."""
+    """A thread that samples /proc, so that a process's usage remains available after it exits."""
 
     costs: dict[str, Cost] = field(default_factory=dict)
     total_peak_bytes: int = 0

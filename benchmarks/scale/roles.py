@@ -1,8 +1,8 @@
-"""The processes of one cycle, each with its own memory: who starts the run, who contributes, who applies.
+"""Roles of the large-model cycle, each run in its own process.
 
-initialise    writes the run's record and version 0, generated fragment by fragment
-contributors  K synthetic learners: delta from a seed, encode, OFFER, upload, until the versions are out
-learner       a real `Learner` that never trains: joins, applies every version, compares its digests at the end
+initialise    writes the run record and version 0, generated fragment by fragment
+contributors  K synthetic learners that generate, encode, offer and upload deltas until the versions are published
+learner       a real `Learner` that never trains, but joins, applies every version and verifies its digests
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from isles.proto.messages import Accepted, AskHistory, Contribution, History, Le
 from isles.proto.run_record import SyncSettings
 
 LOOK_SECONDS: Final = 1.0
-"""Between two looks at whether a version is out."""
+"""Interval between polls for a new version."""
 STEP_SECONDS: Final = 0.02
 """Length of an inner step of the learner that does not train."""
 ANSWER_SECONDS: Final = 30.0
@@ -42,7 +42,7 @@ def initialise(arguments: argparse.Namespace) -> dict[str, float]:
 
 
 class Contributors:
-    """K learners that hand in one contribution to each fragment, the next one being made while one is sent."""
+    """K learners that submit one contribution per fragment, generating the next while one uploads."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
@@ -99,7 +99,7 @@ class Contributors:
         self.payload_bytes += len(payload)
 
     def _wait_for_versions(self, crowd: Crowd) -> int:
-        """Until every fragment has its version, and its checkpoint is durable; the bytes of all updates."""
+        """Wait for every fragment's version and durable checkpoint, and return the total update bytes."""
         deadline = time.monotonic() + self._arguments.timeout_seconds
         asker, updates = crowd.members[0], dict.fromkeys(range(self._arguments.fragments), 0)
         for fragment in updates:

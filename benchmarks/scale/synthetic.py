@@ -1,6 +1,6 @@
-"""The synthetic model and what synthetic learners make of it: everything follows from a seed, fragment by fragment.
+"""Generate a synthetic model and its deltas from a seed.
 
-Nobody here holds more than one fragment at a time, so a model of any size takes the memory of its largest fragment.
+Only one fragment is held at a time, so any model needs only the memory of its largest fragment.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PARAMETER_SCALE: Final = 0.02
 DELTA_SCALE: Final = 1e-3
 """Standard deviations of the first parameters and of a learner's work."""
 ROUNDS_MAX: Final = 1_000_000
-"""Budget of the run: never spent, so nobody drains."""
+"""A budget that is never reached, so no learner drains."""
 ASK_SECONDS: Final = 120.0
 """Longest wait for one answer of the broker, uploads of whole fragments included."""
 TOKENS: Final = 4096
@@ -81,12 +81,12 @@ def first_parameters(seed: int, fragment: int, out: Vector) -> Vector:
 
 
 def delta(seed: int, learner: int, fragment: int, round_number: int, out: Vector) -> Vector:
-    """What a learner hands in for a fragment in a round, in `out` [n]."""
+    """Generate a learner's delta for a fragment and round in `out` [n]."""
     return draw((seed, 1 + learner, fragment, round_number), out, DELTA_SCALE)
 
 
 def contribution(name: ContributionId, base_version: int, values: Vector, codec: str) -> tuple[Contribution, bytes]:
-    """A delta [n] with its books, and its payload."""
+    """Encode a delta [n] and return its metadata and payload."""
     payload = encode(codec, values)
     blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
     books = Contribution(

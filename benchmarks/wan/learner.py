@@ -1,14 +1,13 @@
-"""One learner at its site, by one of four methods: a training loop whose inner steps last equally long by the clock.
+"""A learner with fixed-length inner steps and one of four synchronisation methods.
 
-    alone           no synchronisation at all
-    data-parallel   gradients averaged over all learners in every step, by gloo
-    diloco          every H steps the learners average their deltas, by gloo, and each takes the same outer step
+    alone           no synchronisation
+    data-parallel   Gloo averages the gradients at every step
+    diloco          Gloo averages the deltas every H steps, and each learner takes the same outer step
     isles           a `Learner`
 
-A step computes a real gradient and lets the inner optimizer take its step; a sleep fills this up to the pace. Whatever
-the method does beside that comes on top, and all of it counts. So the figure does not depend on how fast this machine
-computes, as long as it computes a step within the pace. Orders come as lines of standard input, "measure STEPS
-WARM-UP"; answers are lines of JSON.
+Each step computes a real gradient, runs the inner optimizer and sleeps for the rest of the pace. All synchronisation
+time is added on top, so results do not depend on CPU speed as long as a step fits within the pace. The process reads
+"measure STEPS WARM-UP" commands from standard input and replies with JSON lines.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ from isles.workers.learner import Learner
 METHODS: Final = ("alone", "data-parallel", "diloco", "isles")
 INPUTS: Final = 512
 BATCH_SIZE: Final = 16
-"""Items of a step; the figures are counted in them."""
+"""Items per step, the unit of the reported throughput."""
 PORT: Final = 7799
-"""Of the store by which gloo's processes find each other, at the first site."""
+"""Port of Gloo's rendezvous store at the first site."""
 GLOO_SECONDS: Final = 600.0
 OUTER_LEARNING_RATE: Final = 0.7
 OUTER_MOMENTUM: Final = 0.9
-"""Of DiLoCo, as published."""
+"""The value from the DiLoCo paper."""
 
 
 def make_model(num_layers: int, seed: int) -> nn.Module:
@@ -53,7 +52,7 @@ def make_model(num_layers: int, seed: int) -> nn.Module:
 
 
 class Method(Protocol):
-    """What is done beside training, at the end of each step."""
+    """A synchronisation method's hooks into the training loop."""
 
     def after_backward(self) -> None:
         """Between the gradient and the inner optimizer."""
@@ -62,7 +61,7 @@ class Method(Protocol):
         """After the inner optimizer."""
 
     def meet(self) -> None:
-        """Waits until everybody is here, if the method can."""
+        """Wait at a barrier, if the method has one."""
 
     def versions(self) -> int:
         """Versions of fragments that this learner has applied."""
@@ -81,7 +80,7 @@ class Alone:
         """Nothing to do."""
 
     def meet(self) -> None:
-        """Nobody to wait for."""
+        """Nothing to do."""
 
     def versions(self) -> int:
         return 0
@@ -210,7 +209,7 @@ class Loop:
                 self.method = Isles(arguments, self._model, self._optimizer)
 
     def step(self) -> None:
-        """Computing, and waiting, take the pace; what the method does comes on top of it."""
+        """Take one paced step. Synchronisation time is added on top of the pace."""
         begun, beside = time.monotonic(), self._seconds_beside
         inputs = torch.randn(BATCH_SIZE, INPUTS, generator=self._generator)
         nn.functional.mse_loss(self._model(inputs), inputs @ self._target).backward()
@@ -230,7 +229,7 @@ class Loop:
         self._seconds_beside += time.monotonic() - begun
 
     def measure(self, num_steps: int, num_warm_up: int) -> dict[str, Any]:
-        """Takes so many steps after some others; what came of them."""
+        """Warm up, then measure `num_steps` steps."""
         for _ in range(num_warm_up):
             self.step()
         self.method.meet()
@@ -249,7 +248,7 @@ class Loop:
 
 
 def serve(arguments: argparse.Namespace) -> None:
-    """The whole program of a learner's process: does what it is told until standard input ends."""
+    """Execute commands until standard input closes."""
     torch.set_num_threads(1)
     loop = Loop(arguments)
     print(json.dumps({"is_ready": True}), flush=True)

@@ -1,9 +1,9 @@
-"""Sites on one machine with slow links between them: a network namespace each, joined by one process.
+"""Emulate slow links on one machine, with a network namespace per site and one routing process.
 
     site a -> TUN -> uplink of a (rate, queue) -> half a round trip -> downlink of b (rate, queue) -> TUN -> site b
 
-Everything between two sites goes this way, whoever sends it, so all that use sockets see the same links. What stays
-within a site does not. Needs Linux, root, and the command `ip`.
+All traffic between sites takes this path, so every system sees the same links. Traffic within a site bypasses it.
+Requires Linux, root and the `ip` command.
 """
 
 from __future__ import annotations
@@ -25,34 +25,34 @@ from pathlib import Path
 from typing import Final, Self
 
 MTU_BYTES: Final = 9000
-"""Of the emulated links: large, so that 1 Gbit/s are 14,000 packets a second, which this program can carry."""
+"""A large MTU keeps 1 Gbit/s at 14,000 packets per second, which the emulator can sustain."""
 QUEUE_BYTES: Final = 4 << 20
-"""Before each link; a packet that finds it full is lost. Large, so that who sends much at once loses little."""
+"""Size of each link's drop-tail queue, large enough that bursts lose few packets."""
 PACKETS_MAX: Final = 64
-"""Read from one site before what is due is delivered."""
+"""Maximum packets read from one site before due packets are delivered."""
 IDLE_SECONDS: Final = 0.5
 LOSS_SEED: Final = 1
 STOP_SECONDS: Final = 10.0
 NETWORK: Final = "10.78.0"
 DEVICE: Final = "link0"
-"""Of every site, in its own namespace."""
+"""Device name in each site's namespace."""
 TUN_DEVICE: Final = "/dev/net/tun"
 CONGESTION: Final = "/proc/sys/net/ipv4/tcp_congestion_control"
 _SET_INTERFACE: Final = 0x400454CA
 _IS_TUN, _NO_PREFIX = 0x1, 0x1000
 _TCP: Final = 6
-"""Its number in IPv4."""
+"""IPv4 protocol number."""
 _MEGABIT: Final = 1e6
 
 
 @dataclass(frozen=True)
 class Shape:
-    """What a link is like; zeros stand for no limit and no delay. Of two sites the longer round trip counts."""
+    """Link properties. Zero means no limit or no delay. Between two sites, the longer round trip applies."""
 
     bits_per_second: float = 0.0
     round_trip_seconds: float = 0.0
     loss_share: float = 0.0
-    """Of packets that are lost on the way, whether there is room for them or not."""
+    """Fraction of packets dropped regardless of queue space."""
 
     def __str__(self) -> str:
         if not self.bits_per_second:
@@ -63,22 +63,22 @@ class Shape:
 
 @dataclass
 class Traffic:
-    """What passed one link in one direction."""
+    """Traffic on one link in one direction."""
 
     num_bytes: int = 0
-    """Of whole packets."""
+    """Bytes including packet headers."""
     stream_bytes: int = 0
-    """Of what TCP carried in them, what it sent again included."""
+    """TCP payload bytes, including retransmissions."""
     num_lost: int = 0
     busy_seconds: float = 0.0
-    """For which a link with a limit was sending."""
+    """Time that a rate-limited link spent sending."""
     queue_seconds_max: float = 0.0
     """Longest wait of a packet for the link."""
 
 
 @dataclass(frozen=True)
 class Passed:
-    """What passed the link of one site."""
+    """Traffic on one site's link."""
 
     up: Traffic
     """From the site."""
@@ -86,7 +86,7 @@ class Passed:
 
 
 def fault() -> str:
-    """Why this machine cannot have such links, as half a sentence; empty if it can."""
+    """Return why this machine cannot emulate links, or "" if it can."""
     if sys.platform != "linux":
         return "network namespaces are a thing of Linux"
     if os.geteuid() != 0:
@@ -109,9 +109,9 @@ class Router:
     """Carries packets between the sites. Belongs to one thread."""
 
     descriptors: list[int]
-    """Of each site's TUN device."""
+    """File descriptor of each site's TUN device."""
     shapes: list[Shape] = field(default_factory=list)
-    """Of each site's link."""
+    """Properties of each site's link."""
     _ups: list[_Direction] = field(default_factory=list)
     _downs: list[_Direction] = field(default_factory=list)
     _events: list[tuple[float, int, int, bytes, bool]] = field(default_factory=list)
@@ -124,7 +124,7 @@ class Router:
         self._ups, self._downs = ([_Direction() for _ in self.descriptors] for _ in range(2))
 
     def run(self, orders: int) -> None:
-        """Works until the descriptor of `orders` is closed by its writer; each line of it has the shapes of all."""
+        """Route packets until EOF on the descriptor `orders`. Each line read from it configures all links."""
         text = b""
         while True:
             wait = max(0.0, self._events[0][0] - time.monotonic()) if self._events else IDLE_SECONDS
@@ -142,7 +142,7 @@ class Router:
                     self._obey(line)
 
     def _obey(self, line: bytes) -> None:
-        """Answers with what has passed since the last order; an order of nothing changes no shape."""
+        """Apply a command and reply with the traffic since the last one. An empty command changes no link."""
         sites = zip(self._ups, self._downs, strict=True)
         print(json.dumps([{"up": asdict(up.traffic), "down": asdict(down.traffic)} for up, down in sites]), flush=True)
         for direction in (*self._ups, *self._downs):
@@ -191,10 +191,10 @@ class _Direction:
 
     traffic: Traffic = field(default_factory=Traffic)
     free_at: float = 0.0
-    """When it has sent what it has taken in."""
+    """Time at which the queue will be empty."""
 
     def take(self, now: float, packet: bytes, rate: float) -> float | None:
-        """When the link has sent a packet that came to it now; None if there was no room for it."""
+        """Queue a packet and return the time it will have been sent, or None if the queue is full."""
         traffic = self.traffic
         begin = max(now, self.free_at) if rate else now
         if (begin - now) * rate > 8 * QUEUE_BYTES:
@@ -211,7 +211,7 @@ class _Direction:
 
 
 def stream_bytes(packet: bytes) -> int:
-    """What a packet of IPv4 carries of a TCP stream."""
+    """Return the TCP payload length of an IPv4 packet."""
     head = 4 * (packet[0] & 0xF)
     return len(packet) - head - 4 * (packet[head + 12] >> 4) if packet[9] == _TCP and len(packet) > head + 12 else 0
 
@@ -223,7 +223,7 @@ def _open_tun(name: str) -> int:
 
 
 def route(namespaces: list[str]) -> None:
-    """The whole program of the joining process: makes the devices, moves each to its site, and carries packets."""
+    """Run the routing process: create the devices, move each to its site and forward packets."""
     descriptors = []
     for site, namespace in enumerate(namespaces):
         name = f"wan{os.getpid()}-{site}"
@@ -246,10 +246,10 @@ def _ip(*arguments: str) -> None:
 
 
 class Sites:
-    """Some sites; `with` makes and removes them."""
+    """Context manager that creates and removes the sites."""
 
     def __init__(self, num_sites: int, congestion: str = "") -> None:
-        """`congestion` is how TCP finds its pace there, such as cubic; empty = as on this machine."""
+        """Configure the sites. `congestion` names a TCP congestion control, such as cubic; empty uses the host's."""
         self.congestion = congestion
         self.namespaces = [f"isles-wan-{os.getpid()}-{site}" for site in range(num_sites)]
         self._router: subprocess.Popen[str] | None = None
@@ -282,13 +282,13 @@ class Sites:
         return ["ip", "netns", "exec", self.namespaces[site], *arguments]
 
     def shape(self, shape: Shape) -> tuple[int, int]:
-        """Makes all links so; what passed since the last order, in bytes, and how many packets were lost."""
+        """Configure all links, and return the bytes sent and packets lost since the last command."""
         passed = self.shape_each([shape] * len(self.namespaces))
         lost = sum(one.up.num_lost + one.down.num_lost for one in passed)
         return sum(one.down.num_bytes for one in passed), lost
 
     def shape_each(self, shapes: Sequence[Shape] = ()) -> list[Passed]:
-        """Makes the links of the sites so, or leaves them as they are; what passed each since the last order."""
+        """Configure each link if `shapes` is given, and return its traffic since the last command."""
         assert self._router is not None
         assert self._router.stdin is not None
         self._router.stdin.write(json.dumps([asdict(shape) for shape in shapes]) + "\n")

@@ -1,18 +1,18 @@
-"""What is left of the training speed when learners are far apart, by isles and by two others on the same links?
+"""Compare the training throughput of isles, DiLoCo and data-parallel training on emulated WAN links.
 
     .venv/bin/python -P benchmarks/wan/run.py [--learners-each 2 4] [--seed 1] [--short]
 
-Every learner is at a site of its own, with a link of one rate to all others and one round trip between any two. Broker
-and outer are at the first learner's site, so its link carries what all others send and receive; everything of isles has
-keys. The figure is items per second of all learners together, as a share of learners that do not synchronise at all.
+Each learner has its own site, and all links have the same rate and round-trip time. The broker and outer share the
+first learner's site, so its link carries the traffic of all others. All isles connections are encrypted. The metric is
+total items per second, relative to learners that never synchronise.
 
-    data-parallel   gloo all-reduce of the gradients in every step; starting it before the backward pass is over could
-                    at most save the length of one pass
-    diloco          gloo all-reduce of the deltas in every H-th step, which everybody waits for
-    isles           the product, with its default settings
+    data-parallel   Gloo all-reduce of the gradients at every step; overlapping it with the backward pass could save at
+                    most the length of one pass
+    diloco          blocking Gloo all-reduce of the deltas every H steps
+    isles           default settings
 
-Ends with 0 if isles keeps 0.95 on the slowest links, where data-parallel keeps less than 0.1, else 1; --short only
-shows that everything works. Needs Linux and root: `benchmarks/wan/links.py` says what for.
+Exits with 0 if isles reaches 0.95 on the slowest links while data-parallel stays below 0.1, otherwise 1. --short is a
+smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # for `benchmarks`: nothing of it is installed
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from benchmarks.wan.links import Shape, Sites, address, fault, route
@@ -55,18 +55,18 @@ STOP_SECONDS: Final = 20.0
 
 @dataclass(frozen=True)
 class Window:
-    """What one method did on one kind of link."""
+    """Measurements of one method on one link type."""
 
     items_per_second: float
     versions: float
     """Applied by a learner, mean."""
     late_share: float
-    """Of the steps whose computation took longer than the pace."""
+    """Fraction of steps whose computation exceeded the pace."""
     megabytes: float
-    """That crossed the links, warm-up included."""
+    """Traffic on the links, including warm-up."""
     num_lost: int
     cores_busy: float
-    """Of the whole machine, by whoever."""
+    """Busy cores on the whole machine, including unrelated processes."""
 
 
 class Crew:
@@ -92,7 +92,7 @@ class Crew:
         self._close()
 
     def measure(self, num_steps: int, num_warm_up: int) -> list[dict[str, Any]]:
-        """All at once; what each says."""
+        """Measure all learners concurrently and return their results."""
         for learner in self._learners:
             assert learner.stdin is not None
             learner.stdin.write(f"measure {num_steps} {num_warm_up}\n")
@@ -189,7 +189,7 @@ def _wait_for(path: Path, broker: subprocess.Popen[Any], scratch: Path) -> None:
 
 
 def steps_of(method: str, shape: Shape, arguments: argparse.Namespace, num_learners: int) -> int:
-    """Inner steps of a window: whole intervals for those that have some."""
+    """Return the steps per measurement window, in whole sync intervals where the method has them."""
     whole: int = arguments.intervals * arguments.interval_steps
     if method != "data-parallel":
         return whole
@@ -224,7 +224,7 @@ def _busy_seconds() -> float:
 
 
 def compare(arguments: argparse.Namespace, num_learners: int, shapes: list[Shape], scratch: Path) -> bool:
-    """The table of so many learners; whether isles keeps what it should on the last of the shapes."""
+    """Print the table for `num_learners` and return whether isles meets its target on the last link type."""
     print(f"\n{num_learners} learners")
     print(
         f"{'link':<20}{'method':<15}{'items/s':>9}{'share':>8}{'versions':>10}{'MB':>9}{'lost':>6}{'late':>7}{'cores':>7}"
@@ -276,13 +276,13 @@ def _print_row(link: str, method: str, window: Window, share: float) -> None:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, default=1, help="of the initial parameters and the data")
-    parser.add_argument("--learners-each", type=int, nargs="+", default=[2, 4], help="learners of each table")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the data")
+    parser.add_argument("--learners-each", type=int, nargs="+", default=[2, 4], help="learner counts, one table each")
     parser.add_argument("--layers", type=int, default=4, help="square layers of the model, 262,656 parameters each")
     parser.add_argument("--pace-seconds", type=float, default=0.1, help="length of an inner step")
-    parser.add_argument("--interval-steps", type=int, default=48, help="H, of diloco and isles")
+    parser.add_argument("--interval-steps", type=int, default=48, help="sync interval H for diloco and isles")
     parser.add_argument("--intervals", type=int, default=2, help="intervals that are measured on each link")
-    parser.add_argument("--short", action="store_true", help="two learners, few steps: only shows that this works")
+    parser.add_argument("--short", action="store_true", help="smoke test: two learners, few steps")
     parser.add_argument("--role", choices=("link", "learner"), help=argparse.SUPPRESS)
     parser.add_argument("--namespaces", nargs="+", default=[], help=argparse.SUPPRESS)
     parser.add_argument("--method", default="alone", help=argparse.SUPPRESS)
