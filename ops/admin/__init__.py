@@ -1,0 +1,1 @@
+"""Administration of a run: key management and settings changes."""

@@ -1,7 +1,7 @@
-"""A key folder and what an operator does with it: new keys, other keys in their place, and keys no longer.
+"""Key folder management: create, rotate and revoke keys.
 
-Every change leaves files that work, at whatever moment it is cut off: what is let in is written before what uses it,
-and a client's list of broker keys before the broker's own key.
+An interrupted change always leaves working files. The allow-list is written before the key that relies on it, and the
+clients' lists of broker keys before the broker's own key.
 """
 
 from __future__ import annotations
@@ -39,57 +39,54 @@ from isles.proto.errors import ConfigError, UsageError
 
 FOLDER_MODE: Final = 0o700
 KEYS_PER_NAME_MAX: Final = 4
-"""Keys of one name that are let in at once: two while a key is being changed, and room for a change that was left half
-done."""
+"""Maximum valid keys per name: two during a rotation, plus headroom for an unfinished one."""
 
 
 @dataclass(frozen=True)
 class BrokerRotation:
-    """What became of the client files when the broker's key was changed."""
+    """Effect of a broker key rotation on the client files."""
 
     public: str
     rewritten: tuple[Path, ...]
     elsewhere: tuple[str, ...]
-    """Names that are let in, and whose file is not in this folder."""
+    """Allow-listed names whose key file is not in this folder."""
 
 
 class KeyFolder:
     """One key folder. Every method raises ConfigError for files that are damaged or cannot be written."""
 
     def __init__(self, folder: Path) -> None:
-        """Touches nothing."""
         self.path = folder
 
     @property
     def exists(self) -> bool:
-        """Whether a broker could use it."""
+        """Whether the folder contains a broker key."""
         return (self.path / BROKER_FILE).exists()
 
     def allowed(self) -> AllowList:
-        """Whom the broker lets in. Raises UsageError if there is no such folder."""
+        """Read the allow-list. Raises UsageError if the key folder does not exist."""
         self._require()
         return read_allow_list(self.path)
 
     def broker_public(self) -> str:
-        """The public key (z85) of the broker."""
+        """Return the broker's public key in Z85."""
         self._require()
         return read_broker_key(self.path).public
 
     def has_file(self, name: str) -> bool:
-        """Whether the key file of `name` is here."""
         return client_file(self.path, name).exists()
 
-    # ---------------------------------------------------------------------------------------------------- changing it
+    # ---------------------------------------------------------------------------------------------------------- changes
 
     def make(self, now_unix: int) -> bool:
-        """The folder, an empty allow-list and the broker's own pair, unless they are there; whether they are new."""
+        """Create the folder, an empty allow-list and the broker's key pair if missing. Return whether they are new."""
         with self._locked():
             return self._make(now_unix)
 
     def add(self, name: str, role: KeyRole, now_unix: int, *, relays: Sequence[str] = ()) -> Path:
-        """Lets a new key of a new name in; its file, which names the keys of `relays`. Makes the folder on first use.
+        """Create and allow-list a key for a new name, and return its file, which trusts `relays`.
 
-        Raises UsageError for a name that has a key already, or a relay that has none.
+        Creates the folder on first use. Raises UsageError if the name already has a key or a relay has none.
         """
         path = client_file(self.path, name)
         with self._locked():
@@ -97,15 +94,15 @@ class KeyFolder:
             allowed = read_allow_list(self.path)
             if allowed.of(name):
                 raise UsageError(
-                    f"{name} has a key already, in {self.path}: give it another one with `isles keys rotate {name}`, "
-                    "or choose another name"
+                    f"{name} already has a key in {self.path}. Replace it with `isles keys rotate {name}`, or choose "
+                    "another name."
                 )
             return self._add(allowed, path, name, role, now_unix, _keys_of_relays(allowed, relays))
 
     def name_relays(self, name: str, relays: Sequence[str]) -> bool:
-        """Has the file of a name name the keys of these relays and of no others; whether it did not before.
+        """Make the key file of `name` trust exactly `relays`, and return whether it changed.
 
-        Raises UsageError for a relay that has no key.
+        Raises UsageError if a relay has no key.
         """
         path = client_file(self.path, name)
         with self._changing():
@@ -117,9 +114,9 @@ class KeyFolder:
             return True
 
     def rotate(self, name: str, now_unix: int) -> Path:
-        """Lets a second key of a name in, and rewrites its file; the earlier one stays valid until `retire`.
+        """Add a key for `name` and rewrite its file. The previous key stays valid until `retire`.
 
-        The files here that name it as a relay name the second key, too, from this moment.
+        If `name` is a relay, the client files in this folder that trust it also get the new key.
         """
         path = client_file(self.path, name)
         with self._changing():
@@ -127,13 +124,13 @@ class KeyFolder:
             keys = self._keys_of(allowed, name)
             if len(keys) >= KEYS_PER_NAME_MAX:
                 raise UsageError(
-                    f"{name} has {len(keys)} keys at once: end the earlier ones with `isles keys revoke {name} --old` "
-                    "first"
+                    f"{name} already has {len(keys)} keys. Revoke the older ones with `isles keys revoke {name} "
+                    "--old` first."
                 )
             return self._add(allowed, path, name, keys[0].role, now_unix)
 
     def revoke(self, name: str) -> int:
-        """Lets no key of a name in any more, and deletes its file; how many there were."""
+        """Revoke all keys of `name`, delete its file and return the number revoked."""
         path = client_file(self.path, name)
         with self._changing():
             allowed = read_allow_list(self.path)
@@ -145,7 +142,7 @@ class KeyFolder:
             return len(keys)
 
     def retire(self, name: str) -> int:
-        """Lets only the newest key of a name in; how many earlier ones there were."""
+        """Revoke all but the newest key of `name` and return the number revoked."""
         client_file(self.path, name)
         with self._changing():
             allowed = read_allow_list(self.path)
@@ -157,12 +154,12 @@ class KeyFolder:
             return len(old)
 
     def files_with_relay(self, name: str) -> tuple[Path, ...]:
-        """The client files here that name a key of this relay."""
+        """Return the client files in this folder that trust a key of the relay `name`."""
         publics = {key.public for key in self.allowed().of(name)}
         return tuple(path for path, key in self._client_files().items() if publics & set(key.relays))
 
     def rotate_broker(self, now_unix: int) -> BrokerRotation:
-        """Another pair for the broker's next start; the client files here list it beside those they have."""
+        """Generate a key pair for the broker's next start and add it to the client files in this folder."""
         with self._changing():
             present = read_broker_key(self.path)
             pair = generate_pair()
@@ -174,7 +171,7 @@ class KeyFolder:
             return BrokerRotation(pair.public, tuple(files), self._elsewhere(files))
 
     def retire_broker(self) -> BrokerRotation:
-        """Takes all but the present key of the broker out of the client files here."""
+        """Remove all but the current broker key from the client files in this folder."""
         with self._changing():
             present = read_broker_key(self.path)
             files = {path: key for path, key in self._client_files().items() if key.broker != (present.public,)}
@@ -182,7 +179,7 @@ class KeyFolder:
                 write_client_key(path, key.model_copy(update={"broker": (present.public,)}))
             return BrokerRotation(present.public, tuple(files), self._elsewhere(self._client_files()))
 
-    # ---------------------------------------------------------------------------------------------------------- inside
+    # ---------------------------------------------------------------------------------------------------------- helpers
 
     def _make(self, now_unix: int) -> bool:
         if self.exists:
@@ -190,8 +187,8 @@ class KeyFolder:
         if (self.path / ALLOW_LIST_FILE).exists():
             if read_allow_list(self.path).keys:
                 raise ConfigError(
-                    f"{self.path} has an {ALLOW_LIST_FILE} but no {BROKER_FILE}: put the broker's key back, or start "
-                    "with an empty folder"
+                    f"{self.path} has an {ALLOW_LIST_FILE} but no {BROKER_FILE}. Restore the broker's key, or start "
+                    "with an empty folder."
                 )
         else:
             write_allow_list(self.path, AllowList())
@@ -210,9 +207,9 @@ class KeyFolder:
     ) -> Path:
         pair = generate_pair()
         broker: tuple[str, ...] = (read_broker_key(self.path).public,)
-        with suppress(ConfigError):  # of a file that cannot be read, nothing is kept
+        with suppress(ConfigError):  # nothing is carried over from an unreadable file
             before = read_client_key(path)
-            # While the broker's own key is being changed, a client must know both.
+            # During a broker key rotation, a client must trust both keys.
             broker = tuple(dict.fromkeys((*before.broker, *broker)))[-BROKER_KEYS_MAX:]
             relays = relays or before.relays
         entry = AllowedKey(name=name, role=role, public=pair.public, made_unix=now_unix)
@@ -232,7 +229,7 @@ class KeyFolder:
         return path
 
     def _follow_relays(self, before: AllowList) -> None:
-        """Has the client files here name the keys that their relays have now; `before` is the list so far."""
+        """Update the client files with their relays' current keys. `before` is the previous allow-list."""
         present = read_allow_list(self.path)
         for path, key in self._client_files().items():
             found = (before.find(public) for public in key.relays)
@@ -252,15 +249,15 @@ class KeyFolder:
     def _keys_of(self, allowed: AllowList, name: str) -> tuple[AllowedKey, ...]:
         keys = allowed.of(name)
         if not keys:
-            known = ", ".join(sorted({key.name for key in allowed.keys})[:10]) or "nobody yet"
-            raise UsageError(f"{name} has no key in {self.path}: it lets in {known}")
+            known = ", ".join(sorted({key.name for key in allowed.keys})[:10]) or "none"
+            raise UsageError(f"{name} has no key in {self.path}. Known names: {known}.")
         return keys
 
     def _require(self) -> None:
         if not self.exists:
             raise UsageError(
-                f"there is no key folder at {self.path}: make one with `isles keys new NAME --role ROLE`, or name "
-                "another with --keys"
+                f"There is no key folder at {self.path}. Create one with `isles keys new NAME --role ROLE`, or choose "
+                "another with --keys."
             )
 
     @contextmanager
@@ -271,12 +268,12 @@ class KeyFolder:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """One change at a time: two commands that read the list, and then write it, would lose an entry."""
+        """Lock the folder, because concurrent updates of the allow-list would lose entries."""
         try:
             self.path.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
             descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
-            raise ConfigError(f"{self.path} cannot be a key folder ({error.strerror}): name another") from None
+            raise ConfigError(f"{self.path} cannot be a key folder ({error.strerror}). Choose another.") from None
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
@@ -285,13 +282,16 @@ class KeyFolder:
 
 
 def _keys_of_relays(allowed: AllowList, names: Sequence[str]) -> tuple[str, ...]:
-    """The public keys of some relays. Raises UsageError for a name that is no relay's, or too many of them."""
+    """Return the relays' public keys. Raises UsageError for an unknown relay or too many keys."""
     publics: list[str] = []
     for name in names:
         keys = allowed.of(name)
         if not keys or keys[0].role != "relay":
-            raise UsageError(f"{name} is no relay that has a key: make one first, `isles keys new {name} --role relay`")
+            raise UsageError(f"{name} has no relay key. Create one with `isles keys new {name} --role relay`.")
         publics += [key.public for key in keys if key.public not in publics]
     if len(publics) > RELAY_KEYS_MAX:
-        raise UsageError(f"{', '.join(names)} have {len(publics)} keys; one file names at most {RELAY_KEYS_MAX}")
+        raise UsageError(
+            f"{', '.join(names)} have {len(publics)} keys, but a key file lists at most {RELAY_KEYS_MAX}. Use fewer "
+            "relays or revoke their old keys."
+        )
     return tuple(publics)

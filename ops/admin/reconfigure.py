@@ -1,8 +1,8 @@
-"""Changing what a run agreed on while all its processes are stopped: its budget, and how it is synchronised.
+"""Change the budget and sync settings of a stopped run.
 
-The run's record in the store is the truth; a run folder's config.toml follows it. Other `sync` settings begin a new
-settings epoch: the record keeps the old ones, by which the versions before can still be recomputed. Contributions that
-are pending, and updates that learners still need, stay readable in whatever codec they were made.
+The run record in the store is authoritative, and the run folder's config.toml follows it. Changing `sync` starts a new
+settings epoch. The record keeps the old settings so that earlier versions can still be recomputed. Pending
+contributions and updates that learners still need remain readable in their original codec.
 """
 
 from __future__ import annotations
@@ -22,21 +22,20 @@ NUM_FRAGMENTS: Final = "sync.num_fragments"
 PRESET: Final = "sync.preset"
 
 Changes = Mapping[str, Sequence[Any]]
-"""Dotted key -> the value before and the one after."""
+"""Dotted key -> (old value, new value)."""
 
 
 def stated_by(record: RunRecord, asked: Config) -> list[Stated]:
-    """What the record says about budget and synchronisation, as flags that come before those that are `asked` for.
+    """Return the record's budget and sync settings as overrides of lower priority than those in `asked`.
 
-    Another preset brings its own settings, so the record's step back for it. Raises ConfigError for another number of
-    fragments.
+    A different preset replaces the record's sync settings. Raises ConfigError if the fragment count differs.
     """
     sync = record.sync.model_dump(mode="json")
     new = asked.sections["sync"].model_dump(mode="json")
     if NUM_FRAGMENTS in asked.stated and new["num_fragments"] != sync["num_fragments"]:
         raise ConfigError(
             f"{asked.stated[NUM_FRAGMENTS].source}: the run {record.run} has {sync['num_fragments']} fragments and "
-            f"cannot have {new['num_fragments']}: a model is split once, when its run begins; start another run"
+            f"cannot have {new['num_fragments']}. The count is fixed when a run is created. Start another run."
         )
     if PRESET in asked.stated and new["preset"] != sync["preset"]:
         sync = {"num_fragments": sync["num_fragments"]}
@@ -47,37 +46,43 @@ def stated_by(record: RunRecord, asked: Config) -> list[Stated]:
 
 
 def check_budget(record: RunRecord, asked: Config) -> None:
-    """Raises ConfigError if a budget was asked for that is not a larger one of the run's kind."""
+    """Raise ConfigError if the requested budget is smaller than the run's or uses another unit."""
     new = asked.section("run", RunSettings).budget
     stated = [asked.stated[key] for key in ("run.tokens", "run.rounds") if key in asked.stated]
     for kind in ("tokens", "rounds") if stated else ():
         before, after = getattr(record.budget, kind), getattr(new, kind)
         if before is not None and after is None:
             raise ConfigError(
-                f"{stated[0].source}: the run {record.run} has a budget of {before} {kind}: it can be raised with "
-                f"--{kind}, not replaced by one of another kind"
+                f"{stated[0].source}: the run {record.run} has a budget of {before} {kind}, and its unit cannot "
+                f"change. Raise it with --{kind}."
             )
         if before is not None and after < before:
             raise ConfigError(
                 f"{stated[0].source}: the run {record.run} has a budget of {before} {kind}, which can be raised but "
-                f"not lowered to {after}: start another run"
+                f"not lowered to {after}. Start another run."
             )
 
 
 def changed(record: RunRecord, sync: SyncSettings, budget: Budget) -> RunRecord:
-    """The record with other settings; in a new settings epoch if `sync` is another. Raises ConfigError."""
+    """Return the updated record, in a new settings epoch if `sync` differs. Raises ConfigError if not allowed."""
     if sync.num_fragments != record.sync.num_fragments:
-        raise ConfigError(f"the run {record.run} cannot have {sync.num_fragments} fragments: a model is split once")
+        raise ConfigError(
+            f"The run {record.run} cannot have {sync.num_fragments} fragments. The count is fixed when a run is "
+            "created. Start another run."
+        )
     if sync == record.sync:
         return record.model_copy(update={"budget": budget})
     if len(record.past_sync) >= SETTINGS_EPOCHS_MAX:
-        raise ConfigError(f"the settings of the run {record.run} were changed {SETTINGS_EPOCHS_MAX} times, the most")
+        raise ConfigError(
+            f"The settings of the run {record.run} were changed {SETTINGS_EPOCHS_MAX} times, which is the limit. "
+            "Start another run."
+        )
     past = (*record.past_sync, record.sync)
     return record.model_copy(update={"budget": budget, "sync": sync, "past_sync": past})
 
 
 def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
-    """What differs in budget and synchronisation, by dotted key, with the value before and the one after."""
+    """Return the budget and sync settings that differ, as dotted key -> [old, new]."""
     found: dict[str, list[Any]] = {}
     for section, mine, other in (("sync", old.sync, new.sync), ("run", old.budget, new.budget)):
         before, after = mine.model_dump(mode="json"), other.model_dump(mode="json")
@@ -86,7 +91,7 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
 
 
 def words(changes: Changes) -> str:
-    """The same as a person reads it: `sync.interval_steps 6 -> 12, run.rounds 16 -> 32`."""
+    """Format changes: `sync.interval_steps 6 -> 12, run.rounds 16 -> 32`."""
     return ", ".join(f"{key} {before} -> {after}" for key, (before, after) in changes.items())
 
 
@@ -94,9 +99,9 @@ def words(changes: Changes) -> str:
 
 
 def read_record(store: Path) -> RunRecord | None:
-    """The record of a stopped broker's store; None if it has none, or is not there.
+    """Read the run record from a stopped broker's store. Return None if there is no store or no record.
 
-    Raises StoreLockedError if a broker is running on the store, StoreError if it cannot be read.
+    Raises StoreLockedError if a broker is using the store, or StoreError if it is unreadable.
     """
     if not (store / INDEX_NAME).is_file():
         return None
@@ -104,15 +109,15 @@ def read_record(store: Path) -> RunRecord | None:
     try:
         return run_record(opened.index)
     except ValueError as error:
-        raise StoreError(f"the run record in {store} is damaged: restore the store folder from a copy") from error
+        raise StoreError(f"The run record in {store} is damaged. Restore the store folder from a backup.") from error
     finally:
         opened.close()
 
 
 def write_record(store: Path, record: RunRecord) -> None:
-    """Replaces the record of a stopped broker's store, in one transaction. Raises as `read_record`.
+    """Replace the run record in a stopped broker's store, in one transaction. Raises like `read_record`.
 
-    The learning rate follows a larger budget at once: it is a function of the share of the budget that is reached.
+    A larger budget changes the learning rate immediately, because the schedule follows the fraction completed.
     """
     opened = Store.open(store)
     try:

@@ -1,0 +1,1 @@
+"""Checks of a run's guarantees against its store and logs, for `isles check`."""

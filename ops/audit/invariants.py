@@ -1,14 +1,11 @@
-"""Whether a run kept its promises, whatever happened to its processes. Pure: over facts from its store and logs.
+"""Check a run's guarantees against evidence from its store and logs. Performs no I/O.
 
-Each promise is one finding: it holds, it was broken (and where first), or it could not be checked (and why). What the
-store says is complete; what logs say is not, since a killed process takes its last lines with it. So nothing is
-concluded from a line that is missing, only from lines that are there.
+Each guarantee yields one finding: it holds, is broken (with the first violations), or is unknown (with the reason). The
+store is complete, but a killed process may lose its last log lines, so nothing is inferred from a missing line.
 
-What the versions of a run say of each other and of its contributions, read in one pass. Pure.
-
-A month of 64 learners and 24 fragments has two million versions, made from a hundred million contributions. So versions
-are read one after the other and let go of; what is remembered are faults, a few numbers of each fragment, what became
-of the contributions that somebody asks for, and while a fragment is read one bit for each contribution to it.
+A month with 64 learners and 24 fragments produces two million versions from a hundred million contributions. Versions
+are therefore streamed in one pass. Only violations, per-fragment totals and the outcomes of requested contributions are
+kept, plus one bit per contribution to the current fragment.
 """
 
 from __future__ import annotations
@@ -22,45 +19,45 @@ from typing import Final, Literal
 from isles.proto.ids import ContributionId
 
 BITS: Final = 1024
-"""Contributions that share one number in memory: those of a learner are drawn one after the other."""
+"""Contributions per bitmap block. Blocks are dense because a learner numbers its contributions consecutively."""
 
 
 @dataclass(frozen=True, slots=True)
-class VersionFact:
-    """One version, as the store has it."""
+class VersionEntry:
+    """A version read from the store."""
 
     version: int
     epoch: int
     tokens_total: int
     ingredients: tuple[tuple[ContributionId, int], ...] = ()
-    """What it was made from, each with its tokens."""
+    """Merge inputs as (contribution, tokens)."""
     base_versions: tuple[int, ...] = ()
-    """Of each ingredient: the version that its learner held when it was made."""
+    """Base version of each merge input."""
 
 
 @dataclass(slots=True)
-class FragmentBook:
-    """What is remembered of one fragment."""
+class FragmentTotals:
+    """Running totals of one fragment."""
 
     num_versions: int = 0
-    """With version 0."""
+    """Number of versions, including version 0."""
     tokens_total: int = 0
-    """Of the newest version."""
+    """Token total of the newest version."""
     _epochs_from: list[int] = field(default_factory=list)
-    """Where in the line of versions another epoch begins."""
+    """First version of each entry in `_epochs`."""
     _epochs: list[int] = field(default_factory=list)
 
     @property
     def epoch(self) -> int:
-        """Of the newest version."""
+        """Epoch of the newest version."""
         return self._epochs[-1]
 
     def epoch_of(self, version: int) -> int:
-        """That of a version that is there."""
+        """Return the epoch of an existing version."""
         return self._epochs[bisect_right(self._epochs_from, version) - 1]
 
-    def add(self, version: VersionFact) -> None:
-        """The next version."""
+    def add(self, version: VersionEntry) -> None:
+        """Append the next version."""
         if not self._epochs or version.epoch != self._epochs[-1]:
             self._epochs_from.append(self.num_versions)
             self._epochs.append(version.epoch)
@@ -69,27 +66,27 @@ class FragmentBook:
 
 
 class _Seen:
-    """Contributions to one fragment."""
+    """Bitmap set of the contributions to one fragment."""
 
     def __init__(self) -> None:
         self._bits: dict[tuple[str, str, int], int] = {}
 
     def add(self, name: ContributionId) -> bool:
-        """Whether it is a new one."""
+        """Add a contribution and return whether it is new."""
         key, bit = (name.learner, name.incarnation, name.number // BITS), 1 << name.number % BITS
         before = self._bits.get(key, 0)
         self._bits[key] = before | bit
         return not before & bit
 
 
-class Books:
-    """What all recipes together say, and what is wrong with them."""
+class VersionAudit:
+    """Totals and violations accumulated over all merge records."""
 
     def __init__(self, wanted: Collection[ContributionId]) -> None:
-        """`wanted` are the contributions of which somebody will ask what became of them."""
-        self.fragments: dict[int, FragmentBook] = {}
+        """Create an empty audit that tracks the outcome of the `wanted` contributions."""
+        self.fragments: dict[int, FragmentTotals] = {}
         self.made_into: dict[ContributionId, int] = {}
-        """Of those that are wanted: the version that each was merged into."""
+        """Wanted contribution -> the version that it was merged into."""
         self.num_merged = 0
         self.learners: set[str] = set()
         self.num_bases = 0
@@ -99,42 +96,47 @@ class Books:
         self.base_faults: list[str] = []
         self._wanted = wanted
         self._repeated: Counter[ContributionId] = Counter()
-        self._astray: list[str] = []
+        self._misplaced: list[str] = []
 
     @property
     def merge_faults(self) -> list[str]:
-        """Contributions that are where they must not be."""
-        return [*(f"{name} is in {count + 1} recipes" for name, count in self._repeated.items()), *self._astray]
+        """Messages for contributions merged more than once or into the wrong fragment."""
+        return [
+            *(f"{name} is in {count + 1} merge records" for name, count in self._repeated.items()),
+            *self._misplaced,
+        ]
 
-    def read(self, fragment: int, versions: Iterable[VersionFact]) -> None:
-        """All versions of a fragment, the oldest first."""
-        book = self.fragments[fragment] = FragmentBook()
+    def read(self, fragment: int, versions: Iterable[VersionEntry]) -> None:
+        """Audit all versions of a fragment, oldest first."""
+        totals = self.fragments[fragment] = FragmentTotals()
         seen, newest_bases = _Seen(), dict[str, int]()
         has_gap = has_miscounted = False
         tokens = 0
         for version in versions:
-            if version.version != book.num_versions and not has_gap:
+            if version.version != totals.num_versions and not has_gap:
                 has_gap = True
-                self.gaps.append(f"fragment {fragment}: version {book.num_versions} is missing")
-            if book.num_versions and version.epoch < book.epoch:
+                self.gaps.append(f"fragment {fragment}: version {totals.num_versions} is missing")
+            if totals.num_versions and version.epoch < totals.epoch:
                 self.epoch_faults.append(
-                    f"fragment {fragment}: version {version.version} has epoch {version.epoch} after {book.epoch}"
+                    f"fragment {fragment}: version {version.version} has epoch {version.epoch} after {totals.epoch}"
                 )
-            tokens = tokens + sum(one for _, one in version.ingredients) if book.num_versions else version.tokens_total
+            tokens = (
+                tokens + sum(one for _, one in version.ingredients) if totals.num_versions else version.tokens_total
+            )
             if tokens != version.tokens_total and not has_miscounted:
                 has_miscounted = True
                 self.token_faults.append(
-                    f"fragment {fragment}: version {version.version} counts {version.tokens_total} tokens, its recipes "
-                    f"{tokens}"
+                    f"fragment {fragment}: version {version.version} counts {version.tokens_total} tokens, its merge "
+                    f"records {tokens}"
                 )
-            book.add(version)
-            self._take_ingredients(fragment, version, seen)
-            self._take_bases(fragment, version, newest_bases)
+            totals.add(version)
+            self._check_inputs(fragment, version, seen)
+            self._check_bases(fragment, version, newest_bases)
 
-    def _take_ingredients(self, fragment: int, version: VersionFact, seen: _Seen) -> None:
+    def _check_inputs(self, fragment: int, version: VersionEntry, seen: _Seen) -> None:
         for name, _ in version.ingredients:
             if name.fragment != fragment:
-                self._astray.append(f"{name} is in a recipe of fragment {fragment}")
+                self._misplaced.append(f"{name} is in a merge record of fragment {fragment}")
             elif seen.add(name):
                 self.num_merged += 1
             else:
@@ -142,14 +144,16 @@ class Books:
             if name in self._wanted:
                 self.made_into[name] = version.version
 
-    def _take_bases(self, fragment: int, version: VersionFact, newest: dict[str, int]) -> None:
-        """A learner contributes to a fragment in order, and a restarted one goes on from what its last accepted
-        contribution was based on, or from the head: no base is ever older than the one before it.
+    def _check_bases(self, fragment: int, version: VersionEntry, newest: dict[str, int]) -> None:
+        """Check that a learner's base versions never decrease and precede the merged version.
+
+        A learner contributes to a fragment in order. After a restart it resumes from the base of its last accepted
+        contribution or from the head.
         """
         for (name, _), base in zip(version.ingredients, version.base_versions, strict=False):
             before = newest.get(name.learner, 0)
             if base < before or base >= version.version:
-                what = f"{name.learner}: fragment {fragment}: what is in version {version.version} is based on {base}"
+                what = f"{name.learner}: fragment {fragment}: an input of version {version.version} is based on {base}"
                 self.base_faults.append(f"{what}, after {before}" if base < before else what)
             newest[name.learner] = max(before, base)
             self.num_bases += 1
@@ -159,14 +163,14 @@ class Books:
 Verdict = Literal["holds", "broken", "unknown"]
 
 ACCEPTED: Final = "accepted"
-"""What a relay logs of a contribution that the broker has taken."""
+"""The `answer` that a relay logs when the broker accepts a contribution."""
 EXAMPLES_SHOWN: Final = 3
-"""Of what is wrong: enough to find the rest."""
+"""Violations listed per finding: enough to locate the rest."""
 
 
 @dataclass(frozen=True, slots=True)
-class RowFact:
-    """The permanent row of one learner and fragment."""
+class StatusEntry:
+    """Stored contribution status of one learner and fragment."""
 
     id: ContributionId
     state: str
@@ -174,7 +178,7 @@ class RowFact:
 
 
 @dataclass(frozen=True, slots=True)
-class HeldFact:
+class HeldVersion:
     """A learner logged that it holds this version; `start` counts the starts of its process."""
 
     learner: str
@@ -182,102 +186,106 @@ class HeldFact:
     fragment: int
     version: int
     is_joining: bool = False
-    """Whether it had not joined yet: on its way to the head it holds what its checkpoint had."""
+    """The learner had not joined yet, so it may still hold the version from its checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
-class RelayedFact:
-    """A relay logged that it has this contribution, or what the broker said to it."""
+class RelayEntry:
+    """A relay's log entry for a contribution that it queued or forwarded."""
 
     relay: str
     id: ContributionId
     answer: str = ""
-    """Of the broker; empty = it is on the relay's disk."""
+    """The broker's reply; empty while the contribution is in the relay's outbox."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReplayFact:
-    """What came of recomputing one fragment."""
+class ReplayOutcome:
+    """Result of replaying one fragment."""
 
     fragment: int
     first: int
     last: int
     difference: str = ""
     is_outrun: bool = False
-    """Whether a running broker let go of the rest before it was reached, which breaks no promise."""
+    """A running broker pruned the remaining versions before replay reached them. This is not a violation."""
 
 
 @dataclass(frozen=True)
-class Facts:
-    """All that is known of a run; None = could not be had, and then `missing` says why."""
+class Evidence:
+    """Input of the audit. A field is None if unavailable, and `missing` then gives the reason."""
 
-    versions: Mapping[int, Iterable[VersionFact]]
+    versions: Mapping[int, Iterable[VersionEntry]]
     """Fragment -> all its versions, the oldest first; they are read once, one fragment after the other."""
-    rows: Sequence[RowFact] | None = None
+    rows: Sequence[StatusEntry] | None = None
     accepted: Sequence[ContributionId] | None = None
-    """As the broker logged them, in order."""
+    """Accepted contributions, in the order of the broker's log."""
     rejected: Sequence[ContributionId] = ()
-    """From logs and rows."""
+    """Rejected contributions, from logs and status rows."""
     commits: Sequence[tuple[int, int, int]] | None = None
     """Fragment, version and epoch of each committed round, as the broker logged them."""
-    held: Sequence[HeldFact] = ()
-    """In the order of each learner's log."""
-    relayed: Sequence[RelayedFact] | None = ()
+    held: Sequence[HeldVersion] = ()
+    """Versions that learners held, in the order of each learner's log."""
+    relayed: Sequence[RelayEntry] | None = ()
     """Empty in a run without relays."""
     is_deterministic: bool = False
-    """A learner of such a run that is started again goes through the versions after its checkpoint once more."""
+    """In a deterministic run, a restarted learner reapplies the versions after its checkpoint."""
     starts: Mapping[str, int] | None = None
     """Child -> how often `isles up` has started it."""
     num_up_starts: int = 0
     restarts_counted: Mapping[str, int] = field(default_factory=dict)
     has_ended_in_order: bool = False
-    """Whether `isles up` got to write its last words: only then its counts are complete."""
+    """Whether `isles up` logged `run.finished`. Only then are its counts complete."""
     tokens_merged: float | None = None
-    """As the summary has it, which is written a moment before the outer stops."""
+    """Token count from the summary, which is written shortly before the outer stops."""
     num_averaged: int = 0
-    """Fragments that the mean of merged tokens is taken over: all but the one of the buffers."""
-    replayed: Sequence[ReplayFact] | None = None
+    """Number of fragments in the mean of merged tokens: all except the buffer fragment."""
+    replayed: Sequence[ReplayOutcome] | None = None
     damaged_on_purpose: Sequence[str] = ()
     """Digests of blobs that a fault has damaged."""
     missing: Mapping[str, str] = field(default_factory=dict)
     is_going_on: bool = False
-    """Whether the run had not ended. Then the versions and rows are those of one moment after all lines of the logs."""
+    """The run is still live. Versions and rows then come from one snapshot taken after the logs were read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One promise and what became of it."""
+    """Result of checking one guarantee. `promise` identifies the guarantee in JSON output and logs."""
 
     promise: str
     verdict: Verdict
     text: str
     at_end: str = ""
-    """What only the end of a run that is going on can tell: half a sentence; empty = nothing."""
+    """Clause naming the part that can only be checked after the run ends, if any."""
 
 
-def check(facts: Facts) -> list[Finding]:
-    """All promises, in the order in which they build on one another."""
-    wanted = {*(facts.accepted or ()), *(row.id for row in facts.rows or ()), *(one.id for one in facts.relayed or ())}
-    books = Books(wanted)
-    for fragment, versions in facts.versions.items():
-        books.read(fragment, versions)
+def check(evidence: Evidence) -> list[Finding]:
+    """Check all guarantees, in dependency order."""
+    wanted = {
+        *(evidence.accepted or ()),
+        *(row.id for row in evidence.rows or ()),
+        *(one.id for one in evidence.relayed or ()),
+    }
+    audit = VersionAudit(wanted)
+    for fragment, versions in evidence.versions.items():
+        audit.read(fragment, versions)
     return [
-        _contiguous(books),
-        _epochs(books),
-        _commits(facts, books),
-        _merged_once(books),
-        _fates(facts, books),
-        _rows(facts, books),
-        *([] if facts.relayed == () else [_relayed(facts, books)]),
-        _tokens(facts, books),
-        _learners(facts, books),
-        _restarts(facts),
-        _replay(facts),
+        _contiguous(audit),
+        _epochs(audit),
+        _commits(evidence, audit),
+        _merged_once(audit),
+        _outcomes(evidence, audit),
+        _rows(evidence, audit),
+        *([] if evidence.relayed == () else [_relayed(evidence, audit)]),
+        _tokens(evidence, audit),
+        _learners(evidence, audit),
+        _restarts(evidence),
+        _replay(evidence),
     ]
 
 
 def is_kept(findings: Iterable[Finding]) -> bool:
-    """Whether nothing was broken."""
+    """Return whether no guarantee is broken."""
     return all(finding.verdict != "broken" for finding in findings)
 
 
@@ -288,207 +296,215 @@ def _finding(promise: str, faults: Sequence[str], text: str, at_end: str = "") -
     return Finding(promise, "broken", "; ".join(faults[:EXAMPLES_SHOWN]) + rest, at_end)
 
 
-def _unknown(promise: str, facts: Facts, what: str) -> Finding:
-    return Finding(promise, "unknown", facts.missing.get(what, f"there is nothing to read about {what}"))
+def _unknown(promise: str, evidence: Evidence, what: str) -> Finding:
+    return Finding(promise, "unknown", evidence.missing.get(what, f"no data is available on {what}"))
 
 
 # ------------------------------------------------------------------------------------------------------- the versions
 
 
-def _contiguous(books: Books) -> Finding:
-    total = sum(max(0, book.num_versions - 1) for book in books.fragments.values())
-    text = f"{total} versions of {len(books.fragments)} fragments, none missing"
-    return _finding("versions are contiguous", books.gaps, text)
+def _contiguous(audit: VersionAudit) -> Finding:
+    total = sum(max(0, totals.num_versions - 1) for totals in audit.fragments.values())
+    text = f"{total} versions of {len(audit.fragments)} fragments, none missing"
+    return _finding("versions are contiguous", audit.gaps, text)
 
 
-def _epochs(books: Books) -> Finding:
-    text = f"newest epochs {_in_order(book.epoch for book in books.fragments.values() if book.num_versions)}"
-    return _finding("epochs never go back", books.epoch_faults, text)
+def _epochs(audit: VersionAudit) -> Finding:
+    text = f"newest epochs {_in_order(totals.epoch for totals in audit.fragments.values() if totals.num_versions)}"
+    return _finding("epochs never go back", audit.epoch_faults, text)
 
 
-def _commits(facts: Facts, books: Books) -> Finding:
+def _commits(evidence: Evidence, audit: VersionAudit) -> Finding:
     promise = "rounds that were announced exist"
-    if facts.commits is None:
-        return _unknown(promise, facts, "the broker's log")
+    if evidence.commits is None:
+        return _unknown(promise, evidence, "the broker's log")
     faults, newest = [], dict[int, int]()
-    for fragment, version, epoch in facts.commits:
+    for fragment, version, epoch in evidence.commits:
         if version <= newest.get(fragment, 0):
             faults.append(f"fragment {fragment}: version {version} was committed after {newest[fragment]}")
         newest[fragment] = version
-        book = books.fragments.get(fragment)
-        if book is None or version >= book.num_versions:
+        totals = audit.fragments.get(fragment)
+        if totals is None or version >= totals.num_versions:
             faults.append(f"fragment {fragment}: version {version} was announced and is not in the store")
-        elif book.epoch_of(version) != epoch:
+        elif totals.epoch_of(version) != epoch:
             faults.append(f"fragment {fragment}: version {version} has another epoch than was announced")
-    return _finding(promise, faults, f"{len(facts.commits)} announced rounds are in the store")
+    return _finding(promise, faults, f"{len(evidence.commits)} announced rounds are in the store")
 
 
 # -------------------------------------------------------------------------------------------------- the contributions
 
 
-def _merged_once(books: Books) -> Finding:
-    text = f"{books.num_merged} contributions, each in one"
-    return _finding("no contribution is in two recipes", books.merge_faults, text)
+def _merged_once(audit: VersionAudit) -> Finding:
+    text = f"{audit.num_merged} contributions, each in one"
+    return _finding("no contribution is in two recipes", audit.merge_faults, text)
 
 
-def _fates(facts: Facts, books: Books) -> Finding:
+def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
     promise = "every accepted contribution is merged once, rejected, or pending at the head"
-    if facts.accepted is None:
-        return _unknown(promise, facts, "the broker's log")
-    rejected = set(facts.rejected)
-    pending, outdone = _pending(facts), _outdone(facts)
-    fates = Counter[str]()
+    if evidence.accepted is None:
+        return _unknown(promise, evidence, "the broker's log")
+    rejected = set(evidence.rejected)
+    pending, superseded = _pending(evidence), _superseded(evidence)
+    outcomes = Counter[str]()
     faults = []
-    for name in facts.accepted:
-        if name in books.made_into:
-            fates["merged"] += 1
+    for name in evidence.accepted:
+        if name in audit.made_into:
+            outcomes["merged"] += 1
             if name in rejected:
-                faults.append(f"{name} was rejected, and is in a recipe")
+                faults.append(f"{name} was rejected, and is in a merge record")
         elif name in rejected:
-            fates["rejected"] += 1
+            outcomes["rejected"] += 1
         elif name in pending:
-            fates["pending"] += 1
-        elif name in outdone:
-            fates["settled since the log was read"] += 1
+            outcomes["pending"] += 1
+        elif name in superseded:
+            outcomes["settled since the log was read"] += 1
         else:
             faults.append(f"{name} was accepted and then lost")
-    told = Counter(facts.accepted)
-    faults += [f"{name} was accepted {count} times" for name, count in told.items() if count > 1]
+    times_accepted = Counter(evidence.accepted)
+    faults += [f"{name} was accepted {count} times" for name, count in times_accepted.items() if count > 1]
     always = ("merged", "rejected", "pending")
-    text = ", ".join(f"{fates[fate]} {fate}" for fate in (*always, *(fates.keys() - always)))
-    at_end = "what becomes of the pending ones" if facts.is_going_on and fates["pending"] else ""
-    return _finding(promise, faults, f"of {len(facts.accepted)} accepted: {text}", at_end)
+    text = ", ".join(f"{outcomes[outcome]} {outcome}" for outcome in (*always, *(outcomes.keys() - always)))
+    at_end = "what becomes of the pending ones" if evidence.is_going_on and outcomes["pending"] else ""
+    return _finding(promise, faults, f"of {len(evidence.accepted)} accepted: {text}", at_end)
 
 
-def _newest_accepted(facts: Facts) -> set[ContributionId]:
-    """That of each learner and fragment."""
-    return set({(name.learner, name.fragment): name for name in facts.accepted or ()}.values())
+def _newest_accepted(evidence: Evidence) -> set[ContributionId]:
+    """Return the newest accepted contribution of each learner and fragment."""
+    return set({(name.learner, name.fragment): name for name in evidence.accepted or ()}.values())
 
 
-def _pending(facts: Facts) -> set[ContributionId]:
-    """Those that are, or without rows those that may be: the newest of each learner and fragment."""
-    if facts.rows is None:
-        return _newest_accepted(facts)
-    return {row.id for row in facts.rows if row.state == "pending"}
+def _pending(evidence: Evidence) -> set[ContributionId]:
+    """Return the pending contributions. Without rows, assume the newest of each learner and fragment."""
+    if evidence.rows is None:
+        return _newest_accepted(evidence)
+    return {row.id for row in evidence.rows if row.state == "pending"}
 
 
-def _outdone(facts: Facts) -> set[ContributionId]:
-    """Of a run that goes on: those whose rows have a later contribution, accepted after the broker's log was read, so
-    that a line about their rejection may have come after it, too.
+def _superseded(evidence: Evidence) -> set[ContributionId]:
+    """Return a live run's contributions that were superseded after the broker's log was read.
+
+    Their rejection may also have been logged after that read.
     """
-    rows = {(row.id.learner, row.id.fragment): row.id for row in facts.rows or ()} if facts.is_going_on else {}
+    rows = {(row.id.learner, row.id.fragment): row.id for row in evidence.rows or ()} if evidence.is_going_on else {}
     return {
         name
-        for name in _newest_accepted(facts)
+        for name in _newest_accepted(evidence)
         if (found := rows.get((name.learner, name.fragment))) is not None
         and (found.incarnation != name.incarnation or found.number > name.number)
     }
 
 
-def _rows(facts: Facts, books: Books) -> Finding:
+def _rows(evidence: Evidence, audit: VersionAudit) -> Finding:
     promise = "rows agree with recipes"
-    if facts.rows is None:
-        return _unknown(promise, facts, "rows")
+    if evidence.rows is None:
+        return _unknown(promise, evidence, "rows")
     faults = []
-    for row in facts.rows:
-        found = books.made_into.get(row.id)
+    for row in evidence.rows:
+        found = audit.made_into.get(row.id)
         if row.state == "merged" and found != row.settled_in:
-            faults.append(f"the row says {row.id} is in version {row.settled_in}, the recipes say {found}")
+            faults.append(f"the row says {row.id} is in version {row.settled_in}, the merge records say {found}")
         elif row.state != "merged" and found is not None:
             faults.append(f"the row says {row.id} is {row.state}, and it is in version {found}")
-    return _finding(promise, faults, f"{len(facts.rows)} rows")
+    return _finding(promise, faults, f"{len(evidence.rows)} rows")
 
 
-def _relayed(facts: Facts, books: Books) -> Finding:
-    """A relay lets go of what the broker has accepted, so there it must be; a row never goes back to an older one."""
+def _relayed(evidence: Evidence, audit: VersionAudit) -> Finding:
+    """Check that the broker has every contribution that it acknowledged to a relay.
+
+    The relay deletes its copy at that point. A status row never returns to an older contribution.
+    """
     promise = "what relays handed over is at the broker"
-    if facts.relayed is None:
-        return _unknown(promise, facts, "relays")
-    known = {*books.made_into, *facts.rejected, *(facts.accepted or ())}
-    newest = {(row.id.learner, row.id.fragment): row.id for row in facts.rows or ()}
-    taken = {one.id for one in facts.relayed}
-    handed_over = {one.id: one.relay for one in facts.relayed if one.answer}
+    if evidence.relayed is None:
+        return _unknown(promise, evidence, "relays")
+    known = {*audit.made_into, *evidence.rejected, *(evidence.accepted or ())}
+    newest = {(row.id.learner, row.id.fragment): row.id for row in evidence.rows or ()}
+    taken = {one.id for one in evidence.relayed}
+    handed_over = {one.id: one.relay for one in evidence.relayed if one.answer}
     faults = []
-    for one in facts.relayed:
+    for one in evidence.relayed:
         if one.answer != ACCEPTED or one.id in known:
             continue
-        if facts.rows is None:
-            return _unknown(promise, facts, "rows")
+        if evidence.rows is None:
+            return _unknown(promise, evidence, "rows")
         row = newest.get((one.id.learner, one.id.fragment))
         if row is None or (row.incarnation == one.id.incarnation and row.number < one.id.number):
-            faults.append(f"{one.relay} handed {one.id} over, and the broker does not have it")
+            faults.append(f"{one.relay} forwarded {one.id}, and the broker does not have it")
     counts = Counter(handed_over.values())
     text = ", ".join(f"{counts[relay]} by {relay}" for relay in sorted(counts)) or "none yet"
     num_left = len(taken - handed_over.keys() - known)
     return _finding(promise, faults, text + (f"; {num_left} did not get there by a relay" if num_left else ""))
 
 
-def _tokens(facts: Facts, books: Books) -> Finding:
-    faults = list(books.token_faults)
-    heads = [book.tokens_total for _, book in sorted(books.fragments.items()) if book.num_versions]
-    averaged = heads[: facts.num_averaged or len(heads)]
+def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
+    faults = list(audit.token_faults)
+    heads = [totals.tokens_total for _, totals in sorted(audit.fragments.items()) if totals.num_versions]
+    averaged = heads[: evidence.num_averaged or len(heads)]
     merged = sum(averaged) / len(averaged) if averaged else 0.0
-    if facts.tokens_merged is not None and facts.tokens_merged > merged + 1:
-        faults.append(f"the summary counts {facts.tokens_merged:.0f} merged tokens, the versions {merged:.0f}")
-    at_end = "whether the summary counts as many tokens" if facts.is_going_on else ""
+    if evidence.tokens_merged is not None and evidence.tokens_merged > merged + 1:
+        faults.append(f"the summary counts {evidence.tokens_merged:.0f} merged tokens, the versions {merged:.0f}")
+    at_end = "whether the summary counts as many tokens" if evidence.is_going_on else ""
     text = f"{merged:,.0f} tokens, mean over fragments"
     return _finding("tokens merged are the sum over the recipes", faults, text, at_end)
 
 
-# ---------------------------------------------------------------------------------------------------------- the others
+# ---------------------------------------------------------------------------------------- learners, restarts and replay
 
 
-def _learners(facts: Facts, books: Books) -> Finding:
-    """What a contribution is based on was held by its learner, so the recipes alone tell much; logs tell the rest."""
+def _learners(evidence: Evidence, audit: VersionAudit) -> Finding:
+    """Check that learners' versions never decrease, using the bases in merge records and the learners' logs."""
     promise = "no learner applies an older version after a newer one"
-    if not books.num_bases and not facts.held:
-        return _unknown(promise, facts, "versions of learners")
-    learners = books.learners | {one.learner for one in facts.held}
-    text = f"bases of {books.num_bases} contributions and {len(facts.held)} log entries of {len(learners)} learners"
-    return _finding(promise, [*books.base_faults, *_held_faults(facts)], text)
+    if not audit.num_bases and not evidence.held:
+        return _unknown(promise, evidence, "versions of learners")
+    learners = audit.learners | {one.learner for one in evidence.held}
+    text = f"bases of {audit.num_bases} contributions and {len(evidence.held)} log entries of {len(learners)} learners"
+    return _finding(promise, [*audit.base_faults, *_held_faults(evidence)], text)
 
 
-def _held_faults(facts: Facts) -> Iterable[str]:
-    """Within a start versions only grow. A learner has joined when it holds the heads of that moment, which are as new
-    as anything that it held in earlier starts.
+def _held_faults(evidence: Evidence) -> Iterable[str]:
+    """Yield a message for each logged version that is older than one held before.
+
+    Versions only grow within a process start. A learner that has joined holds the current heads, which are at least as
+    new as any version from its earlier starts.
     """
     here, before = dict[tuple[str, int], tuple[int, int]](), dict[tuple[str, int], int]()
-    for one in facts.held:
+    for one in evidence.held:
         key = (one.learner, one.fragment)
         start, newest = here.get(key, (one.start, 0))
         if start != one.start:
             before[key] = max(before.get(key, 0), newest)
             newest = 0
-        has_to_be_newest = not one.is_joining and not facts.is_deterministic
+        has_to_be_newest = not one.is_joining and not evidence.is_deterministic
         least = max(newest, before.get(key, 0)) if has_to_be_newest else newest
         if one.version < least:
             yield f"{one.learner}: fragment {one.fragment}: version {one.version} after {least}"
         here[key] = one.start, max(newest, one.version)
 
 
-def _restarts(facts: Facts) -> Finding:
+def _restarts(evidence: Evidence) -> Finding:
     promise = "restarts are counted"
-    if facts.starts is None or not facts.num_up_starts:
-        return _unknown(promise, facts, "the log of `isles up`")
+    if evidence.starts is None or not evidence.num_up_starts:
+        return _unknown(promise, evidence, "the log of `isles up`")
     faults = []
-    for child in sorted(facts.starts):
-        logged = facts.starts[child] - min(facts.num_up_starts, facts.starts[child])
-        counted = facts.restarts_counted.get(child, 0)
-        is_right = counted == logged or (counted < logged and not facts.has_ended_in_order) or facts.num_up_starts > 1
+    for child in sorted(evidence.starts):
+        logged = evidence.starts[child] - min(evidence.num_up_starts, evidence.starts[child])
+        counted = evidence.restarts_counted.get(child, 0)
+        is_right = (
+            counted == logged or (counted < logged and not evidence.has_ended_in_order) or evidence.num_up_starts > 1
+        )
         if not is_right:
-            faults.append(f"{child} was started again {logged} times, and {counted} were counted")
-    num = sum(facts.restarts_counted.values())
-    at_end = "whether all restarts were counted, which is written down now and then" if facts.is_going_on else ""
+            faults.append(f"{child} was restarted {logged} times, and {counted} were counted")
+    num = sum(evidence.restarts_counted.values())
+    at_end = "whether all restarts were counted, as the count is saved periodically" if evidence.is_going_on else ""
     return _finding(promise, faults, "1 restart" if num == 1 else f"{num} restarts", at_end)
 
 
-def _replay(facts: Facts) -> Finding:
+def _replay(evidence: Evidence) -> Finding:
     promise = "the tape replays bit by bit"
-    if facts.replayed is None:
-        return _unknown(promise, facts, "the tape")
-    names = [digest[:12] for digest in facts.damaged_on_purpose]
+    if evidence.replayed is None:
+        return _unknown(promise, evidence, "the version history")
+    names = [digest[:12] for digest in evidence.damaged_on_purpose]
     faults, losses = [], []
-    for one in facts.replayed:
+    for one in evidence.replayed:
         damaged = next((name for name in names if name in one.difference), "")
         if one.is_outrun:
             losses.append(f"fragment {one.fragment} only up to {one.last}: {one.difference}")
@@ -496,7 +512,7 @@ def _replay(facts: Facts) -> Finding:
             losses.append(f"fragment {one.fragment} only up to {one.last}, as blob {damaged} was damaged on purpose")
         elif one.difference:
             faults.append(f"fragment {one.fragment}: {one.difference}")
-    num_versions = sum(max(0, one.last - one.first + 1) for one in facts.replayed)
+    num_versions = sum(max(0, one.last - one.first + 1) for one in evidence.replayed)
     return _finding(promise, faults, "; ".join([f"{num_versions} versions recomputed", *losses]))
 
 

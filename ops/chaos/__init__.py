@@ -1,1 +1,1 @@
-"""Faults on purpose: plans of them, what injects them, and the checker that says whether anything was lost."""
+"""Fault injection into real runs, and measurement of its effects."""

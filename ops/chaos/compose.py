@@ -1,7 +1,6 @@
-"""The processes of a compose project: found through Docker, hit directly, read and checked through Docker again.
+"""Find the processes of a Docker Compose project, read their logs and audit the run.
 
-A signal goes to the process itself, never through Docker: for Docker, a container that it was asked to kill was stopped
-by hand and is not started again.
+Signals go directly to the process. Docker would treat `docker kill` as a manual stop and not restart the container.
 """
 
 from __future__ import annotations
@@ -20,44 +19,44 @@ from isles.ops.monitor.logs import Line, parse, unix_of
 from isles.proto.errors import UsageError
 
 DOCKER_SECONDS: Final = 20.0
-"""For Docker to say what runs; a busy one takes seconds."""
+"""Timeout of a Docker query. A busy daemon takes seconds."""
 CHECK_SECONDS: Final = 300.0
-"""For `isles check` in a container: it recomputes all versions that are on tape."""
+"""Timeout of `isles check` in a container, which replays all stored versions."""
 ANSWER_SECONDS: Final = 60.0
-"""For one answer of the broker meanwhile."""
+"""Timeout of each broker reply during the audit."""
 ERROR_CHARACTERS_MAX: Final = 300
-"""Of what `docker` complained of: a sentence or two, not the whole of a log."""
+"""Maximum length of Docker's stderr quoted in an error."""
 CHECKED: Final = frozenset(
     {f"contribution.{fate}" for fate in ("accepted", "forwarded", "kept", "rejected")}
     | {"learner.joined", "learner.progressed", "relay.started", "round.committed"}
 )
-"""Events that the checker reads."""
+"""Log events that the audit reads."""
 SERVICE: Final = "com.docker.compose.service"
 NUMBER: Final = "com.docker.compose.container-number"
 PORT: Final = "7700"
-"""Where a broker listens whose container does not say otherwise."""
+"""Broker port unless the container sets another."""
 
 
 class Project:
     """A compose project on this machine."""
 
     def __init__(self, name: str) -> None:
-        """Raises UsageError where processes cannot be told apart."""
+        """Raise UsageError if this system cannot identify processes reliably."""
         check_machine()
         self._name = name
 
     def find(self) -> tuple[Process, ...]:
-        """The first process of each container that runs. Raises UsageError if there is none, or Docker fails."""
+        """Return the main process of each running container. Raises UsageError if there is none or Docker fails."""
         found = [container_process(container) for container in self._containers()]
         return tuple(process for process in found if process is not None)
 
     def find_all(self) -> tuple[Process, ...]:
-        """The same of all containers, also of those that stand still at the moment. Raises UsageError likewise."""
+        """Return the main process of every container, including stopped ones. Raises like `find`."""
         found = [container_process(container, is_ended=True) for container in self._containers("--all")]
         return tuple(process for process in found if process is not None)
 
     def has_workers(self) -> bool:
-        """Whether a worker runs, or is about to be started again. Raises UsageError if Docker fails."""
+        """Return whether a worker is running or restarting. Raises UsageError if Docker fails."""
         found = self._containers("--all")
         states = [(container_process(one, is_ended=True), one["State"].get("Status")) for one in found]
         return any(
@@ -66,7 +65,7 @@ class Project:
         )
 
     def logs(self) -> dict[str, list[Line]]:
-        """Process -> its lines of all its starts. Raises UsageError if Docker fails."""
+        """Return each process's log lines over all its starts. Raises UsageError if Docker fails."""
         logs = {}
         for container in self._containers("--all"):
             process = container_process(container, is_ended=True)
@@ -77,8 +76,9 @@ class Project:
         return logs
 
     def check(self) -> list[Finding]:
-        """What `isles check` finds, where the store can be reached: in the container of an outer, which can recompute
-        versions, or in the broker's. Raises UsageError if it cannot be asked.
+        """Run `isles check` in a container and return its findings. Raises UsageError if that fails.
+
+        An outer's container is preferred to the broker's, because it can recompute versions.
         """
         containers: dict[str, dict[str, Any]] = {}
         for container in self._containers():
@@ -92,35 +92,39 @@ class Project:
             container = containers["broker"]
             address = f"tcp://127.0.0.1:{_variables(container).get('ISLES_BROKER__PORT', PORT)}"
         else:
-            raise UsageError(f"neither broker nor outer of the compose project {self._name} is running")
-        said = [line for lines in self.logs().values() for line in lines if line["event"] in CHECKED]
+            raise UsageError(
+                f"Cannot check the run: neither broker nor outer of the compose project {self._name} is running."
+            )
+        audited = [line for lines in self.logs().values() for line in lines if line["event"] in CHECKED]
         words = ["isles", "check", "--json", "--timeout", f"{ANSWER_SECONDS:g}", "--broker", address, "--log", "-"]
         done = _docker(
             *("exec", "--interactive", str(container["Id"]), *words),
             seconds=CHECK_SECONDS,
             may_fail=True,
-            standard_input="".join(json.dumps(line) + "\n" for line in said),
+            standard_input="".join(json.dumps(line) + "\n" for line in audited),
         )
         try:
             found = json.loads(done.stdout)["findings"]
             return [Finding(one["promise"], one["verdict"], one["text"], one.get("at_end", "")) for one in found]
         except (ValueError, KeyError, TypeError) as error:
-            raise UsageError(f"`{' '.join(words)}` in a container said: {_short(done.stderr)}") from error
+            raise UsageError(f"`{' '.join(words)}` failed in a container. Its output: {_short(done.stderr)}") from error
 
     def _containers(self, *options: str) -> list[dict[str, Any]]:
         label = f"label=com.docker.compose.project={self._name}"
         names = _docker("ps", "--quiet", "--no-trunc", "--filter", label, *options).stdout.split()
         if not names:
-            raise UsageError(f"no container of the compose project {self._name} is running on this machine")
+            raise UsageError(
+                f"No container of the compose project {self._name} is running on this machine. Check the name with "
+                "`docker compose ls`."
+            )
         found: list[dict[str, Any]] = json.loads(_docker("inspect", *names).stdout)
         return sorted(found, key=lambda container: str(container.get("Name")))
 
 
 def container_process(container: dict[str, Any], *, is_ended: bool = False) -> Process | None:
-    """What `docker inspect` says of a container as a process; None if it is none of ours, or does not run.
+    """Convert `docker inspect` output to a Process. Return None for a stopped or non-isles container.
 
-    One that does not run is one as well if it `is_ended`. It is named after its service, and from the second container
-    of a service on after its number too.
+    `is_ended` includes stopped containers. The name is the service name, with a number from the second replica on.
     """
     config, state = container.get("Config") or {}, container.get("State") or {}
     arguments = [str(part) for part in (container.get("Args") or [])]
@@ -138,15 +142,16 @@ def container_process(container: dict[str, Any], *, is_ended: bool = False) -> P
 
 
 def as_of_a_run(logs: Mapping[str, Sequence[Line]]) -> dict[str, list[Line]]:
-    """The same lines as `measure` wants them: with times, with the names of processes instead of the ids that they have
-    among themselves, and with what a supervisor would have said of their starts.
+    """Convert container logs to the input of `measure`.
+
+    Adds Unix times, replaces learner and outer IDs with process names, and synthesises the launcher's start events.
     """
     names: dict[tuple[Any, Any], str] = {}
     for name, lines in logs.items():
         for line in lines:
             names[line.get("process"), line.get("id")] = name
             if line.get("process") == "worker" and "learner" in line:
-                names["worker", line["learner"]] = name  # its id may be one that the broker gave it
+                names["worker", line["learner"]] = name  # the broker may have assigned this ID
     found = {name: [_renamed(line, names) for line in lines] for name, lines in logs.items()}
     found["up"] = [
         {"event": "child.started", "child": name, "unix": line["unix"]}
@@ -173,7 +178,7 @@ def _docker(
 ) -> subprocess.CompletedProcess[str]:
     program = shutil.which("docker")
     if program is None:
-        raise UsageError("there is no `docker` on this machine: --compose needs it; --run-dir does not")
+        raise UsageError("--compose needs `docker`, which was not found. Install Docker, or use --run-dir.")
     try:
         done = subprocess.run(
             [program, *arguments],

@@ -1,4 +1,4 @@
-"""Damage to a disk: a flipped bit, a file system without room, a folder that is gone."""
+"""Disk faults: a flipped bit, a full file system and a lost folder."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from pathlib import Path
 from typing import Final
 
 from isles.brokers.store.store import BLOBS_NAME
-from isles.ops.chaos.plan import Chance
+from isles.ops.chaos.plan import RandomSource
 from isles.proto.errors import UsageError
 from isles.proto.ids import DIGEST_PATTERN
 
 BALLAST_NAME: Final = "chaos.ballast"
 FILE_SYSTEM_BYTES_MAX: Final = 8 << 30
-"""A larger file system is more likely the machine's own than one that was made to be filled."""
+"""Largest file system that may be filled. A larger one is unlikely to be a scratch mount."""
 BALLAST_PIECE_BYTES: Final = 1 << 20
 LOST_ENDING: Final = ".lost"
-"""Of a folder that is being deleted."""
+"""Suffix of a folder that is being deleted."""
 
 
-def corrupt_blob(store: Path, chance: Chance, spared: Sequence[str] = ()) -> tuple[str, int]:
-    """Flips one bit of some stored payload; its digest and the position of the byte.
+def corrupt_blob(store: Path, rng: RandomSource, spared: Sequence[str] = ()) -> tuple[str, int]:
+    """Flip one bit of a random stored payload and return its digest and the byte offset.
 
-    `spared` digests are left alone. Raises UsageError if there is none.
+    Digests in `spared` are excluded. Raises UsageError if there is no eligible payload.
     """
     import re
 
@@ -37,11 +37,11 @@ def corrupt_blob(store: Path, chance: Chance, spared: Sequence[str] = ()) -> tup
     names = [name for name in names if name not in spared]
     if not names:
         raise UsageError(f"there is no payload in {folder} that could be damaged yet")
-    name = chance.choice(names)
+    name = rng.choice(names)
     try:
         with (folder / name).open("r+b") as file:
             size = file.seek(0, os.SEEK_END)
-            position = min(size - 1, int(chance.uniform(0, size)))
+            position = min(size - 1, int(rng.uniform(0, size)))
             file.seek(position)
             byte = file.read(1)
             file.seek(position)
@@ -52,16 +52,16 @@ def corrupt_blob(store: Path, chance: Chance, spared: Sequence[str] = ()) -> tup
 
 
 def lose_folder(folder: Path, kill: Callable[[], None]) -> int:
-    """Kills whoever works in a folder, and deletes all that is in it; the number of files.
+    """Kill the process that uses a folder, delete the folder and return the number of files deleted.
 
-    It is out of the way before anybody can be started in it again. Raises UsageError if there is none, and what `kill`
-    raises.
+    The folder is renamed first, so a restarted process never sees it. Raises UsageError if it does not exist, and
+    propagates errors from `kill`.
     """
     gone = folder.with_name(f"{folder.name}{LOST_ENDING}")
     try:
         folder.rename(gone)
     except OSError as error:
-        raise UsageError(f"{folder} could not be taken away ({error.strerror})") from error
+        raise UsageError(f"{folder} could not be removed ({error.strerror})") from error
     try:
         kill()
         return sum(len(files) for _, _, files in os.walk(gone))
@@ -70,28 +70,28 @@ def lose_folder(folder: Path, kill: Callable[[], None]) -> int:
 
 
 class Ballast:
-    """A file that takes the room of a store's file system. Only of a small one that is not the machine's own."""
+    """A file that fills a store's file system, provided that is a small, dedicated one."""
 
     def __init__(self, store: Path) -> None:
         self._path = store / BALLAST_NAME
 
     def refusal(self) -> str:
-        """Why this file system must not be filled; empty if it may."""
+        """Return the reason that this file system must not be filled, or an empty string."""
         try:
             found = os.statvfs(self._path.parent)
             is_own = self._path.parent.stat().st_dev not in (Path("/").stat().st_dev, Path.home().stat().st_dev)
         except OSError as error:
-            return f"{self._path.parent} cannot be looked at ({error.strerror})"
+            return f"{self._path.parent} cannot be inspected ({error.strerror})"
         if found.f_blocks * found.f_frsize <= FILE_SYSTEM_BYTES_MAX and is_own:
             return ""
         return (
-            f"the file system of {self._path.parent} is not filled: it is the machine's own, or larger than "
-            f"{FILE_SYSTEM_BYTES_MAX >> 30} GiB; put the run folder on one of its own, such as "
-            "`mount -t tmpfs -o size=256m tmpfs DIR`"
+            f"Refusing to fill the file system of {self._path.parent}: it holds the root or home folder, or is larger "
+            f"than {FILE_SYSTEM_BYTES_MAX >> 30} GiB. Put the run folder on a dedicated one, such as `mount -t tmpfs "
+            "-o size=256m tmpfs DIR`."
         )
 
     def fill(self) -> int:
-        """Takes all room; the bytes taken. Raises UsageError where that must not be."""
+        """Fill the file system and return the bytes written. Raises UsageError if that is not allowed."""
         if refusal := self.refusal():
             raise UsageError(refusal)
         piece = bytes(BALLAST_PIECE_BYTES)
@@ -105,5 +105,5 @@ class Ballast:
         return self._path.stat().st_size
 
     def free(self) -> None:
-        """Gives the room back; idempotent."""
+        """Release the disk space. Idempotent."""
         self._path.unlink(missing_ok=True)

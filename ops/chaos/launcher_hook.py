@@ -1,4 +1,4 @@
-"""Faults inside `isles up`: links before its processes start, a thread that carries out the plan while they run."""
+"""Fault injection inside `isles up`: set up proxies before the processes start, then run the plan in a thread."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from isles.ops.chaos.targets import FolderTargets, Targets, send_signal
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.logs import LogReader, settled
 from isles.ops.settings import UpSettings
-from isles.ops.terminal.faults import FaultsShown
+from isles.ops.terminal.faults import FaultProgress
 from isles.proto.observability.logs import make_logger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 
 JOIN_SECONDS: Final = 10.0
-"""For the thread to undo everything."""
+"""Timeout for the thread to undo all active faults."""
 BEGIN_SECONDS: Final = 120.0
-"""After the first round, for everybody to contribute before the plan begins without them."""
+"""Longest wait after the first round for every worker to contribute before the plan starts anyway."""
 WATERMARK_BYTES: Final = 1 << 60
-"""More than any disk has free: with it, a broker finds every disk too full."""
+"""Free-space watermark larger than any disk, which makes the broker treat its disk as full."""
 
 
 class Disturbance:
-    """`with` puts links in front of broker and relays, carries the plan out, and undoes all of it at the end."""
+    """Context manager that proxies the broker and relays, runs the fault plan and undoes the faults on exit."""
 
     def __init__(
         self,
@@ -50,13 +50,16 @@ class Disturbance:
         commands: dict[str, list[str]],
         is_ending: Callable[[], bool],
     ) -> None:
-        """Starts nothing. `commands` are those of the children, to be changed; `relays` is relay -> address."""
+        """Prepare the session without starting it.
+
+        The children's `commands` are later modified in place. `relays` maps relay names to addresses.
+        """
         self.plan = plan
         self._folder = folder
         self._commands = commands
         self._is_ending = is_ending
         log = LogReader(folder.log("broker"))
-        log.read()  # what happened in earlier starts does not begin this plan
+        log.read()  # skip lines from earlier starts, which must not trigger this plan
         self._has_round = settled(copy(log).read, ())
         self._is_settled = settled(log.read, list(settings.worker_ids))
         self._begin_by = math.inf
@@ -65,7 +68,7 @@ class Disturbance:
         self._network = Network(broker, list(settings.regions), others) if plan.has_network_faults else None
         targets = FolderTargets(folder, settings.regions, settings.relay_names)
         self.logger = make_logger("chaos", folder.path.name, file=folder.log("chaos"))
-        self._news: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._messages: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._runner = Runner(
             plan,
             targets,
@@ -73,16 +76,16 @@ class Disturbance:
             clock=SystemClock(),
             network=self._network,
             store=folder.store,
-            room=BrokerRoom(folder.store, commands, targets),
+            disk_filler=BrokerDiskFiller(folder.store, commands, targets),
             relay_store=folder.relay_store,
-            tell=self._news.put,
+            tell=self._messages.put,
         )
         self._thread = threading.Thread(target=self._work, name="chaos", daemon=True)
 
     def __enter__(self) -> Self:
         if self._network is not None:
             self._network.start()
-            self._lead_through(self._network.addresses)
+            self._route_through(self._network.addresses)
         self._thread.start()
         return self
 
@@ -92,8 +95,8 @@ class Disturbance:
         if self._network is not None:
             self._network.close()
 
-    def _lead_through(self, links: Mapping[str, Address]) -> None:
-        """Has everybody dial a link: of what is said twice on a command line, the last counts."""
+    def _route_through(self, links: Mapping[str, Address]) -> None:
+        """Route the children through the proxies by appending flags. The last occurrence of a flag wins."""
         for name, command in self._commands.items():
             for flag, link in (
                 ("--upstream" if command[0] == "broker" else "--broker", name),
@@ -102,18 +105,18 @@ class Disturbance:
                 if link in links:
                     self._commands[name] = [*self._commands[name], flag, str(links[link])]
 
-    def news(self) -> list[str]:
-        """Sentences about the faults since the last call."""
-        return [self._news.get() for _ in range(self._news.qsize())]
+    def new_messages(self) -> list[str]:
+        """Return the fault messages since the last call."""
+        return [self._messages.get() for _ in range(self._messages.qsize())]
 
-    def shown(self) -> FaultsShown:
-        """What a display shows of them."""
+    def shown(self) -> FaultProgress:
+        """Return the current progress of the plan."""
         return self._runner.shown
 
     def conclude(self, *, is_silent: bool) -> bool:
-        """After the end of the run: checks and measures it, writes `chaos.json`, and tells. Whether all was kept.
+        """Audit and measure the ended run, write `chaos.json` and print the report.
 
-        Raises what reading the store raises.
+        Returns whether no guarantee is broken. Errors from reading the store propagate.
         """
         from isles.ops.chaos.report import render
         from isles.ops.terminal.format import show
@@ -130,24 +133,23 @@ class Disturbance:
         self._runner.run(self._has_begun, self._is_ending)
 
     def _has_begun(self) -> bool:
-        """Whether everybody contributes, so that it can be seen what a fault changes; or somebody does not for long."""
+        """Return whether every worker has contributed, which gives a baseline, or the wait for that timed out."""
         now = time.monotonic()
         if self._has_round():
             self._begin_by = min(self._begin_by, now + BEGIN_SECONDS)
         return self._is_settled() or now >= self._begin_by
 
 
-class BrokerRoom:
-    """Takes the room of a broker: its file system's if that is a small one of its own, else through its watermark.
+class BrokerDiskFiller:
+    """Makes the broker's disk full: with a ballast file on a small dedicated file system, otherwise by watermark.
 
-    The watermark is a setting of the process, so the broker is killed and comes back with it: twice, since it is taken
-    away the same way.
+    The watermark is a startup setting, so the broker is killed and restarted once to set it and once to clear it.
     """
 
     def __init__(self, store: Path, commands: dict[str, list[str]], targets: Targets) -> None:
         self._ballast = Ballast(store)
         self._commands = commands
-        self._usual = list(commands["broker"])
+        self._original_command = list(commands["broker"])
         self._targets = targets
         self._has_watermark = False
 
@@ -155,7 +157,7 @@ class BrokerRoom:
         if not self._ballast.refusal():
             return self._ballast.fill()
         self._has_watermark = True
-        self._commands["broker"] = [*self._usual, "--disk-free-bytes-min", str(WATERMARK_BYTES)]
+        self._commands["broker"] = [*self._original_command, "--disk-free-bytes-min", str(WATERMARK_BYTES)]
         self._restart()
         return 0
 
@@ -163,7 +165,7 @@ class BrokerRoom:
         self._ballast.free()
         if self._has_watermark:
             self._has_watermark = False
-            self._commands["broker"] = self._usual
+            self._commands["broker"] = self._original_command
             self._restart()
 
     def _restart(self) -> None:

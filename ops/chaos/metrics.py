@@ -1,6 +1,6 @@
-"""What faults did to a run, from its logs: progress of the survivors, restarts, fail-overs, goodput. Pure.
+"""Measure the effect of faults from logs: survivor progress, restarts, failovers and goodput. Performs no I/O.
 
-Times are seconds since 1970, as the processes wrote them; on one machine they agree.
+Times are Unix timestamps written by the processes, which share a clock on one machine.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pydantic import BaseModel, ConfigDict
 Line = Mapping[str, Any]
 
 WINDOW_SECONDS: Final = 10.0
-"""Around a fault that is over at once: a restart and the survivors' next contributions fall into it."""
+"""Minimum measurement window after a fault. It covers a restart and the survivors' next contributions."""
 GAP_SECONDS: Final = 30.0
-"""Two lines about a learner's progress that are further apart say nothing about the time between them."""
-COVERED_SHARE: Final = 0.8
-"""Of a window, that a learner must have reported on: it says how it is now and then, and not just when it is asked."""
+"""Progress is not interpolated between log lines that are further apart than this."""
+COVERED_FRACTION: Final = 0.8
+"""Fraction of a window that a learner's progress reports must cover. Below 1 because reports are periodic."""
 LOADED_EVENTS: Final = frozenset({"broker.started", "process.loaded", "relay.started"})
 JOINED_EVENTS: Final = frozenset({"learner.joined", "link.joined"})
 STEPS_SECONDS_MIN: Final = 1.0
@@ -32,7 +32,7 @@ class _Value(BaseModel):
 
 
 class FaultRecord(_Value):
-    """One fault as it happened."""
+    """Record of an injected or skipped fault."""
 
     number: int
     kind: str
@@ -40,25 +40,25 @@ class FaultRecord(_Value):
     began_unix: float
     ended_unix: float
     seconds: float = 0.0
-    """How long it was meant to last."""
+    """Planned duration."""
     failure: str = ""
-    """Why it did not happen."""
+    """Reason that the fault was skipped; empty if it was injected."""
     detail: str = ""
 
 
 class Survivor(_Value):
-    """A learner that a fault did not hit, in its window."""
+    """Speed of an unaffected learner during a fault's window."""
 
     learner: str
     steps_per_second_before: float
-    """Its usual rate: the median over the run."""
+    """Baseline rate: the median over the run."""
     steps_per_second_during: float
     steps_lost: float
-    """Usual rate minus that of the window, times its length; negative = it was faster than usual."""
+    """(Baseline rate - window rate) * window length. Negative if the learner was faster than its baseline."""
 
 
 class Effect(_Value):
-    """What happened in the window of one fault."""
+    """Measurements over one fault's window."""
 
     fault: FaultRecord
     window_seconds: float
@@ -69,35 +69,33 @@ class Effect(_Value):
 
 
 class Restart(_Value):
-    """One restart of a child; None where it did not come so far."""
+    """Timings of a child's restart. A stage that was not reached is None."""
 
     child: str
     started_unix: float
     loading_seconds: float | None = None
-    """Until its libraries were loaded: interpreter and imports. Of a broker or a relay, until it listens."""
+    """Time for interpreter startup and imports; for a broker or relay, until it listens."""
     joined_seconds: float | None = None
-    """From then on until it had the run's state; of a relay, until the broker answered it."""
+    """Time from loading until it had the run's state; for a relay, until the broker replied."""
     sent_seconds: float | None = None
-    """From then on until its first contribution was handed over."""
+    """Time from loading until its first contribution was sent."""
     accepted_seconds: float | None = None
-    """From then on until its first contribution was durable."""
+    """Time from loading until its first contribution was durable."""
     disturbed_by: int | None = None
-    """Number of a fault that hit it, its relay or the broker, between loading and that: then the times are that
-    fault's, too.
-    """
+    """Number of a fault that hit the child, its relay or the broker during recovery and so affects the timings."""
 
 
 class FailOver(_Value):
-    """An outer that had a lease was hit, and how long it took until somebody merged again."""
+    """Recovery timings after a fault hit the outer that held the lease."""
 
     fault: int
     kind: str
     outer: str
     heir: str = ""
     leased_seconds: float | None = None
-    """Until the lease was granted anew; None = it never was."""
+    """Time until the lease was granted again; None if it never was."""
     committed_seconds: float | None = None
-    """Until the next version was committed."""
+    """Time until the next version was committed."""
 
 
 class Goodput(_Value):
@@ -110,8 +108,8 @@ class Goodput(_Value):
     """From the first fault to the end of the last."""
 
 
-class Measures(_Value):
-    """Everything that is measured of one run with faults."""
+class ChaosMetrics(_Value):
+    """All metrics of a chaos run."""
 
     effects: tuple[Effect, ...] = ()
     restarts: tuple[Restart, ...] = ()
@@ -120,74 +118,76 @@ class Measures(_Value):
 
     @property
     def steps_lost_most(self) -> float:
-        """The most that any survivor lost in any window."""
+        """Maximum steps lost by any survivor in any window."""
         return max((one.steps_lost for effect in self.effects for one in effect.survivors), default=0.0)
 
 
-def measure(logs: Mapping[str, Sequence[Line]], faults: Sequence[FaultRecord]) -> Measures:
-    """`logs` is process -> its lines, each with its time as `unix`; `faults` in the order of their times."""
+def measure(logs: Mapping[str, Sequence[Line]], faults: Sequence[FaultRecord]) -> ChaosMetrics:
+    """Compute the metrics from each process's log lines (with a `unix` field) and the faults in time order."""
     happened = [fault for fault in faults if not fault.failure]
     hits = {name: [fault.began_unix for fault in happened if name in fault.targets] for name in logs}
-    paces = {name: pace for name, lines in logs.items() if (pace := Pace.of(lines, hits[name])) is not None}
+    timelines = {
+        name: timeline for name, lines in logs.items() if (timeline := StepTimeline.of(lines, hits[name])) is not None
+    }
     rounds = Rounds.of(logs.get("broker", ()))
-    return Measures(
-        effects=tuple(_effect(fault, happened, paces, rounds) for fault in happened),
+    return ChaosMetrics(
+        effects=tuple(_effect(fault, happened, timelines, rounds) for fault in happened),
         restarts=tuple(_restarts(happened, logs)),
         fail_overs=tuple(_fail_overs(happened, logs.get("broker", ()))),
         goodput=_goodput(rounds, happened),
     )
 
 
-# ---------------------------------------------------------------------------------------------------- progress of one
+# ----------------------------------------------------------------------------------------------------- learner progress
 
 
-class Pace:
-    """Inner steps of one learner over time, in stretches: none goes on over a restart or a fault that hit it."""
+class StepTimeline:
+    """A learner's inner steps over time, split into segments at restarts and at faults that hit it."""
 
-    def __init__(self, stretches: Sequence[Sequence[tuple[float, int]]]) -> None:
-        self._stretches = [stretch for stretch in stretches if len(stretch) > 1]
+    def __init__(self, segments: Sequence[Sequence[tuple[float, int]]]) -> None:
+        self._segments = [segment for segment in segments if len(segment) > 1]
         rates = [
             (after[1] - before[1]) / (after[0] - before[0])
-            for stretch in self._stretches
-            for before, after in pairwise(stretch)
+            for segment in self._segments
+            for before, after in pairwise(segment)
             if after[0] > before[0]
         ]
-        self.usual = median(rates) if rates else 0.0
+        self.baseline = median(rates) if rates else 0.0
 
     @classmethod
-    def of(cls, lines: Iterable[Line], hits: Sequence[float] = ()) -> Pace | None:
-        """Of a worker's log, and the times at which faults hit it; None if it is no worker's, or says too little."""
-        stretches: list[list[tuple[float, int]]] = [[]]
+    def of(cls, lines: Iterable[Line], hits: Sequence[float] = ()) -> StepTimeline | None:
+        """Build a timeline from a worker's log and fault times. Return None if the log shows no progress."""
+        segments: list[list[tuple[float, int]]] = [[]]
         for line in lines:
             unix = float(line["unix"])
-            was_hit = stretches[-1] and any(stretches[-1][-1][0] < hit <= unix for hit in hits)
+            was_hit = segments[-1] and any(segments[-1][-1][0] < hit <= unix for hit in hits)
             if line["event"] == "process.started":
-                stretches.append([])
+                segments.append([])
             elif line["event"] == "learner.progressed":
                 if was_hit:
-                    stretches.append([])
-                stretches[-1].append((unix, int(line["steps"])))
-        pace = cls(stretches)
-        return pace if pace.usual > 0 else None
+                    segments.append([])
+                segments[-1].append((unix, int(line["steps"])))
+        timeline = cls(segments)
+        return timeline if timeline.baseline > 0 else None
 
     def steps(self, start: float, end: float) -> tuple[float, float] | None:
-        """Steps between two times and the seconds they were counted over; None if no stretch covers enough of it."""
-        for stretch in self._stretches:
-            first, last = max(start, stretch[0][0]), min(end, stretch[-1][0])
-            if last - first >= max(STEPS_SECONDS_MIN, COVERED_SHARE * (end - start)):
-                done = _at(stretch, last), _at(stretch, first)
+        """Return (steps, seconds covered) for a window, or None if no segment covers enough of it."""
+        for segment in self._segments:
+            first, last = max(start, segment[0][0]), min(end, segment[-1][0])
+            if last - first >= max(STEPS_SECONDS_MIN, COVERED_FRACTION * (end - start)):
+                done = _at(segment, last), _at(segment, first)
                 return None if None in done else ((done[0] or 0.0) - (done[1] or 0.0), last - first)
         return None
 
 
-def _at(stretch: Sequence[tuple[float, int]], unix: float) -> float | None:
-    """Steps at a time between two lines."""
-    index = bisect_left(stretch, (unix, 0))
+def _at(segment: Sequence[tuple[float, int]], unix: float) -> float | None:
+    """Interpolate the step count at a time."""
+    index = bisect_left(segment, (unix, 0))
     if index == 0:
-        return float(stretch[0][1])
-    if index == len(stretch):
-        return float(stretch[-1][1])
-    (before, low), (after, high) = stretch[index - 1], stretch[index]
+        return float(segment[0][1])
+    if index == len(segment):
+        return float(segment[-1][1])
+    (before, low), (after, high) = segment[index - 1], segment[index]
     if after - before > GAP_SECONDS:
         return None
     return low + (high - low) * (unix - before) / (after - before)
@@ -197,18 +197,18 @@ class Rounds:
     """Committed rounds over time."""
 
     def __init__(self, rounds: Sequence[tuple[float, int, float]]) -> None:
-        """Each as time, fragment, and the tokens in that fragment since version 0."""
+        """Store rounds given as (time, fragment, cumulative tokens of that fragment)."""
         self._rounds = sorted(rounds)
         self._num_fragments = len({fragment for _, fragment, _ in rounds}) or 1
 
     @classmethod
     def of(cls, lines: Iterable[Line]) -> Rounds:
-        """From the broker's log."""
+        """Read the rounds from the broker's log."""
         found = (line for line in lines if line["event"] == "round.committed")
         return cls([(float(line["unix"]), int(line["fragment"]), float(line["tokens"])) for line in found])
 
     def between(self, start: float, end: float) -> tuple[int, float]:
-        """Rounds committed in (start, end], and the tokens in them, mean over fragments."""
+        """Return the number of rounds committed in (start, end] and their tokens, averaged over fragments."""
         before, after = dict[int, float](), dict[int, float]()
         num_rounds = 0
         for unix, fragment, tokens in self._rounds:
@@ -226,22 +226,24 @@ class Rounds:
         return (self._rounds[0][0], self._rounds[-1][0]) if self._rounds else None
 
 
-def _effect(fault: FaultRecord, faults: Sequence[FaultRecord], paces: Mapping[str, Pace], rounds: Rounds) -> Effect:
+def _effect(
+    fault: FaultRecord, faults: Sequence[FaultRecord], timelines: Mapping[str, StepTimeline], rounds: Rounds
+) -> Effect:
     start, end = fault.began_unix, max(fault.ended_unix, fault.began_unix + WINDOW_SECONDS)
     survivors = []
-    for learner, pace in sorted(paces.items()):
+    for learner, timeline in sorted(timelines.items()):
         own = [other for other in faults if learner in other.targets]
         is_hit = any(other.began_unix <= start <= other.ended_unix for other in own)
         until = min((other.began_unix for other in own if other.began_unix > start), default=end)
-        counted = None if is_hit else pace.steps(start, min(end, until))
+        counted = None if is_hit else timeline.steps(start, min(end, until))
         if counted is None:
             continue
         steps, seconds = counted
-        lost = pace.usual * seconds - steps
+        lost = timeline.baseline * seconds - steps
         survivors.append(
             Survivor(
                 learner=learner,
-                steps_per_second_before=round(pace.usual, 3),
+                steps_per_second_before=round(timeline.baseline, 3),
                 steps_per_second_during=round(steps / seconds, 3),
                 steps_lost=round(lost, 2),
             )
@@ -256,7 +258,7 @@ def _effect(fault: FaultRecord, faults: Sequence[FaultRecord], paces: Mapping[st
     )
 
 
-# --------------------------------------------------------------------------------------------------- dying and coming
+# ----------------------------------------------------------------------------------------------- restarts and failovers
 
 
 def _restarts(faults: Sequence[FaultRecord], logs: Mapping[str, Sequence[Line]]) -> Iterable[Restart]:
@@ -274,8 +276,8 @@ def _restarts(faults: Sequence[FaultRecord], logs: Mapping[str, Sequence[Line]])
     found = []
     for child, times in starts.items():
         lines = logs.get(child, ())
-        way = {child, relays.get(_region(lines, "process.started"), "broker"), "broker"}
-        hits = [fault for fault in faults if way & {*fault.targets}]
+        route = {child, relays.get(_region(lines, "process.started"), "broker"), "broker"}
+        hits = [fault for fault in faults if route & {*fault.targets}]
         for start, end in pairwise([*times, float("inf")]):
             if start != times[0]:
                 found.append(_restart(child, start, end, lines, accepted.get(child, ()), hits))
@@ -283,10 +285,10 @@ def _restarts(faults: Sequence[FaultRecord], logs: Mapping[str, Sequence[Line]])
 
 
 def _region(lines: Sequence[Line], event: str) -> str:
-    """The region that a relay or a worker said it stands in."""
-    said = next((line for line in lines if line["event"] == event), {})
-    settings = said.get("settings")
-    return str(said.get("region") or (settings.get("region") if isinstance(settings, Mapping) else "") or "")
+    """Return the region that a relay or worker logged."""
+    entry = next((line for line in lines if line["event"] == event), {})
+    settings = entry.get("settings")
+    return str(entry.get("region") or (settings.get("region") if isinstance(settings, Mapping) else "") or "")
 
 
 def _restart(
@@ -297,7 +299,7 @@ def _restart(
     accepted: Sequence[float],
     hits: Sequence[FaultRecord],
 ) -> Restart:
-    """`hits` are the faults that hit this child, or what lies between it and its run."""
+    """Time one restart. `hits` are the faults that hit this child, its relay or the broker."""
 
     def first(events: Collection[str], after: float) -> float | None:
         return next((line["unix"] for line in lines if line["event"] in events and after <= line["unix"] < end), None)

@@ -1,11 +1,10 @@
-"""A network that can be made bad: links of three ports each, between a broker and whoever dials it.
+"""TCP proxies that inject network faults. Each link forwards the three ports of a broker or relay.
 
     worker or relay  ->  link (delay, rate, blackhole, refuse, reset)  ->  broker
               worker  ->  link                                          ->  relay
 
-Bytes are passed on unread. All links live in one thread of their own with an asyncio loop; other threads give orders
-through `Network`. A link never loses or reorders bytes, as TCP would not either: what a blackhole holds back comes
-when it is over.
+Bytes are forwarded without parsing. All links share one asyncio thread, which other threads control through `Network`.
+Like TCP, a link never loses or reorders bytes: data held by a blackhole is delivered when it ends.
 """
 
 from __future__ import annotations
@@ -24,20 +23,20 @@ from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
 
 PIECE_BYTES: Final = 64 << 10
-"""Read at once."""
+"""Size of each read."""
 PACED_BYTES: Final = 4 << 10
-"""Written at once where a rate is kept: small against what passes in a second, so that the pace is even."""
+"""Size of each write under a rate limit. Small relative to one second of traffic, for even pacing."""
 PIECES_MAX: Final = 64
-"""Held of one direction of one connection, 4 MiB: as much as 100 Mbit/s take in a third of a second."""
+"""Reads buffered per connection and direction: 4 MiB, or a third of a second at 100 Mbit/s."""
 CONNECT_SECONDS: Final = 5.0
-"""For the broker to take a connection; it is on this machine."""
-ORDER_SECONDS: Final = 10.0
-"""For the loop to carry out an order; it has nothing else to do that takes long."""
+"""Timeout for connecting to the broker, which is on this machine."""
+COMMAND_SECONDS: Final = 10.0
+"""Timeout for the event loop to execute a command. It runs nothing else that is slow."""
 ABORT: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER with no time: closing sends RST."""
+"""SO_LINGER with a zero timeout, so that closing sends RST."""
 
 Direction = Literal["up", "down"]
-"""To the broker, and from it."""
+"""`up` is towards the broker, `down` is away from it."""
 
 _T = TypeVar("_T")
 
@@ -55,7 +54,7 @@ class _Pipe:
         self._pieces: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(PIECES_MAX)
 
     async def run(self) -> None:
-        """Until either end closes; what has come is delivered first."""
+        """Forward data until either end closes, delivering buffered data first."""
         receiver = asyncio.create_task(self._receive())
         try:
             await self._deliver()
@@ -93,7 +92,7 @@ class _Pipe:
 
 
 class Link:
-    """What lies between one process and a broker. Belongs to the loop's thread."""
+    """Proxy between one process and a broker. Use it only on the event loop's thread."""
 
     def __init__(self, host: str, upstream: Address) -> None:
         self._host = host
@@ -102,12 +101,12 @@ class Link:
         self._connections: dict[asyncio.Task[None], tuple[asyncio.StreamWriter, ...]] = {}
         self.shape = CLEAR
         self.num_bytes: Counter[Direction] = Counter()
-        """That have passed since the start, those of the transport's own included."""
+        """Total bytes forwarded, including transport overhead."""
         self.may_pass = asyncio.Event()
         self.may_pass.set()
 
     async def listen(self) -> Address:
-        """Binds three free ports; returns them."""
+        """Bind three free ports and return their address."""
         ports = []
         upstream = self._upstream
         for port in (upstream.control_port, upstream.bulk_port, upstream.events_port):
@@ -116,8 +115,8 @@ class Link:
             ports.append(int(listener.sockets[0].getsockname()[1]))
         return Address(self._host, *ports)
 
-    def obey(self, shape: LinkShape) -> None:
-        """Does this to all bytes from now on."""
+    def set_shape(self, shape: LinkShape) -> None:
+        """Apply a shape to all subsequent traffic."""
         self.shape = shape
         if shape.is_blackhole:
             self.may_pass.clear()
@@ -127,7 +126,7 @@ class Link:
             self.reset()
 
     def reset(self) -> int:
-        """Resets all connections; how many there were."""
+        """Reset all connections and return their number."""
         num_connections = len(self._connections)
         for task, writers in list(self._connections.items()):
             for writer in writers:
@@ -136,7 +135,7 @@ class Link:
         return num_connections
 
     async def close(self) -> None:
-        """Ends it."""
+        """Stop listening and reset all connections."""
         for listener in self._listeners:
             listener.close()
         tasks = list(self._connections)
@@ -151,9 +150,9 @@ class Link:
             try:
                 await self._carry(task, port, reader, writer)
             except (OSError, TimeoutError):
-                pass  # one of the ends is gone: both dial again when they are back
+                pass  # one end is gone; the client reconnects later
             except asyncio.CancelledError:
-                pass  # reset: nobody waits for this task
+                pass  # cancelled by a reset; no caller awaits this task
             finally:
                 for each in self._connections.pop(task, ()):
                     _abort(each)
@@ -188,7 +187,7 @@ def _abort(writer: asyncio.StreamWriter) -> None:
 
 
 class Network:
-    """All links of a run, in a thread of their own. `with` starts and ends it; the methods are for any one thread."""
+    """All links of a run, served by a background thread between `start` and `close`. Call from one thread at a time."""
 
     def __init__(
         self,
@@ -198,8 +197,9 @@ class Network:
         *,
         host: str = "127.0.0.1",
     ) -> None:
-        """Starts nothing. The links of these names lead to `upstream`, the broker, `others` each to an address of its
-        own; `host` is listened on.
+        """Configure links that will listen on `host`, without starting them.
+
+        Links in `names` lead to the broker at `upstream`; each link in `others` leads to its own address.
         """
         self._upstreams = {**dict.fromkeys(names, upstream), **(others or {})}
         self._host = host
@@ -207,10 +207,10 @@ class Network:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self.addresses: dict[str, Address] = {}
-        """Link -> where it listens in place of what it leads to."""
+        """Link name -> listening address, which clients use instead of the upstream address."""
 
     def start(self) -> None:
-        """Listens. Raises UsageError if there are not enough free ports."""
+        """Start listening. Raises UsageError if there are not enough free ports."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._thread.start()
@@ -219,54 +219,55 @@ class Network:
         except OSError as error:
             self.close()
             raise UsageError(
-                f"a link to the broker cannot listen on {self._host} ({error.strerror or error}): each one takes three "
-                "free ports; give the run fewer workers, or leave the network faults out of its plan"
+                f"A fault proxy cannot listen on {self._host} ({error.strerror or error}). Each needs three free "
+                "ports. Use fewer workers, or remove the network faults from the plan."
             ) from error
 
     def shape(self, name: str, shape: LinkShape) -> None:
-        """Does this to a link. Raises UsageError if there is none of that name."""
-        self._run(self._apply(name, lambda link: link.obey(shape)))
+        """Apply a shape to a link. Raises UsageError for an unknown link."""
+        self._run(self._apply(name, lambda link: link.set_shape(shape)))
 
     def reset(self, name: str) -> int:
-        """Resets the connections of a link; how many there were. Raises UsageError likewise."""
+        """Reset a link's connections and return their number. Raises UsageError for an unknown link."""
         num_connections: int = self._run(self._apply(name, Link.reset))
         return num_connections
 
     def num_bytes(self, name: str, direction: Direction) -> int:
-        """How many bytes a link has passed on. Raises UsageError likewise."""
+        """Return the bytes that a link has forwarded. Raises UsageError for an unknown link."""
         num_bytes: int = self._run(self._apply(name, lambda link: link.num_bytes[direction]))
         return num_bytes
 
     def close(self) -> None:
-        """Ends all links; idempotent."""
+        """Close all links. Idempotent."""
         if self._loop is None or self._thread is None:
             return
         with contextlib.suppress(UsageError):
             self._run(self._close_links())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(ORDER_SECONDS)
+        self._thread.join(COMMAND_SECONDS)
         if not self._thread.is_alive():
             self._loop.close()
         self._loop = self._thread = None
 
-    def _run(self, doing: Any) -> Any:
+    def _run(self, coroutine: Any) -> Any:
         assert self._loop is not None, "the network was not started"
         try:
-            return asyncio.run_coroutine_threadsafe(doing, self._loop).result(ORDER_SECONDS)
+            return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(COMMAND_SECONDS)
         except TimeoutError as error:
             raise UsageError(
-                f"the links did not obey within {ORDER_SECONDS:g} s: this machine is too busy for faults of the network"
+                f"The fault proxies did not respond within {COMMAND_SECONDS:g} s. This machine is too busy for network "
+                "faults."
             ) from error
 
     async def _listen(self) -> dict[str, Address]:
         self._links = {name: Link(self._host, upstream) for name, upstream in self._upstreams.items()}
         return {name: await link.listen() for name, link in self._links.items()}
 
-    async def _apply(self, name: str, order: Callable[[Link], _T]) -> _T:
+    async def _apply(self, name: str, command: Callable[[Link], _T]) -> _T:
         link = self._links.get(name)
         if link is None:
-            raise UsageError(f"{name} reaches its broker without a link that could be disturbed")
-        return order(link)
+            raise UsageError(f"{name} does not connect through a fault proxy")
+        return command(link)
 
     async def _close_links(self) -> None:
         await asyncio.gather(*(link.close() for link in self._links.values()))

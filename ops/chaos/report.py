@@ -1,7 +1,4 @@
-"""The report of a chaos run: `chaos.json` in the run folder, and tables for a person.
-
-The end of a chaos run: everything is checked and measured, written to the run folder and told.
-"""
+"""Audit and measure a chaos run, write `chaos.json` and render the report as tables."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from isles.ops.audit.collect import read_facts
 from isles.ops.audit.invariants import Finding, check, is_kept
 from isles.ops.chaos.descriptions import names
-from isles.ops.chaos.metrics import Effect, FaultRecord, Line, Measures, measure
+from isles.ops.chaos.metrics import ChaosMetrics, Effect, FaultRecord, Line, measure
 from isles.ops.chaos.plan import Plan
 from isles.ops.launcher.run_dir import RunFolder, write_whole
 from isles.ops.monitor.logs import LogReader, unix_of
@@ -30,11 +27,11 @@ VERDICTS: Final = {"holds": "[green]holds[/]", "broken": "[bold red]BROKEN[/]", 
 def as_json(
     plan: dict[str, Any],
     faults: Sequence[Any],
-    measures: Measures,
+    measures: ChaosMetrics,
     findings: Sequence[Finding],
     damaged: Sequence[str],
 ) -> dict[str, Any]:
-    """The whole report as plain values."""
+    """Return the report as JSON-serialisable values."""
     return {
         "is_kept": is_kept(findings),
         "findings": findings_as_json(findings),
@@ -47,14 +44,13 @@ def as_json(
 
 
 def findings_as_json(findings: Iterable[Finding]) -> list[dict[str, str]]:
-    """What was checked."""
     return [
         {"promise": one.promise, "verdict": one.verdict, "text": one.text, "at_end": one.at_end} for one in findings
     ]
 
 
-def render(faults: Sequence[Any], measures: Measures, findings: Sequence[Finding]) -> list[RenderableType]:
-    """Tables for a terminal."""
+def render(faults: Sequence[Any], measures: ChaosMetrics, findings: Sequence[Finding]) -> list[RenderableType]:
+    """Render the report for the terminal."""
     from rich.text import Text
 
     parts: list[RenderableType] = []
@@ -73,26 +69,26 @@ def render(faults: Sequence[Any], measures: Measures, findings: Sequence[Finding
 
 
 def render_findings(findings: Sequence[Finding]) -> list[RenderableType]:
-    """What was checked, as a table, and what could not be: that of a run that is going on."""
+    """Render the audit table, with a note on the checks that must wait for a live run to end."""
     from rich.text import Text
 
-    table = _table("promise", "", "what was found")
+    table = _table("guarantee", "", "details")
     for one in findings:
         table.add_row(one.promise, VERDICTS[one.verdict], one.text)
     open_until_end = [one.at_end for one in findings if one.at_end]
     if not open_until_end:
         return [table]
-    return [table, Text(f"The broker is running. Only the end of the run tells {'; '.join(open_until_end)}.")]
+    return [table, Text(f"The broker is running. Unknown until the run ends: {'; '.join(open_until_end)}.")]
 
 
 def _faults(faults: Sequence[Any], effects: Sequence[Effect], began: float) -> Table:
-    table = _table("fault", "at", "for", "whom", "rounds", "tokens", "steps/s of the others", "lost")
+    table = _table("fault", "at", "for", "targets", "rounds", "tokens", "steps/s of the others", "lost")
     found = {effect.fault.number: effect for effect in effects}
     for fault in faults:
-        whom = names(fault.targets)
+        target = names(fault.targets)
         effect = found.get(fault.number)
         if effect is None:
-            fate = f"{whom}: skipped: {fault.failure}".removeprefix(": ") if fault.failure else whom
+            fate = f"{target}: skipped: {fault.failure}".removeprefix(": ") if fault.failure else target
             table.add_row(fault.kind, seconds_text(fault.began_unix - began), "", fate)
             continue
         usual = [one.steps_per_second_before for one in effect.survivors]
@@ -103,7 +99,7 @@ def _faults(faults: Sequence[Any], effects: Sequence[Effect], began: float) -> T
             fault.kind,
             seconds_text(fault.began_unix - began),
             seconds_text(fault.ended_unix - fault.began_unix) if fault.ended_unix > fault.began_unix else "",
-            whom,
+            target,
             str(effect.rounds_committed),
             amount(effect.tokens_merged),
             paces,
@@ -112,19 +108,19 @@ def _faults(faults: Sequence[Any], effects: Sequence[Effect], began: float) -> T
     return table
 
 
-def _restarts(measures: Measures) -> Table:
+def _restarts(measures: ChaosMetrics) -> Table:
     table = _table("restarted", "loading", "then joined", "contribution sent", "accepted")
     for one in measures.restarts:
-        figures = (one.loading_seconds, one.joined_seconds, one.sent_seconds, one.accepted_seconds)
-        table.add_row(one.child, *("" if figure is None else f"{figure:.2f} s" for figure in figures))
+        timings = (one.loading_seconds, one.joined_seconds, one.sent_seconds, one.accepted_seconds)
+        table.add_row(one.child, *("" if timing is None else f"{timing:.2f} s" for timing in timings))
     return table
 
 
-def _fail_overs(measures: Measures) -> Table:
-    table = _table("outer hit", "by", "heir", "lease again", "version again")
+def _fail_overs(measures: ChaosMetrics) -> Table:
+    table = _table("outer hit", "by", "successor", "new lease", "next version")
     for one in measures.fail_overs:
-        figures = (one.leased_seconds, one.committed_seconds)
-        table.add_row(one.outer, one.kind, one.heir, *("" if value is None else f"{value:.2f} s" for value in figures))
+        timings = (one.leased_seconds, one.committed_seconds)
+        table.add_row(one.outer, one.kind, one.heir, *("" if value is None else f"{value:.2f} s" for value in timings))
     return table
 
 
@@ -140,7 +136,7 @@ def _table(*columns: str) -> Table:
 
 REPORT_NAME: Final = "chaos.json"
 CHECK_SECONDS: Final = 60.0
-"""For an answer of a running broker."""
+"""Timeout of each broker reply during the audit."""
 
 
 def conclude(
@@ -151,15 +147,15 @@ def conclude(
     logger: Logger,
     *,
     is_ended: bool,
-) -> tuple[dict[str, Any], Measures, list[Finding]]:
-    """Checks and measures a run folder, and writes `chaos.json` there: its content, and what it was made of.
+) -> tuple[dict[str, Any], ChaosMetrics, list[Finding]]:
+    """Audit and measure a run, write `chaos.json` and return (its content, metrics, findings).
 
-    `is_ended` as `read_facts` has it.
-    Raises UsageError if the folder has no run, UnreachableError if its broker does not answer.
+    See `collect_evidence` for `is_ended`. Raises UsageError if the folder has no run, or UnreachableError if its broker
+    does not answer.
     """
     known = [*damaged_before(folder), *damaged]
-    with read_facts(folder.path, None, CHECK_SECONDS, damaged_on_purpose=known, is_ended=is_ended) as facts:
-        findings = check(facts)
+    with read_facts(folder.path, None, CHECK_SECONDS, damaged_on_purpose=known, is_ended=is_ended) as evidence:
+        findings = check(evidence)
     measures = measure(read_logs(folder), faults)
     found = as_json(plan.model_dump(mode="json", exclude_defaults=True), faults, measures, findings, known)
     write_whole(folder.path / REPORT_NAME, json.dumps(found, indent=2) + "\n")
@@ -169,7 +165,7 @@ def conclude(
 
 
 def read_logs(folder: RunFolder) -> dict[str, list[Line]]:
-    """Process -> its lines in order, each with its time as `unix`."""
+    """Return each process's log lines in order, with their times in a `unix` field."""
     return {
         path.stem: [{**line, "unix": unix_of(line)} for line in LogReader(path).read()]
         for path in sorted(folder.logs.glob("*.jsonl"))
@@ -177,12 +173,12 @@ def read_logs(folder: RunFolder) -> dict[str, list[Line]]:
 
 
 def damaged_before(folder: RunFolder) -> list[str]:
-    """Digests of the blobs that earlier chaos runs have damaged."""
+    """Return the digests of blobs that earlier chaos runs corrupted."""
     return digests_in(folder.path / REPORT_NAME)
 
 
 def digests_in(report: Path) -> list[str]:
-    """Those that a report says were damaged on purpose; none if there is no such report."""
+    """Return the digests that a report lists as deliberately corrupted; empty if it is missing or unreadable."""
     try:
         found = json.loads(report.read_text(encoding="utf-8"))
         return [str(digest) for digest in found["damaged_on_purpose"]]

@@ -1,4 +1,4 @@
-"""The shell around `Campaign`: signals, links and files in, a log and a record out."""
+"""Driver for `FaultScheduler`: sends signals, shapes links, damages files and records each fault."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import (
     Begun,
-    Campaign,
     Corrupt,
     Event,
     Failed,
+    FaultScheduler,
     FillDisk,
     Finish,
     FreeDisk,
@@ -38,30 +38,30 @@ from isles.ops.chaos.scheduler import (
     Tick,
 )
 from isles.ops.chaos.targets import Targets, ThawGuard, send_signal
-from isles.ops.terminal.faults import FaultsShown
+from isles.ops.terminal.faults import FaultProgress
 from isles.ops.terminal.format import counted
 from isles.proto.errors import IslesError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
 
 POLL_SECONDS: Final = 0.05
-"""Between two looks at the clock: a fault is never later than this."""
+"""Poll interval, which bounds how late a fault is injected."""
 FIND_SECONDS: Final = 0.5
-"""Between two looks for processes."""
+"""Interval between scans for processes."""
 
 
-class Room(Protocol):
-    """What can take the broker's room on its disk, and give it back."""
+class DiskFiller(Protocol):
+    """Makes the broker's disk full, reversibly."""
 
     def fill(self) -> int:
-        """Takes it; the bytes taken, 0 if that is not how it works. Raises UsageError where that must not be."""
+        """Fill the disk and return the bytes written, or 0 if simulated. Raises UsageError if not allowed."""
 
     def free(self) -> None:
-        """Gives it back; idempotent."""
+        """Release the disk space. Idempotent."""
 
 
 class Runner:
-    """Carries out one plan. Belongs to one thread; `stop` may be called from another."""
+    """Executes one fault plan on one thread. `stop` may be called from another."""
 
     def __init__(
         self,
@@ -72,49 +72,49 @@ class Runner:
         clock: Clock,
         network: Network | None = None,
         store: Path | None = None,
-        room: Room | None = None,
+        disk_filler: DiskFiller | None = None,
         relay_store: Callable[[str], Path] | None = None,
         tell: Callable[[str], None] = lambda _text: None,
     ) -> None:
-        """Without a network, a store or room, faults that need them are skipped, each with a sentence.
+        """Create a runner. Faults that need a missing network, store or disk filler are skipped with a message.
 
-        `relay_store` says where a relay has its folder. `tell` hears a sentence about each fault when it happens, on
-        the thread of `run`.
+        `relay_store` returns a relay's folder. `tell` receives a message for each fault, on the thread of `run`.
         """
-        self._chance = random.Random(plan.seed)
-        self.campaign = Campaign(plan, self._chance)
+        self._rng = random.Random(plan.seed)
+        self.scheduler = FaultScheduler(plan, self._rng)
         self._targets = targets
         self._logger = logger
         self._clock = clock
         self._network = network
         self._store = store
         self._relay_store = relay_store
-        self._room = room or (Ballast(store) if store is not None else None)
+        self._disk_filler = disk_filler or (Ballast(store) if store is not None else None)
         self._details: dict[int, str] = {}
-        self._said: dict[int, str] = {}
+        self._logged_states: dict[int, str] = {}
         self._num_reset: Counter[int] = Counter()
         self._guards: dict[tuple[int, int], ThawGuard] = {}
         self._has_to_stop = False
-        self._tell = tell
-        self.shown: FaultsShown = shown(self.campaign)
-        """How things stand, replaced as a whole: another thread may read it."""
+        self._on_message = tell
+        self.shown: FaultProgress = shown(self.scheduler)
+        """Display state. It is replaced atomically, so other threads may read it."""
         self._offset = clock.unix() - clock.now()
         self.damaged: list[str] = []
         """Digests of the blobs that were damaged."""
 
     def stop(self) -> None:
-        """Makes `run` undo everything and return soon."""
+        """Make `run` undo all active faults and return soon."""
         self._has_to_stop = True
 
     def run(self, has_begun: Callable[[], bool], is_ending: Callable[[], bool] = lambda: False) -> None:
-        """Until all faults are over, the run ends, or `stop`. The plan's time begins when `has_begun` first says so.
+        """Inject faults until the plan is complete, the run ends or `stop` is called.
 
-        Whatever lasts is undone then: a run whose processes are frozen could not end.
+        The plan starts when `has_begun` first returns True. Active faults are undone on return, because a run with
+        frozen processes could not shut down.
         """
         is_begun = False
         found_at = self._clock.now() - FIND_SECONDS
         try:
-            while not self.campaign.is_finished:
+            while not self.scheduler.is_finished:
                 events: list[Event] = []
                 if self._clock.now() - found_at >= FIND_SECONDS:
                     found_at = self._clock.now()
@@ -122,17 +122,17 @@ class Runner:
                 if not is_begun and has_begun():
                     is_begun = True
                     events.append(Begun())
-                    self._tell(begun(self.campaign.plan))
+                    self._on_message(begun(self.scheduler.plan))
                 self._handle([*events, Stopped() if self._has_to_stop or is_ending() else Tick()])
                 time.sleep(POLL_SECONDS)
         finally:
             self._handle([Stopped()])
-        if is_begun and self.campaign.plan.fault:
-            self._tell(over(self.campaign.plan))
+        if is_begun and self.scheduler.plan.fault:
+            self._on_message(over(self.scheduler.plan))
 
     def records(self) -> list[FaultRecord]:
-        """All faults so far, in the order of their times, in unix seconds."""
-        return [self._record(injection) for injection in self.campaign.injections.values()]
+        """Return the faults so far in time order, with Unix timestamps."""
+        return [self._record(injection) for injection in self.scheduler.injections.values()]
 
     def _find(self) -> list[Event]:
         try:
@@ -145,15 +145,15 @@ class Runner:
         waiting = list(events)
         while waiting:
             event = waiting.pop(0)
-            for instruction in self.campaign.handle(event, self._clock.now()):
+            for instruction in self.scheduler.handle(event, self._clock.now()):
                 try:
                     self._perform(instruction)
                 except IslesError as error:
                     number = getattr(instruction, "number", 0)
-                    if not isinstance(instruction, Thaw | FreeDisk):  # whoever is gone needs no thawing
+                    if not isinstance(instruction, Thaw | FreeDisk):  # an exited process needs no thawing
                         waiting.append(Failed(number, str(error)))
-        self._say()
-        self.shown = shown(self.campaign)
+        self._log_changes()
+        self.shown = shown(self.scheduler)
 
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
@@ -173,23 +173,23 @@ class Runner:
                 self._num_reset[number] += self._links.reset(link)
                 self._details[number] = f"{self._num_reset[number]} connections were reset"
             case Corrupt(number):
-                digest, position = corrupt_blob(self._found_store, self._chance, self.damaged)
+                digest, position = corrupt_blob(self._required_store, self._rng, self.damaged)
                 self.damaged.append(digest)
                 self._details[number] = f"bit 0 of byte {position} of blob {digest[:12]}"
             case FillDisk(number):
-                num_bytes = self._found_room.fill()
+                num_bytes = self._required_disk_filler.fill()
                 self._details[number] = f"{num_bytes} bytes were taken" if num_bytes else "by its watermark"
             case FreeDisk():
-                self._found_room.free()
+                self._required_disk_filler.free()
             case LoseDisk(number, process):
                 folder = self._find_relay_store(process.name)
                 num_files = lose_folder(folder, lambda: send_signal(process, signal.SIGKILL))
-                self._details[number] = f"{counted(num_files, 'file')} went with it"
+                self._details[number] = f"{counted(num_files, 'file')} deleted"
             case Finish():
                 pass
 
     def _freeze(self, process: Process) -> None:
-        """Never without somebody who thaws it, should this process be killed meanwhile."""
+        """Freeze a process, first starting a guard that thaws it if this process is killed."""
         key = process.pid, process.birth
         if key not in self._guards:
             self._guards[key] = ThawGuard(process)
@@ -207,41 +207,43 @@ class Runner:
     @property
     def _links(self) -> Network:
         if self._network is None:
-            raise UsageError("the workers reach their broker directly: network faults take `isles up --chaos PLAN`")
+            raise UsageError(
+                "The workers connect to their broker directly. Network faults need `isles up --chaos PLAN`."
+            )
         return self._network
 
     @property
-    def _found_store(self) -> Path:
+    def _required_store(self) -> Path:
         if self._store is None:
-            raise UsageError("the store is not on this machine's disk, as far as this command knows: name --run-dir")
+            raise UsageError("The location of the store is unknown. Pass --run-dir.")
         return self._store
 
     def _find_relay_store(self, relay: str) -> Path:
         if self._relay_store is None:
-            raise UsageError(f"the disk of {relay} is not this machine's, as far as this command knows: name --run-dir")
+            raise UsageError(f"The location of the disk of {relay} is unknown. Pass --run-dir.")
         return self._relay_store(relay)
 
     @property
-    def _found_room(self) -> Room:
-        if self._room is None:
-            raise UsageError("the store is not on this machine's disk, as far as this command knows: name --run-dir")
-        return self._room
+    def _required_disk_filler(self) -> DiskFiller:
+        if self._disk_filler is None:
+            raise UsageError("The location of the store is unknown. Pass --run-dir.")
+        return self._disk_filler
 
-    # ------------------------------------------------------------------------------------------------------ the record
+    # ---------------------------------------------------------------------------------------------------------- logging
 
-    def _say(self) -> None:
-        """Logs what is new."""
-        for number, injection in self.campaign.injections.items():
+    def _log_changes(self) -> None:
+        """Log each fault whose state has changed."""
+        for number, injection in self.scheduler.injections.items():
             kind, targets = injection.fault.kind, list(injection.targets)
             is_over = injection.ended_at is not None
             state = "skipped" if injection.failure else "ended" if is_over else "injected"
-            before = self._said.get(number)
+            before = self._logged_states.get(number)
             if before == state:
                 continue
-            self._said[number] = state
+            self._logged_states[number] = state
             detail = self._details.get(number, "")
             if before is None or injection.failure:
-                self._tell(happened(injection, len(self.campaign.plan.fault), detail))
+                self._on_message(happened(injection, len(self.scheduler.plan.fault), detail))
             if injection.failure:
                 self._logger.warning("fault.skipped", fault=number, kind=kind, text=injection.failure)
                 continue

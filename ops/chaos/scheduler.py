@@ -1,11 +1,10 @@
-"""Carries out a plan: who is hit when, what must be undone when, and what has been done. Pure.
+"""State machine that picks targets for a plan's faults, starts and ends them, and records them. Performs no I/O.
 
-    facts in                                    orders out
-    Seen, Begun, Failed, Stopped, Tick          Kill, Freeze, Thaw, Shape, Reset, Corrupt, FillDisk, FreeDisk,
-                                                LoseDisk, Finish
+Events: Seen, Begun, Failed, Stopped, Tick.
+Instructions: Kill, Freeze, Thaw, Shape, Reset, Corrupt, FillDisk, FreeDisk, LoseDisk, Finish.
 
-A fault whose process is not there at the time is skipped, and the record says so: a campaign never waits for anybody.
-Faults may overlap: a process that was frozen twice thaws when both are over, and a link obeys the newest fault on it.
+A fault whose target is not running is recorded as skipped; the scheduler never waits for a process. Faults may overlap:
+a process frozen twice thaws when both faults end, and the newest fault on a link determines its shape.
 """
 
 from __future__ import annotations
@@ -14,30 +13,30 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from isles.ops.chaos.plan import MOMENTARY_KINDS, NETWORK_KINDS, NETWORK_ROLES, Chance, Fault, Plan, Role
+from isles.ops.chaos.plan import MOMENTARY_KINDS, NETWORK_KINDS, NETWORK_ROLES, Fault, Plan, RandomSource, Role
 
 GONE: Final = "no such process was running"
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process of the run, as it was found."""
+    """A discovered process of the run."""
 
     name: str
     role: Role
     region: str
     pid: int
     birth: int = 0
-    """Tells two processes apart that had the same pid one after the other."""
+    """Process start time, used to detect PID reuse."""
     is_merging: bool = False
-    """Of an outer: it has the lease, and the others stand by."""
+    """True for the outer that holds the lease; the others are on standby."""
     has_relay: bool = False
-    """Of a worker: it has two links, one to the relay of its region and one to the broker."""
+    """True for a worker with two links: one to its region's relay and one to the broker."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkShape:
-    """What a link does to the bytes between two processes."""
+    """Traffic shaping applied to a link."""
 
     delay_seconds: float = 0.0
     bytes_per_second: int = 0
@@ -49,24 +48,24 @@ class LinkShape:
 CLEAR: Final = LinkShape()
 
 
-# ------------------------------------------------------------------------------------------------------------- facts
+# --------------------------------------------------------------------------------------------------------------- events
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Fact: these processes run."""
+    """Event: these processes are running."""
 
     processes: tuple[Process, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """Fact: the plan's time begins now."""
+    """Event: the plan starts now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Fact: an order of this fault could not be carried out."""
+    """Event: an instruction of this fault failed."""
 
     number: int
     text: str
@@ -74,23 +73,23 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """Fact: the run ends, or somebody wants it to: undo everything."""
+    """Event: the run is ending or was interrupted, so all faults must be undone."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Fact: time has passed."""
+    """Event: time has passed."""
 
 
 Event = Seen | Begun | Failed | Stopped | Tick
 
 
-# ------------------------------------------------------------------------------------------------------------ orders
+# --------------------------------------------------------------------------------------------------------- instructions
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Order: SIGKILL for these."""
+    """Instruction: send SIGKILL to these processes."""
 
     number: int
     processes: tuple[Process, ...]
@@ -98,7 +97,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Freeze:
-    """Order: SIGSTOP."""
+    """Instruction: SIGSTOP."""
 
     number: int
     process: Process
@@ -106,7 +105,7 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True)
 class Thaw:
-    """Order: SIGCONT, if it is still the same process."""
+    """Instruction: SIGCONT, if it is still the same process."""
 
     number: int
     process: Process
@@ -114,7 +113,7 @@ class Thaw:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """Order: this link does this from now on."""
+    """Instruction: apply this shape to the link."""
 
     number: int
     link: str
@@ -123,7 +122,7 @@ class Shape:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """Order: reset all connections of this link."""
+    """Instruction: reset all connections of this link."""
 
     number: int
     link: str
@@ -131,28 +130,28 @@ class Reset:
 
 @dataclass(frozen=True, slots=True)
 class Corrupt:
-    """Order: flip one bit of a stored payload."""
+    """Instruction: flip one bit of a stored payload."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class FillDisk:
-    """Order: leave the broker too little room."""
+    """Instruction: make the broker's disk full."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class FreeDisk:
-    """Order: give the room back."""
+    """Instruction: undo `FillDisk`."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class LoseDisk:
-    """Order: SIGKILL for this relay, and nothing is left of its folder."""
+    """Instruction: kill this relay and delete its folder."""
 
     number: int
     process: Process
@@ -160,7 +159,7 @@ class LoseDisk:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Order: all faults are over."""
+    """Instruction: all faults are over."""
 
 
 Instruction = Kill | Freeze | Thaw | Shape | Reset | Corrupt | FillDisk | FreeDisk | LoseDisk | Finish
@@ -168,7 +167,7 @@ Instruction = Kill | Freeze | Thaw | Shape | Reset | Corrupt | FillDisk | FreeDi
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """What became of one fault of the plan; times are those of `now`."""
+    """Execution record of one planned fault. Times use the same clock as `now`."""
 
     number: int
     fault: Fault
@@ -176,30 +175,30 @@ class Injection:
     began_at: float | None = None
     ended_at: float | None = None
     failure: str = ""
-    """Why it did not happen; empty = it did."""
+    """Reason that the fault was skipped; empty if it was injected."""
 
     @property
     def ends_at(self) -> float:
-        """When it is to end, once it has begun."""
+        """Scheduled end time. Valid only after the fault has begun."""
         assert self.began_at is not None, "a fault that has not begun has no end"
         return self.began_at + self.fault.seconds
 
 
 @dataclass
-class Campaign:
-    """The state of a plan that is being carried out."""
+class FaultScheduler:
+    """Execution state of a fault plan."""
 
     plan: Plan
-    chance: Chance
+    rng: RandomSource
     injections: dict[int, Injection] = field(default_factory=dict)
-    """By number, from 1 on in the order of the plan's times."""
+    """Injections by fault number, counted from 1 in time order."""
     is_finished: bool = False
     _began_at: float | None = None
     _waiting: list[tuple[int, Fault]] = field(default_factory=list)
     _active: dict[int, tuple[Process, ...]] = field(default_factory=dict)
     _processes: tuple[Process, ...] = ()
     _shapes: dict[str, dict[int, LinkShape]] = field(default_factory=dict)
-    """Link -> fault -> what it does to it, the newest last."""
+    """Link -> fault number -> shape, newest last."""
 
     def __post_init__(self) -> None:
         ordered = sorted(self.plan.fault, key=lambda fault: fault.at)
@@ -207,28 +206,28 @@ class Campaign:
 
     @property
     def lasting(self) -> list[Injection]:
-        """Faults of this moment, the oldest first."""
+        """Active faults, oldest first."""
         return [self.injections[number] for number in self._active]
 
     @property
     def next_at(self) -> float | None:
-        """When the next fault happens; None if the plan's time has not begun, or no fault is left."""
+        """Time of the next fault; None if the plan has not started or no fault is left."""
         if self._began_at is None or not self._waiting:
             return None
         return self._began_at + self._waiting[0][1].at
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Takes one fact; returns orders to carry out in turn."""
+        """Process one event and return the instructions to execute, in order."""
         if self.is_finished:
-            # The last order of all may be the one that could not be carried out.
-            return self._take_failure(event.number, event.text, now) if isinstance(event, Failed) else []
+            # The plan's final instruction may be the one that failed.
+            return self._handle_failure(event.number, event.text, now) if isinstance(event, Failed) else []
         match event:
             case Seen(processes):
                 self._processes = processes
             case Begun():
                 self._began_at = now if self._began_at is None else self._began_at
             case Failed(number, text):
-                return [*self._take_failure(number, text, now), *self._advance(now)]
+                return [*self._handle_failure(number, text, now), *self._advance(now)]
             case Stopped():
                 self._waiting.clear()
                 return [*self._end(list(self._active), now), *self._finish()]
@@ -249,8 +248,8 @@ class Campaign:
         self.is_finished = True
         return [Finish()]
 
-    def _take_failure(self, number: int, text: str, now: float) -> list[Instruction]:
-        """Undoes what has been done of it: a region may have been cut off in part."""
+    def _handle_failure(self, number: int, text: str, now: float) -> list[Instruction]:
+        """Record a failed fault and undo its partial effects, such as a partly cut region."""
         out = self._end_one(number, now) if number in self._active else []
         self.injections[number] = replace(self.injections[number], failure=text, ended_at=now)
         return out
@@ -284,7 +283,7 @@ class Campaign:
                 return [self._shape(number, link, shape_of(fault)) for link in _links(fault, victims)]
 
     def _choose(self, fault: Fault) -> tuple[Process, ...]:
-        """To whom it happens: all of a region, all of the run, or one process."""
+        """Choose the targets: a whole region, the whole run or one process."""
         if fault.kind in ("corrupt", "disk-full"):
             return ()
         if fault.kind == "kill-all":
@@ -294,7 +293,7 @@ class Campaign:
             found = [process for process in found if process.is_merging] or found
         if fault.region or not found:
             return tuple(found)
-        return (self.chance.choice(found),)
+        return (self.rng.choice(found),)
 
     def _candidates(self, fault: Fault) -> Iterable[Process]:
         for process in self._processes:
@@ -339,7 +338,7 @@ class Campaign:
         return out
 
     def _is_frozen(self, process: Process) -> bool:
-        """By a fault that still lasts."""
+        """Return whether an active fault keeps the process frozen."""
         frozen = [
             victim.pid
             for number, victims in self._active.items()
@@ -350,12 +349,12 @@ class Campaign:
 
 
 def link_to_relay(worker: str) -> str:
-    """The name of a worker's link to its relay; every link to the broker is named after who dials it."""
+    """Return the name of a worker's link to its relay. Links to the broker are named after their client."""
     return f"{worker}@relay"
 
 
 def _links(fault: Fault, victims: Sequence[Process]) -> list[str]:
-    """The links that a fault of the network disturbs: of a region those to the broker, of a worker all that it has."""
+    """Return the links that a network fault affects: a region's links to the broker, or all links of a worker."""
     links = []
     for victim in victims:
         links.append(victim.name)
@@ -365,13 +364,13 @@ def _links(fault: Fault, victims: Sequence[Process]) -> list[str]:
 
 
 def _named(fault: Fault, victims: Sequence[Process]) -> tuple[str, ...]:
-    """Who is said to be hit: of a region behind a relay that one alone, since its workers go on."""
+    """Return the target names to report. For a region with a relay, that is only the relay: its workers continue."""
     is_behind = bool(fault.region) and any(victim.role == "relay" for victim in victims)
     return tuple(victim.name for victim in victims if not (is_behind and victim.has_relay))
 
 
 def shape_of(fault: Fault) -> LinkShape:
-    """What a network fault makes of a link."""
+    """Return the link shape for a network fault."""
     match fault.kind:
         case "delay":
             return LinkShape(delay_seconds=fault.delay_seconds)

@@ -1,6 +1,6 @@
-"""Finding the processes of a run, and sending them signals.
+"""Find a run's processes and send them signals.
 
-Under `isles up` they are in its log; those of a compose project are in `isles.ops.chaos.compose`.
+Processes of `isles up` are read from its log. See `isles.ops.chaos.compose` for compose projects.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ ROLE_OF_COMMAND: Final[dict[str, Role]] = {
     "broker": "broker", "outer": "outer", "worker": "worker", "evaluate": "evaluator"
 }  # fmt: skip
 BIRTH_FIELD: Final = 19
-"""Of /proc/PID/stat after the name in brackets: start time, in clock ticks since the machine started."""
+"""Index of the start time (clock ticks since boot) in /proc/PID/stat, counted after the command name."""
 
 THAW: Final = ("/bin/sh", "-c", 'read -r _; kill -CONT "$1"', "thaw")
-"""Waits for the end of its standard input, then thaws the process whose id follows."""
+"""Command that waits for EOF on stdin, then sends SIGCONT to the PID given as its argument."""
 
 
 class Targets(Protocol):
     """The processes of a run."""
 
     def find(self) -> tuple[Process, ...]:
-        """Those that run now. Raises UsageError if that cannot be found out."""
+        """Return the running processes. Raises UsageError if they cannot be determined."""
 
 
 class FolderTargets:
     """The processes of a running `isles up`, from its log."""
 
     def __init__(self, folder: RunFolder, regions: Mapping[str, str], relays: Mapping[str, str] | None = None) -> None:
-        """`regions` is worker or relay -> region, `relays` region -> relay.
+        """Create a finder. `regions` maps workers and relays to regions, and `relays` maps regions to relays.
 
-        Raises UsageError where processes cannot be told apart.
+        Raises UsageError if this system cannot identify processes reliably.
         """
         check_machine()
         self._log = LogReader(folder.log("up"))
@@ -57,7 +57,7 @@ class FolderTargets:
         for line in self._log.read():
             child, pid = line.get("child"), line.get("pid")
             if line.get("event") == "process.started":
-                self._pids.clear()  # another start of `isles up`: the processes of the one before are gone
+                self._pids.clear()  # `isles up` restarted, so its earlier children are gone
             if line.get("event") == "child.started" and isinstance(child, str) and isinstance(pid, int):
                 self._pids[child] = pid
         for line in self._broker_log.read():
@@ -70,7 +70,7 @@ class FolderTargets:
         words = command_line(pid)
         role = role_of(words)
         if role == "broker" and name != "broker":
-            role = "relay"  # `isles broker`, too
+            role = "relay"  # relays also run as `isles broker`
         birth = birth_of(pid)
         if role is None or birth is None:
             return None
@@ -80,7 +80,7 @@ class FolderTargets:
 
 
 def send_signal(process: Process, number: signal.Signals) -> None:
-    """Raises UsageError if the process is gone, is another one by now, or may not be touched."""
+    """Send a signal. Raises UsageError if the process has exited, its PID was reused or permission is denied."""
     birth = birth_of(process.pid)
     if birth is None or (process.birth and birth != process.birth):
         raise UsageError(f"{process.name} (pid {process.pid}) had ended already")
@@ -90,19 +90,20 @@ def send_signal(process: Process, number: signal.Signals) -> None:
         raise UsageError(f"{process.name} (pid {process.pid}) had ended already") from error
     except PermissionError as error:
         raise UsageError(
-            f"{process.name} (pid {process.pid}) belongs to another user: run this as the user that runs the run, or "
-            "as root for containers"
+            f"{process.name} (pid {process.pid}) belongs to another user. Run this as the user that started the run, "
+            "or as root for containers."
         ) from error
 
 
 class ThawGuard:
-    """Lets a process go on when whoever froze it is done, or dies: nobody else would, and it would keep its store.
+    """Helper process that thaws a frozen process when the injector closes the guard or dies.
 
-    Raises UsageError where no guard can be started; then nothing should be frozen.
+    Without it, the process would stay frozen and keep its store locked. Raises UsageError if the guard cannot start, in
+    which case the caller must not freeze the process.
     """
 
     def __init__(self, process: Process) -> None:
-        """Starts it, in a session of its own: what ends a whole terminal or process group must not end it."""
+        """Start the guard in its own session, so that it survives signals to the terminal or process group."""
         try:
             self._shell = subprocess.Popen(
                 [*THAW, str(process.pid)],
@@ -117,12 +118,12 @@ class ThawGuard:
             ) from error
 
     def close(self) -> None:
-        """Thaws the process; idempotent."""
+        """Thaw the process. Idempotent."""
         self._shell.communicate()
 
 
 def birth_of(pid: int) -> int | None:
-    """When a process began, in ticks of its machine; None if it has ended, even if nobody has taken note of it."""
+    """Return a process's start time in clock ticks, or None if it has exited or is a zombie."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -132,7 +133,7 @@ def birth_of(pid: int) -> int | None:
 
 
 def command_line(pid: int) -> list[str]:
-    """The words of a process's command; none if it is gone."""
+    """Return a process's arguments, or an empty list if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:
@@ -140,15 +141,16 @@ def command_line(pid: int) -> list[str]:
 
 
 def check_machine() -> None:
-    """Raises UsageError where processes cannot be told apart."""
+    """Raise UsageError if this system has no /proc to identify processes reliably."""
     if not PROCESSES.is_dir():
         raise UsageError(
-            f"faults on purpose need Linux: without {PROCESSES} a signal could reach the wrong process; use a container"
+            f"Fault injection needs Linux: without {PROCESSES}, a signal could reach the wrong process. Use a "
+            "container."
         )
 
 
 def role_of(words: list[str]) -> Role | None:
-    """`... isles ROLE ...`: the word after the program."""
+    """Return the role in a command line of the form `... isles ROLE ...`."""
     for program, command in pairwise(words):
         if Path(program).name == "isles" and command in ROLE_OF_COMMAND:
             return ROLE_OF_COMMAND[command]

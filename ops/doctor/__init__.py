@@ -1,0 +1,1 @@
+"""Connection diagnostics for `isles doctor`."""

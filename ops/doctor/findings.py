@@ -1,4 +1,4 @@
-"""What the doctor makes of what was seen and measured: one line for each thing, with what to do about it. Pure."""
+"""Turn the measurements of `isles doctor` into findings with suggested fixes. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from isles.brokers.transfer.uploads import ROOM_OF_OUTERS
 from isles.ops.doctor.link import BLOB_BYTES_WANTED, Measured
-from isles.ops.doctor.ports import PortSeen, Resolved
+from isles.ops.doctor.ports import PortProbe, Resolved
 from isles.ops.terminal.alerts import concern_lines
 from isles.ops.terminal.format import amount, brief, bytes_text, counted, seconds_text
 from isles.proto.client.protocol import STALL_SECONDS
@@ -19,44 +19,48 @@ from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR, Channel, Limits
 Verdict = Literal["ok", "warning", "wrong"]
 
 CLOCK_SECONDS_MAX: Final = 2.0
-"""Two clocks that differ by more show wrong ages; NTP keeps them within a tenth of it."""
+"""Clock skew above which displayed ages mislead. NTP keeps clocks within a tenth of this."""
 CHUNK_SECONDS_WANTED: Final = STALL_SECONDS / 2
-"""A chunk that takes longer is asked for again while it is still on its way, as soon as the link has a bad moment."""
+"""Target transfer time per chunk. Above it, a brief slowdown causes a chunk in flight to be requested again."""
 JOIN_SECONDS: Final = 120.0
 """Default of worker.join_timeout_seconds, within which all parameters have to arrive."""
 MEMORY_BYTES_PER_PARAMETER: Final = 24
-"""Of a worker: parameters, gradient, two moments of Adam, anchor, and a copy that is being encoded, 4 bytes each."""
+"""Worker memory: parameters, gradient, two Adam moments, anchor and a copy being encoded, 4 bytes each."""
 DISK_BYTES_PER_PARAMETER: Final = 32
-"""Of a worker: two checkpoints, while one replaces the other, each with parameters, anchor and two moments."""
+"""Worker disk: two checkpoints during replacement, each with parameters, anchor and two moments."""
 PARAMETER_BYTES: Final = 4
 CHUNK_BYTES_MIN: Final = 4096
-"""As small as broker.chunk_bytes may be."""
+"""Lower bound of broker.chunk_bytes."""
 
 PORT_HINTS: Final = {
-    "refused": "nobody listens there: is the broker running, is that its port, and does it listen on this address and "
-    "not only on its own loopback (broker.bind)?",
-    "unanswered": "a firewall drops the packets, or no machine has this address: open the three ports on the way, or "
-    "correct the address",
-    "unreachable": "there is no way to that address from here: check network, VPN or tunnel",
-    "silent": "something that is no broker has the port, or a tunnel whose other end is gone: check what listens there",
+    "refused": (
+        "nothing is listening: check that the broker is running, uses this port and binds this address, not only "
+        "loopback (broker.bind)"
+    ),
+    "unanswered": (
+        "a firewall drops the packets, or no machine has this address: open the broker's three ports, or correct the "
+        "address"
+    ),
+    "unreachable": "no route to that address: check the network, VPN or tunnel",
+    "silent": "the port belongs to another program or a broken tunnel: check what listens there",
     "foreign": "another program listens there: check the port; a broker's three ports are control, bulk and events",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line."""
+    """Result of one diagnostic check."""
 
     check: str
     verdict: Verdict
     text: str
     advice: str = ""
-    """What to do; empty if nothing."""
+    """Suggested fix, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The machine on which the doctor runs; None = it does not tell."""
+    """The machine that runs `isles doctor`. None means unknown."""
 
     version: str
     memory_free_bytes: int | None
@@ -64,16 +68,16 @@ class Place:
 
 
 def judge_name(host: str, resolved: Resolved) -> Finding:
-    """Whether the host's name stands for anything."""
+    """Check that the host name resolves."""
     if resolved.addresses:
         is_number = resolved.addresses == (host.strip("[]"),)
         return Finding("address", "ok", host if is_number else f"{host} is {', '.join(resolved.addresses)}")
-    advice = "correct the name, or the resolver of this machine; the number of an address needs none"
+    advice = "correct the host name or this machine's DNS settings, or use an IP address"
     return Finding("address", "wrong", f"{host} cannot be resolved: {resolved.fault}", advice)
 
 
-def judge_ports(seen: Sequence[PortSeen], *, has_key: bool) -> list[Finding]:
-    """One finding for each port, and one for what the broker asks of keys."""
+def judge_ports(seen: Sequence[PortProbe], *, has_key: bool) -> list[Finding]:
+    """Return one finding per port and one for authentication."""
     found: list[Finding] = []
     for channel in Channel:
         finding = _judge_port(channel, [one for one in seen if one.channel is channel])
@@ -83,7 +87,7 @@ def judge_ports(seen: Sequence[PortSeen], *, has_key: bool) -> list[Finding]:
     return [*found, *_judge_mechanisms(mechanisms, has_key=has_key)]
 
 
-def _judge_port(channel: Channel, seen: Sequence[PortSeen]) -> Finding:
+def _judge_port(channel: Channel, seen: Sequence[PortProbe]) -> Finding:
     check = f"port {channel}"
     good = [one for one in seen if one.state == "zeromq"]
     bad = [one for one in seen if one.state != "zeromq"]
@@ -92,11 +96,11 @@ def _judge_port(channel: Channel, seen: Sequence[PortSeen]) -> Finding:
         text = f"{one.address}:{one.port} is {one.state}" + (f": {one.text}" if one.text else "")
         return Finding(check, "wrong", text, PORT_HINTS[one.state])
     one = good[0]
-    text = f"{one.address}:{one.port} takes connections within {brief(one.seconds)} and speaks ZeroMQ"
+    text = f"{one.address}:{one.port} accepts connections within {brief(one.seconds)} and speaks ZeroMQ"
     if not bad:
         return Finding(check, "ok", text)
     others = ", ".join(f"{other.address} is {other.state}" for other in bad)
-    advice = "which address is dialled is up to the resolver: name the one that answers instead of the host"
+    advice = "the resolver may pick any of these addresses: use the one that answers instead of the host name"
     return Finding(check, "warning", f"{text}; {others}", advice)
 
 
@@ -106,34 +110,32 @@ def _judge_mechanisms(mechanisms: set[str], *, has_key: bool) -> list[Finding]:
     if mechanisms == {"CURVE"}:
         if has_key:
             return [Finding("key", "ok", "the broker asks for a key")]
-        advice = "give --key FILE with a key that `isles keys new` made for you"
+        advice = "pass --key FILE with a key from `isles keys new`"
         return [Finding("key", "wrong", "the broker asks for a key and none was given", advice)]
     if mechanisms == {"NULL"}:
         if has_key:
-            advice = "leave --key out, or start the broker with broker.keys"
-            return [Finding("key", "wrong", "a key was given, but this broker has none and lets everybody in", advice)]
-        return [Finding("key", "ok", "the broker has no keys: whoever reaches it can change the run")]
+            advice = "omit --key, or start the broker with broker.keys"
+            return [Finding("key", "wrong", "a key was given, but this broker has authentication disabled", advice)]
+        return [Finding("key", "ok", "the broker has no keys: any client that can connect can change the run")]
     names = ", ".join(sorted(name or "no name" for name in mechanisms))
-    text = f"the ports ask for different things ({names}): they are not one broker's"
+    text = f"the ports use different security mechanisms ({names}), so they do not belong to one broker"
     return [Finding("key", "wrong", text, "check all three ports")]
 
 
 def judge_answer(measured: Measured, timeout_seconds: float, *, is_relay: bool = False) -> list[Finding]:
-    """Whether a broker answered and lets this process in."""
+    """Check that a broker answered and accepted this client."""
     if measured.status is None:
         if measured.refusal:
             return [Finding("answer", "wrong", measured.refusal)]
         if is_relay:
-            text = f"ZeroMQ takes the connection, but no broker answered through it within {timeout_seconds:g} s"
-            advice = (
-                "if the relay's log says `link.lost`, its way to the broker is cut, and its workers go on meanwhile"
-            )
+            text = f"ZeroMQ accepts the connection, but no broker answered through it within {timeout_seconds:g} s"
+            advice = "if the relay's log has `link.lost`, its link to the broker is down; its workers keep training"
             return [Finding("answer", "wrong", text, advice)]
-        text = f"ZeroMQ takes the connection, but no broker answered within {timeout_seconds:g} s"
+        text = f"ZeroMQ accepts the connection, but no broker answered within {timeout_seconds:g} s"
         advice = "another program may use ZeroMQ there: check the port; or raise --timeout, if the broker is very busy"
         return [Finding("answer", "wrong", text, advice)]
     if measured.refusal:
-        return [Finding("answer", "wrong", f"the broker answers, but will not have this process: {measured.refusal}")]
+        return [Finding("answer", "wrong", f"the broker answers, but refuses this client: {measured.refusal}")]
     status = measured.status
     live = sum(learner.is_live for learner in status.learners)
     learners = f"{live} of {counted(len(status.learners), 'learner')} live"
@@ -142,7 +144,7 @@ def judge_answer(measured: Measured, timeout_seconds: float, *, is_relay: bool =
 
 
 def judge_versions(measured: Measured, own: str) -> list[Finding]:
-    """Whether both ends are of one build and speak one protocol."""
+    """Compare the isles versions of both ends and report the protocol version."""
     assert measured.status is not None
     theirs = measured.status.version
     protocol = f"{PROTOCOL_MAJOR}.{PROTOCOL_MINOR}"
@@ -151,22 +153,22 @@ def judge_versions(measured: Measured, own: str) -> list[Finding]:
     if theirs == own:
         return [Finding("versions", "ok", f"isles {own} on both sides, protocol {protocol}")]
     text = f"isles {own} here, {theirs or 'an older one'} at the broker, protocol {protocol}"
-    advice = "they understand each other; install the same isles on both, so that everything is there that you expect"
+    advice = "the versions are compatible; install the same isles on both to get the same features"
     return [Finding("versions", "warning", text, advice)]
 
 
 def judge_round_trip(measured: Measured, limits: Limits) -> list[Finding]:
-    """The time for a question and its answer against the times that the broker goes by."""
+    """Compare the round-trip time with the broker's heartbeat and lease times."""
     seconds = measured.round_trip
     if seconds is None:
-        return [Finding("round trip", "wrong", "the broker answered once and then no more", "look into its log")]
-    text = f"{brief(seconds)}, the median of {counted(len(measured.round_trips), 'question')}"
+        return [Finding("round trip", "wrong", "the broker answered once and then stopped", "check the broker's log")]
+    text = f"{brief(seconds)}, the median of {counted(len(measured.round_trips), 'request')}"
     text += f", {brief(max(measured.round_trips))} at worst; a heartbeat every {limits.heartbeat_seconds:g} s"
     if seconds >= limits.learner_lease_seconds / 2:
-        advice = f"raise broker.learner_lease_seconds, which is {limits.learner_lease_seconds:g}, or find a shorter way"
+        advice = f"raise broker.learner_lease_seconds, which is {limits.learner_lease_seconds:g}, or use a faster link"
         return [Finding("round trip", "wrong", text, advice)]
     if seconds > limits.heartbeat_seconds:
-        advice = "raise broker.heartbeat_seconds and the leases, or find what is slow: the way, or the broker's disk"
+        advice = "raise broker.heartbeat_seconds and the leases, or check for a slow network or broker disk"
         return [Finding("round trip", "warning", text, advice)]
     if seconds > limits.outer_lease_seconds / 3:
         advice = "fine for a worker; an outer could lose its lease: run it near the broker, or raise "
@@ -175,25 +177,27 @@ def judge_round_trip(measured: Measured, limits: Limits) -> list[Finding]:
 
 
 def judge_clock(measured: Measured) -> list[Finding]:
-    """How far the two clocks are apart."""
+    """Check the clock skew between this machine and the broker."""
     ahead = measured.clock_ahead_seconds
     if ahead is None:
-        return [Finding("clock", "warning", "the broker does not tell its clock", "install the same isles on both")]
+        return [Finding("clock", "warning", "the broker does not report its time", "install the same isles on both")]
     uncertain = (measured.round_trip or 0.0) / 2
     side = "ahead of" if ahead >= 0 else "behind"
     text = f"the broker's is {brief(abs(ahead))} {side} this machine's, give or take {brief(uncertain)}"
     if abs(ahead) - uncertain <= CLOCK_SECONDS_MAX:
         return [Finding("clock", "ok", text)]
-    advice = "set both by NTP; nothing is decided by them, but every age that you read is wrong by as much"
+    advice = "synchronise both clocks by NTP; skew does not affect training, but displayed ages are off by this much"
     return [Finding("clock", "warning", text, advice)]
 
 
 def judge_bandwidth(measured: Measured, limits: Limits) -> list[Finding]:
-    """What comes through per second, and whether a chunk fits through within the transport's patience."""
+    """Report the bandwidth and check that a chunk transfers within the transport's timeouts."""
     per_second = measured.bytes_per_second
     if per_second is None:
         verdict: Verdict = "ok" if measured.welcome is None or not measured.welcome.heads else "wrong"
-        return [Finding("bandwidth", verdict, f"not measured: {measured.fetch_fault or 'the broker let nobody in'}")]
+        return [
+            Finding("bandwidth", verdict, f"not measured: {measured.fetch_fault or 'the broker opened no session'}")
+        ]
     chunk_seconds = limits.chunk_bytes / per_second
     is_short = measured.bytes_moved < BLOB_BYTES_WANTED
     text = (
@@ -201,9 +205,9 @@ def judge_bandwidth(measured: Measured, limits: Limits) -> list[Finding]:
         f"{brief(measured.seconds_moving)}); a chunk of {bytes_text(limits.chunk_bytes)} takes {brief(chunk_seconds)}"
     )
     fitting = max(CHUNK_BYTES_MIN, 1 << max(0, int(per_second * CHUNK_SECONDS_WANTED).bit_length() - 1))
-    advice = f"lower broker.chunk_bytes to {fitting}, or find a faster way"
+    advice = f"lower broker.chunk_bytes to {fitting}, or use a faster link"
     if chunk_seconds > HEARTBEAT_TIMEOUT_SECONDS:
-        text += f", and a connection is given up after {HEARTBEAT_TIMEOUT_SECONDS:g} s of silence"
+        text += f", and a connection times out after {HEARTBEAT_TIMEOUT_SECONDS:g} s of silence"
         return [Finding("bandwidth", "wrong", text, advice)]
     if chunk_seconds > CHUNK_SECONDS_WANTED:
         return [Finding("bandwidth", "warning", text, advice)]
@@ -216,7 +220,7 @@ def _judge_model(measured: Measured, per_second: float) -> list[Finding]:
     seconds = num * PARAMETER_BYTES / per_second
     if not num or (measured.bytes_moved < BLOB_BYTES_WANTED and seconds <= JOIN_SECONDS):
         return []
-    text = f"{amount(num)} parameters take {seconds_text(seconds)} to get here"
+    text = f"{amount(num)} parameters take {seconds_text(seconds)} to download"
     if seconds <= JOIN_SECONDS:
         return [Finding("model", "ok", text)]
     advice = f"a worker gives up after {JOIN_SECONDS:g} s: raise worker.join_timeout_seconds here"
@@ -224,21 +228,23 @@ def _judge_model(measured: Measured, per_second: float) -> list[Finding]:
 
 
 def judge_events(measured: Measured, timeout_seconds: float) -> list[Finding]:
-    """Whether hints come through; without them everything takes seconds longer."""
+    """Check that notifications arrive. Without them, clients react seconds later."""
     if measured.welcome is None:
         return []
-    if measured.has_hint:
-        return [Finding("events", "ok", "hints arrive")]
-    advice = "the port is open but nothing comes out: is it the broker's third port, and is --timeout above "
-    return [Finding("events", "wrong", f"no hint within {timeout_seconds:g} s", f"{advice}broker.beat_seconds?")]
+    if measured.has_notification:
+        return [Finding("events", "ok", "notifications arrive")]
+    advice = "the port is open but silent: is it the broker's third port, and is --timeout above "
+    return [
+        Finding("events", "wrong", f"no notification within {timeout_seconds:g} s", f"{advice}broker.beat_seconds?")
+    ]
 
 
-def judge_place(place: Place, status: Status | None) -> list[Finding]:
-    """Memory and disk of this machine against what a worker of the run takes."""
+def judge_place(machine: Place, status: Status | None) -> list[Finding]:
+    """Compare this machine's free memory and disk space with a worker's needs."""
     num = 0 if status is None else status.num_parameters
     checks = (
-        ("memory here", place.memory_free_bytes, num * MEMORY_BYTES_PER_PARAMETER, "a worker"),
-        ("disk here", place.disk_free_bytes, num * DISK_BYTES_PER_PARAMETER, "what a worker keeps"),
+        ("memory here", machine.memory_free_bytes, num * MEMORY_BYTES_PER_PARAMETER, "a worker"),
+        ("disk here", machine.disk_free_bytes, num * DISK_BYTES_PER_PARAMETER, "checkpointing"),
     )
     found = []
     for check, free, needed, what in checks:
@@ -246,21 +252,23 @@ def judge_place(place: Place, status: Status | None) -> list[Finding]:
             continue
         text = f"{bytes_text(free)} free"
         if needed:
-            text += f"; {what} of {amount(num)} parameters takes some {bytes_text(needed)}"
+            text += f"; {what} of {amount(num)} parameters needs about {bytes_text(needed)}"
         is_enough = free >= needed
-        advice = "" if is_enough else "use a larger machine, or make room, before you start a worker here"
+        advice = "" if is_enough else "use a larger machine, or free up space, before you start a worker here"
         found.append(Finding(check, "ok" if is_enough else "warning", text, advice))
     return found
 
 
 def judge_store(status: Status) -> list[Finding]:
-    """How full the broker's store is, as it says itself."""
+    """Check the store usage that the broker reports."""
     store = status.store
     if store is None:
         return []
     text = f"{bytes_text(store.stored_bytes)} stored, {bytes_text(store.disk_free_bytes)} free on the broker's disk"
     if store.disk_free_bytes < store.disk_free_bytes_min:
-        advice = f"uploads wait below {bytes_text(store.disk_free_bytes_min)} (broker.disk_free_bytes_min): make room"
+        advice = (
+            f"uploads wait below {bytes_text(store.disk_free_bytes_min)} (broker.disk_free_bytes_min): free disk space"
+        )
         return [Finding("store", "wrong", text, advice)]
     room = math.inf if store.stored_bytes_max is None else round((1 - ROOM_OF_OUTERS) * store.stored_bytes_max)
     if store.stored_bytes >= room:
@@ -270,23 +278,25 @@ def judge_store(status: Status) -> list[Finding]:
 
 
 def judge_run(status: Status) -> list[Finding]:
-    """What the broker itself warns of."""
+    """Return the broker's alerts as findings."""
     return [Finding("run", "warning", line) for line in concern_lines(status)]
 
 
-def judge_broker(measured: Measured, place: Place, timeout_seconds: float, *, is_relay: bool = False) -> list[Finding]:
-    """Everything that can be said once its ports are there."""
+def judge_broker(
+    measured: Measured, machine: Place, timeout_seconds: float, *, is_relay: bool = False
+) -> list[Finding]:
+    """Run all checks that need reachable ports."""
     found = judge_answer(measured, timeout_seconds, is_relay=is_relay)
     status = measured.status
     if status is None:
         return found
     limits = status.limits or Limits()
-    found += [*judge_versions(measured, place.version), *judge_round_trip(measured, limits), *judge_clock(measured)]
+    found += [*judge_versions(measured, machine.version), *judge_round_trip(measured, limits), *judge_clock(measured)]
     if not measured.refusal:
         found += [*judge_bandwidth(measured, limits), *judge_events(measured, timeout_seconds)]
     return [*found, *judge_store(status), *judge_run(status)]
 
 
 def is_well(findings: Iterable[Finding]) -> bool:
-    """Whether nothing is wrong; warnings may be."""
+    """Return whether no check failed. Warnings are allowed."""
     return all(finding.verdict != "wrong" for finding in findings)

@@ -1,4 +1,4 @@
-"""Talks to a broker the way its clients do, and measures: round trip, clock, bandwidth."""
+"""Connect to a broker as a client and measure round-trip time, clock skew and bandwidth."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import statistics
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from isles.ops.monitor.status_poller import operator_hello
+from isles.ops.monitor.client import operator_hello
 from isles.proto.auth.proofs import Prover
 from isles.proto.client.connection import Connection, News
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted, Refused, Welcomed
@@ -32,54 +32,56 @@ if TYPE_CHECKING:
     from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 
 ROUND_TRIPS: Final = 7
-"""Questions whose answers are timed: an odd number, so that the median is one of them; up to three may be disturbed."""
+"""Number of timed requests. Odd, so that the median is a sample; it tolerates three outliers."""
 FETCH_SECONDS_MAX: Final = 10.0
-"""For the measurement of the bandwidth; what has come by then is what is counted."""
+"""Time limit of the bandwidth measurement. Bytes received by then count."""
 BLOB_BYTES_WANTED: Final = 4 << 20
-"""A blob of at least this size is fetched where there is one: less is over before TCP has found its pace."""
+"""Preferred minimum size of the test blob. Smaller transfers end during TCP slow start."""
 BLOB_BYTES_MAX: Final = 1 << 30
-"""Larger ones are left alone: the doctor's memory is small."""
+"""Maximum size of the test blob, to bound memory use."""
 LEAVE_SECONDS: Final = 1.0
-"""For the answer to LEAVE; without it the session ends by itself."""
+"""Timeout for the reply to LEAVE. Without a reply, the session simply expires."""
 DENIAL_SECONDS: Final = 15.0
-"""Until a transport is sure that its key will never open this broker; it tries everything more than once."""
+"""Time that a transport needs, with retries, to conclude that its key is rejected."""
 ROLES: Final[dict[str, Role]] = {"operator": "operator", "outer": "outer"}
-"""Role of a key -> the role that looks around with it and disturbs nobody. A worker that says HELLO is a learner, for
-which rounds wait."""
+"""Key role -> session role that can probe without affecting the run.
+
+Workers are absent: a worker that sends HELLO becomes a learner, and rounds would wait for it.
+"""
 
 
 @dataclass
 class Measured:
-    """What came of it; what is None or empty could not be had."""
+    """Results of a link probe. None or empty means not measured."""
 
     status: Status | None = None
     refusal: str = ""
-    """Why the broker, or its transport, will not have this process."""
+    """Reason that the broker or its transport refused this client."""
     round_trips: list[float] = field(default_factory=list)
-    """Seconds."""
+    """Round-trip times in seconds."""
     clock_ahead_seconds: float | None = None
-    """How far the broker's clock is ahead of ours, known to half a round trip."""
+    """Offset of the broker's clock from the local clock, accurate to half a round trip."""
     welcome: Welcome | None = None
-    has_hint: bool = False
-    """Whether anything came on the channel of events."""
+    has_notification: bool = False
+    """Whether a notification arrived on the events channel."""
     bytes_moved: int = 0
     seconds_moving: float = 0.0
     fetch_fault: str = ""
-    """Why nothing was fetched."""
+    """Reason that the test download failed or was skipped."""
 
     @property
     def round_trip(self) -> float | None:
-        """The median, in seconds."""
+        """Median round-trip time in seconds."""
         return statistics.median(self.round_trips) if self.round_trips else None
 
     @property
     def bytes_per_second(self) -> float | None:
-        """From the broker to here."""
+        """Download bandwidth from the broker."""
         return self.bytes_moved / self.seconds_moving if self.seconds_moving > 0 and self.bytes_moved else None
 
 
-class Meter:
-    """A transport that counts the payload that comes in."""
+class CountingTransport:
+    """Transport wrapper that counts received payload bytes."""
 
     def __init__(self, transport: ClientTransport) -> None:
         self._transport = transport
@@ -105,7 +107,7 @@ class Meter:
 
 
 class Link:
-    """One examination; `measure` is all of it. It never raises for what the other end does."""
+    """Single-use probe of the link to a broker. Failures of the peer are recorded, never raised."""
 
     def __init__(
         self,
@@ -116,11 +118,11 @@ class Link:
         is_relay: bool = False,
         clock: Clock | None = None,
     ) -> None:
-        """`timeout_seconds` is for each single answer; `key` is that of this process, if it has one.
+        """Create a probe. `timeout_seconds` applies to each reply, and `key` is this client's key, if any.
 
-        With `is_relay` the broker is behind a relay, and wants proofs.
+        Set `is_relay` if the broker is behind a relay and therefore requires proofs.
         """
-        self._meter = Meter(transport)
+        self._meter = CountingTransport(transport)
         self._timeout_seconds = timeout_seconds
         self._first_seconds = timeout_seconds if key is None else max(timeout_seconds, DENIAL_SECONDS)
         self._role = ROLES.get("operator" if key is None else key.role)
@@ -134,7 +136,7 @@ class Link:
         return hello if self._role is None else hello.model_copy(update={"role": self._role})
 
     def measure(self) -> Measured:
-        """Everything, in at most some ten times the timeout; the connection is closed afterwards."""
+        """Run all measurements, then close the connection. Takes at most about ten times the timeout."""
         found = self.measured
         try:
             found.status = self._first_status()
@@ -143,30 +145,30 @@ class Link:
                 self._join()
             if found.welcome is not None:
                 self._fetch_something()
-                self._wait_for_hint()
+                self._wait_for_notification()
                 self._ask(Leave(), LEAVE_SECONDS)
         finally:
             self._connection.close()
         return found
 
-    # --------------------------------------------------------------------------------------------------------- asking
+    # --------------------------------------------------------------------------------------------------------- requests
 
     def _poll(self, seconds: float) -> list[News]:
-        news = self._connection.poll(max(0.0, seconds))
-        for one in news:
-            self.measured.has_hint |= isinstance(one, Hinted)
+        events = self._connection.poll(max(0.0, seconds))
+        for one in events:
+            self.measured.has_notification |= isinstance(one, Hinted)
             if isinstance(one, Refused):
                 self.measured.refusal = one.text
-        return news
+        return events
 
     def _ask(self, message: Message, seconds: float) -> Message | None:
-        """The answer; None if it does not come in time, or the broker will not have this process."""
+        """Send a request and return the reply, or None on timeout or refusal."""
         self._connection.ask(message)
         deadline = self._clock.now() + seconds
         while (left := deadline - self._clock.now()) > 0 and not self.measured.refusal:
-            for news in self._poll(left):
-                if isinstance(news, Answered) and news.ask is message:
-                    return news.reply
+            for event in self._poll(left):
+                if isinstance(event, Answered) and event.ask is message:
+                    return event.reply
         self._connection.client.forget(lambda ask: ask is message)
         return None
 
@@ -189,7 +191,7 @@ class Link:
             if reply.unix:
                 offsets.append((seconds, reply.unix - asked_unix - seconds / 2))
         if offsets:
-            # The quickest answer says most exactly when it was given.
+            # The shortest round trip gives the most accurate offset.
             self.measured.clock_ahead_seconds = min(offsets)[1]
 
     def _join(self) -> None:
@@ -199,14 +201,18 @@ class Link:
         self._connection.start()
         deadline = self._clock.now() + self._timeout_seconds
         while (left := deadline - self._clock.now()) > 0 and not self.measured.refusal:
-            for news in self._poll(left):
-                if isinstance(news, Welcomed):
-                    self.measured.welcome = news.welcome
+            for event in self._poll(left):
+                if isinstance(event, Welcomed):
+                    self.measured.welcome = event.welcome
                     return
 
-    def _wait_for_hint(self) -> None:
+    def _wait_for_notification(self) -> None:
         deadline = self._clock.now() + self._timeout_seconds
-        while not self.measured.has_hint and (left := deadline - self._clock.now()) > 0 and not self.measured.refusal:
+        while (
+            not self.measured.has_notification
+            and (left := deadline - self._clock.now()) > 0
+            and not self.measured.refusal
+        ):
             self._poll(left)
 
     # -------------------------------------------------------------------------------------------------------- fetching
@@ -220,7 +226,7 @@ class Link:
         reply = self._ask(AskVersion(fragment=0), self._timeout_seconds)
         blob = _choose_blob(reply) if isinstance(reply, VersionReply) else None
         if blob is None:
-            text = reply.text if isinstance(reply, Error) else "the broker named no bytes of the run"
+            text = reply.text if isinstance(reply, Error) else "the broker listed no blob to download"
             found.fetch_fault = text
             return
         begun, before = self._clock.now(), self._meter.num_bytes
@@ -228,18 +234,18 @@ class Link:
         self._connection.fetch(blob, bytes_max=BLOB_BYTES_MAX)
         is_over = False
         while not is_over and (left := deadline - self._clock.now()) > 0 and not found.refusal:
-            for news in self._poll(left):
-                is_over |= isinstance(news, Fetched)
-                if isinstance(news, FetchFailed):
-                    found.fetch_fault, is_over = news.text, True
+            for event in self._poll(left):
+                is_over |= isinstance(event, Fetched)
+                if isinstance(event, FetchFailed):
+                    found.fetch_fault, is_over = event.text, True
         found.seconds_moving = self._clock.now() - begun
         found.bytes_moved = self._meter.num_bytes - before
         if not found.bytes_moved and not found.fetch_fault:
-            found.fetch_fault = f"of {blob.size_bytes} bytes none came within {FETCH_SECONDS_MAX:g} s"
+            found.fetch_fault = f"received 0 of {blob.size_bytes} bytes within {FETCH_SECONDS_MAX:g} s"
 
 
 def _choose_blob(reply: VersionReply) -> BlobRef | None:
-    """The smallest one that is large enough to measure with, else the largest."""
+    """Choose the smallest blob that is large enough for a measurement, or else the largest."""
     sources = (reply.snapshot, reply.head)
     blobs = [
         blob for info in sources if info is not None for blob in (info.parameters, info.update) if blob is not None

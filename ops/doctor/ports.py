@@ -1,5 +1,6 @@
-"""What is at the other end of a port: a broker's socket, something else, or nobody. Plain TCP, so that every kind of
-failure has its own name; ZeroMQ dials for ever and says nothing.
+"""Resolve a broker's host and probe its ports.
+
+Plain TCP distinguishes the kinds of failure, whereas ZeroMQ would reconnect forever without reporting them.
 """
 
 from __future__ import annotations
@@ -18,45 +19,45 @@ from isles.proto.transport.address import Address
 PortState = Literal["zeromq", "refused", "unanswered", "unreachable", "silent", "foreign"]
 
 SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
-"""How every peer of ZMTP 3 begins, and how nothing else does."""
+"""Prefix that identifies a ZMTP 3 greeting."""
 GREETING_BYTES: Final = 64
-"""Signature, two bytes of version, twenty of the mechanism's name, one for its side, zeros."""
+"""Greeting size: signature, version (2 bytes), mechanism name (20), server flag (1) and padding."""
 OPENING: Final = SIGNATURE + b"\x03\x00"
-"""As much of a greeting as makes the other end send all of its own; at another mechanism's name it would hang up."""
+"""Partial greeting that makes the peer send all of its own. A mismatched mechanism would make it disconnect."""
 MECHANISM: Final = slice(12, 32)
 ADDRESSES_MAX: Final = 8
-"""Of one name that are dialled: no broker has more."""
+"""Maximum addresses probed per host name; more than a broker is expected to have."""
 SHOWN_BYTES: Final = 24
-"""Of what a stranger says, for a person to recognise it."""
+"""Bytes shown of a non-ZeroMQ reply, to help identify the program."""
 
 
 @dataclass(frozen=True, slots=True)
-class PortSeen:
-    """One port at one address."""
+class PortProbe:
+    """Result of probing one port at one address."""
 
     channel: Channel
     address: str
     port: int
     state: PortState
     seconds: float = 0.0
-    """Until the connection stood."""
+    """Time to connect."""
     mechanism: str = ""
-    """NULL or CURVE, of a ZeroMQ socket."""
+    """ZeroMQ security mechanism: NULL or CURVE."""
     text: str = ""
-    """What the system or the other end said."""
+    """System error or description of the peer's reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resolved:
-    """What a host's name stands for."""
+    """Result of resolving a host name."""
 
     addresses: tuple[str, ...]
     fault: str = ""
-    """Why there are none."""
+    """Error message if resolution failed."""
 
 
 def resolve(host: str, timeout_seconds: float) -> Resolved:
-    """The IP addresses of a host, each once, in the system's order. Waits at most so long; never raises."""
+    """Resolve a host to unique IP addresses in the system's order, within the timeout. Never raises."""
     found: list[Resolved] = []
 
     def ask() -> None:
@@ -67,27 +68,27 @@ def resolve(host: str, timeout_seconds: float) -> Resolved:
         else:
             found.append(Resolved(tuple(dict.fromkeys(str(info[4][0]) for info in infos))[:ADDRESSES_MAX]))
 
-    # The system's resolver cannot be interrupted: a thread that nobody waits for may take as long as it likes.
+    # getaddrinfo cannot be interrupted, so run it in a daemon thread that can be abandoned.
     thread = threading.Thread(target=ask, name="resolver", daemon=True)
     thread.start()
     thread.join(timeout_seconds)
     return found[0] if found else Resolved((), f"no answer within {timeout_seconds:g} s")
 
 
-def look_at_ports(address: Address, hosts: Iterable[str], timeout_seconds: float) -> list[PortSeen]:
-    """All three ports of a broker at each of its IP addresses, at the same time, in order. Never raises."""
+def look_at_ports(address: Address, hosts: Iterable[str], timeout_seconds: float) -> list[PortProbe]:
+    """Probe a broker's three ports at each IP address concurrently, and return ordered results. Never raises."""
     wanted = [(channel, host, int(address.of(channel).rpartition(":")[2])) for host in hosts for channel in Channel]
     if not wanted:
         return []
     with ThreadPoolExecutor(max_workers=len(wanted), thread_name_prefix="doctor") as threads:
-        return list(threads.map(lambda one: look_at_port(one[0], one[1], one[2], timeout_seconds), wanted))
+        return list(threads.map(lambda one: probe_port(one[0], one[1], one[2], timeout_seconds), wanted))
 
 
-def look_at_port(channel: Channel, host: str, port: int, timeout_seconds: float) -> PortSeen:
-    """One port: connects, and compares how it begins with how ZeroMQ does. Waits at most twice the time given."""
+def probe_port(channel: Channel, host: str, port: int, timeout_seconds: float) -> PortProbe:
+    """Connect to a port and check for a ZeroMQ greeting. Takes at most twice the timeout."""
 
-    def seen(state: PortState, seconds: float = 0.0, *, mechanism: str = "", text: str = "") -> PortSeen:
-        return PortSeen(channel, host, port, state, seconds, mechanism, text)
+    def seen(state: PortState, seconds: float = 0.0, *, mechanism: str = "", text: str = "") -> PortProbe:
+        return PortProbe(channel, host, port, state, seconds, mechanism, text)
 
     begun = time.monotonic()
     try:
@@ -100,28 +101,28 @@ def look_at_port(channel: Channel, host: str, port: int, timeout_seconds: float)
         return seen("unreachable", text=error.strerror or str(error))
     seconds = time.monotonic() - begun
     with connection:
-        said = _exchange_greetings(connection, timeout_seconds)
-    if said[:1] == SIGNATURE[:1] and said[9:10] == SIGNATURE[9:10] and len(said) == GREETING_BYTES:
-        return seen("zeromq", seconds, mechanism=said[MECHANISM].rstrip(b"\0").decode("ascii", errors="replace"))
-    if SIGNATURE.startswith(said[:1]) and (not said or len(said) == len(SIGNATURE)):
-        return seen("silent", seconds, text="it takes the connection and says nothing more")
-    return seen("foreign", seconds, text=f"it begins with {said[:SHOWN_BYTES].decode('latin-1')!r}")
+        received = _exchange_greetings(connection, timeout_seconds)
+    if received[:1] == SIGNATURE[:1] and received[9:10] == SIGNATURE[9:10] and len(received) == GREETING_BYTES:
+        return seen("zeromq", seconds, mechanism=received[MECHANISM].rstrip(b"\0").decode("ascii", errors="replace"))
+    if SIGNATURE.startswith(received[:1]) and (not received or len(received) == len(SIGNATURE)):
+        return seen("silent", seconds, text="it accepts the connection but sends no complete greeting")
+    return seen("foreign", seconds, text=f"it begins with {received[:SHOWN_BYTES].decode('latin-1')!r}")
 
 
 def _exchange_greetings(connection: socket.socket, timeout_seconds: float) -> bytes:
-    """As many bytes of the other end's greeting as come in time; what fails is as good as silence."""
-    said = b""
+    """Return the part of the peer's greeting that arrives in time. Socket errors count as silence."""
+    received = b""
     deadline = time.monotonic() + timeout_seconds
     try:
         connection.sendall(OPENING)
-        while len(said) < GREETING_BYTES and (left := deadline - time.monotonic()) > 0:
+        while len(received) < GREETING_BYTES and (left := deadline - time.monotonic()) > 0:
             connection.settimeout(left)
-            piece = connection.recv(GREETING_BYTES - len(said))
+            piece = connection.recv(GREETING_BYTES - len(received))
             if not piece:
                 break
-            said += piece
-            if said[:1] != SIGNATURE[:1] and len(said) >= SHOWN_BYTES:
+            received += piece
+            if received[:1] != SIGNATURE[:1] and len(received) >= SHOWN_BYTES:
                 break
     except OSError:
         pass
-    return said
+    return received

@@ -1,1 +1,1 @@
-"""The launcher behind `isles up`."""
+"""The launcher behind `isles up`: run folder, process supervision and final results."""

@@ -22,7 +22,7 @@ THREAD_VARIABLES: Final = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_T
 
 
 def isles_command(*arguments: str) -> list[str]:
-    """A command line on which `ps` shows `isles ROLE ...`, run by this interpreter."""
+    """Build a command line that uses this interpreter and appears in `ps` as `isles ROLE ...`."""
     script = Path(sys.executable).with_name("isles")
     if script.is_file():
         return [sys.executable, "-P", str(script), *arguments]
@@ -37,9 +37,10 @@ def threads_per_process(num_processes: int) -> int:
 
 
 def child_environment(num_computing: int, base: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The environment of a child: settings travel in a file, and cores are shared by those that compute.
+    """Build a child's environment, dividing the cores between the compute processes.
 
-    With more computing processes than cores each gets one thread: more would only wait for one another.
+    `ISLES_*` variables are removed because settings are passed in a file. With more compute processes than cores, each
+    gets one thread to limit contention.
     """
     environment = dict(os.environ if base is None else base)
     environment = {key: value for key, value in environment.items() if not key.startswith(VARIABLE_PREFIX)}
@@ -61,13 +62,13 @@ class ChildProcess:
     """One running child. Its standard input is a pipe that closes when this process dies, however it dies."""
 
     def __init__(self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]) -> None:
-        """Starts it. Raises ConfigError if `output`, to which it appends what it prints, cannot be written."""
+        """Start the process and append its output to `output`. Raises ConfigError if that file is not writable."""
         try:
             file = output.open("ab")
         except OSError as error:
             raise ConfigError(
-                f"{output} cannot be written ({error.strerror}), so nothing can be started there: check the disk, and "
-                "whether somebody removed the run folder"
+                f"Cannot start a process: {output} cannot be written ({error.strerror}). Check the disk and that the "
+                "run folder still exists."
             ) from error
         self._output = output
         self._code: int | None = None
@@ -79,7 +80,7 @@ class ChildProcess:
                 stdout=file,
                 stderr=file,
                 env=dict(environment),
-                start_new_session=True,  # a Ctrl-C reaches us alone, so that we choose who stops first
+                start_new_session=True,  # only the launcher receives Ctrl-C, so it controls the shutdown order
             )
 
     @property
@@ -87,7 +88,10 @@ class ChildProcess:
         return self._process.pid
 
     def poll(self) -> int | None:
-        """The exit code, negative for a signal; None while it runs. An OOM kill gives that of OutOfMemoryError."""
+        """Return the exit code (negative for a signal), or None while running.
+
+        An OOM kill yields `OutOfMemoryError.exit_code`.
+        """
         if self._code is not None:
             return self._code
         now, kills = time.monotonic(), count_oom_kills()
@@ -101,15 +105,15 @@ class ChildProcess:
         return self._code
 
     def terminate(self) -> None:
-        """Asks it to end."""
+        """Send SIGTERM."""
         self._process.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Ends it."""
+        """Send SIGKILL."""
         self._process.kill()
 
     def wait(self, timeout_seconds: float) -> int:
-        """The exit code; kills it first if it is not there in time."""
+        """Wait for the exit code, killing the process after the timeout."""
         try:
             return self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired:
@@ -117,6 +121,6 @@ class ChildProcess:
             return self._process.wait()
 
     def close(self) -> None:
-        """Lets go of the pipe of a child that has ended."""
+        """Close the stdin pipe of a child that has exited."""
         if self._process.stdin is not None:
             self._process.stdin.close()

@@ -1,6 +1,6 @@
-"""The keys of a run on one machine: one for each of its processes, in its folder, made when they are missing.
+"""Create one key per process of a local run, in its run folder.
 
-Loopback is open to all users of a machine; the files of keys are not.
+Every user of a machine can connect to loopback, but only the owner can read the key files.
 """
 
 from __future__ import annotations
@@ -22,21 +22,20 @@ ROLES: Final[dict[str, KeyRole]] = {
     "outer": "outer",
     "worker": "worker",
 }
-"""Whose keys every run has; that of `worker` is for those that are started by hand."""
+"""Keys that every run has. The `worker` key is for manually started workers."""
 RELAY_ROLE: Final[KeyRole] = "relay"
 
 
 def make_run_keys(folder: Path, workers: Iterable[str] = (), relays: Mapping[str, str] | None = None) -> Path:
-    """Makes what is missing in a key folder, also for these workers; returns the operator's key file.
+    """Create any missing keys, including those of `workers`, and return the operator's key file.
 
-    `relays` is worker -> the relay that it dials, whose key is made, too.
-
-    Raises ConfigError or UsageError for a folder that is damaged or cannot be written.
+    `relays` maps each worker to its relay, which also gets a key. Raises ConfigError or UsageError if the folder is
+    damaged or not writable.
     """
     relays = relays or {}
     wanted = {**ROLES, **dict.fromkeys(workers, ROLES["worker"]), **dict.fromkeys(relays.values(), RELAY_ROLE)}
     dialled: dict[str, tuple[str, ...]] = {name: (relay,) for name, relay in relays.items()}
-    # Each relay has a second key while it is changed.
+    # A relay has two keys during rotation.
     dialled[OPERATOR_NAME] = tuple(dict.fromkeys(relays.values()))[: RELAY_KEYS_MAX // 2]
     deliveries = [Delivery(name, role, relays=dialled.get(name, ())) for name, role in wanted.items()]
     deliver(KeyFolder(folder), deliveries, int(time.time()))

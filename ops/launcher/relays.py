@@ -1,4 +1,4 @@
-"""The relays of a run on one machine: one for each region, each with a store, a key and a settings file of its own."""
+"""Set up the relays of a local run: one per region, each with its own store, key and settings file."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from isles.proto.transport.address import Address
 
 
 def check_relays(settings: UpSettings) -> None:
-    """Raises ConfigError if relays are wanted and this machine cannot have them."""
+    """Raise ConfigError if relays are enabled but PyNaCl is missing."""
     if settings.relays and not is_available():
         raise ConfigError(
-            "up.relays needs PyNaCl, which is not installed here: pip install 'isles[relay]', or start the run without "
-            "relays"
+            "up.relays needs PyNaCl, which is not installed. Run `pip install '.[relay]'` in the isles checkout, or "
+            "start the run without relays."
         )
 
 
 def choose_relay_addresses(state: State, settings: UpSettings, host: str) -> None:
-    """Gives each relay of a run an address beside the broker's, in `state`: the one of the last start if it is free.
+    """Assign each relay an address in `state`, reusing its previous address if that is free.
 
     Raises UsageError if there are not enough free ports.
     """
@@ -36,9 +36,9 @@ def choose_relay_addresses(state: State, settings: UpSettings, host: str) -> Non
 
 
 def write_relay_settings(folder: RunFolder, state: State, config: Config) -> None:
-    """Writes the settings file of each relay: the broker's settings, but for what is particular to a relay.
+    """Write each relay's settings file: the broker's settings plus relay-specific overrides.
 
-    Raises UsageError if the disk refuses it.
+    Raises UsageError if a write fails.
     """
     settings, broker = config.section("up", UpSettings), config.section("broker", BrokerSettings)
     log = config.section("log", LogSettings).model_copy(update={"file": None})

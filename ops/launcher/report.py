@@ -1,4 +1,4 @@
-"""The end of a run on one machine: its summary, written to the folder and told to the person."""
+"""Write and print the summary at the end of a local run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from isles.ops.cli.export import read_description
 from isles.ops.launcher.restart_policy import End
 from isles.ops.launcher.run_dir import RunFolder, write_whole
 from isles.ops.launcher.summary import Summary, summarise
-from isles.ops.monitor.loss_curve import Curve
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.terminal.format import make_console
 from isles.ops.terminal.summary import render_summary
 from isles.proto.errors import UsageError
@@ -27,7 +27,7 @@ from isles.workers.tasks.base import BUILT_IN, PRETRAINED
 
 
 class RunFailedError(UsageError):
-    """A run that cannot proceed; the text says why and where to look."""
+    """The run cannot continue. The message gives the cause and the log to read."""
 
     exit_code = 1
 
@@ -36,7 +36,7 @@ def write_summary(
     folder: RunFolder,
     end: End,
     status: Status | None,
-    curve: Curve,
+    curve: LossCurve,
     *,
     wall_seconds: float,
     starts: int,
@@ -45,7 +45,7 @@ def write_summary(
     task: str,
     num_fragments: int,
 ) -> Summary:
-    """Writes `summary.json`; `status` is the last that the broker said, `culprit` the child to blame."""
+    """Write `summary.json` from the broker's last status. `culprit` names the child that failed the run, if any."""
     text = end.text
     if culprit:
         words = folder.last_words(culprit)
@@ -71,7 +71,7 @@ def write_summary(
 
 
 def tell(folder: RunFolder, summary: Summary, budget: Budget) -> None:
-    """Prints the summary and what can be done next."""
+    """Print the summary and suggested next commands."""
     console = make_console()
     console.print(render_summary(summary))
     for what, command in next_steps(folder, summary.status, summary.task, budget):
@@ -79,28 +79,28 @@ def tell(folder: RunFolder, summary: Summary, budget: Budget) -> None:
 
 
 def tell_again(folder: RunFolder, found: Mapping[str, Any], budget: Budget, *, is_json: bool) -> int:
-    """The same for a run that finished earlier, of which `found` was read from its `summary.json`."""
+    """Print the summary of a run that finished earlier. `found` is its parsed `summary.json`."""
     if is_json:
         click.echo(json.dumps(found, indent=2))
         return 0
     try:
         summary = Summary.model_validate(found)
     except ValueError as error:
-        raise UsageError(f"{folder.summary} is damaged: delete it, the run itself is in the store") from error
+        raise UsageError(f"{folder.summary} is damaged. Delete it; the run's data is in the store.") from error
     tell(folder, summary, budget)
     return 0
 
 
 def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> list[tuple[str, str]]:
-    """What a person may want to do now, each with its command."""
+    """Return suggested next steps as (label, command) pairs."""
     isles, run_dir = typed_command(), quote(str(folder.path))
     if status != "finished":
-        return [("go on", f"{isles} up --run-dir {run_dir}"), ("logs", str(folder.logs))]
+        return [("resume", f"{isles} up --run-dir {run_dir}"), ("logs", str(folder.logs))]
     longer = f"--tokens {2 * budget.tokens}" if budget.tokens else f"--rounds {2 * (budget.rounds or 1)}"
     another = quote(f"{folder.path}-2")
     return [
         ("model", str(folder.model_dir)) if task == PRETRAINED else ("parameters", str(folder.model)),
-        ("try them", f"{isles} sample --run-dir {run_dir} {_prompt(task)}"),
+        ("sample", f"{isles} sample --run-dir {run_dir} {_prompt(task)}"),
         ("train longer", f"{isles} up --run-dir {run_dir} {longer}"),
         (
             "start over",
@@ -110,14 +110,14 @@ def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> lis
 
 
 def _prompt(task: str) -> str:
-    """Code of one's own is named anew each time, and what it can continue is known to its author alone."""
+    """Return example flags for `isles sample`. A custom task must be named again and has no known prompt."""
     if task == PRETRAINED:
         return '--prompt "..."'
     return '--prompt "def "' if task == BUILT_IN else f'--task {quote(task)} --prompt "..."'
 
 
 def typed_command() -> str:
-    """`isles` if a shell finds it; else the path of the script beside this interpreter, as after `make demo`."""
+    """Return `isles` if it is on PATH, otherwise the script next to this interpreter (as after `make demo`)."""
     script = Path(sys.executable).with_name("isles")
     if which("isles") or not script.is_file():
         return "isles"

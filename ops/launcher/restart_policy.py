@@ -1,14 +1,14 @@
-"""Keeps the processes of one run alive, and ends the run in order. Pure.
+"""State machine that restarts a run's processes and shuts them down in order. Performs no I/O.
 
-    facts in                                              orders out
-    start, ChildExited, Observed, Interrupted, Concluded, Tick     Start, Terminate, Kill, Conclude, End
+Events: ChildExited, Observed, Interrupted, Finalized, Tick.
+Instructions: Start, Terminate, Kill, Finalize, End.
 
-A child that dies is started again at once, then after 1, 2, 4 .. 30 s; ten seconds of health make it "at once" again.
-One that is refused, or that dies at once again and again, ends the run with a sentence: nothing here waits for ever.
+A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
+Repeated refusals or a crash loop fail the run with an error message, so no wait is unbounded.
 
-The end of a run, whatever its cause, goes through the same stages: workers hand in what they have, the evaluator
-reports, the results are written (`Conclude`), the outer stops, relays stop, the broker stops. Children of later stages
-are kept alive until theirs comes: a draining worker needs its broker.
+Every shutdown has the same stages: workers drain, the evaluator reports, results are written (`Finalize`), then the
+outer, the relays and the broker stop. Children are kept alive until their own stage, because a draining worker needs
+its broker.
 """
 
 from __future__ import annotations
@@ -20,50 +20,51 @@ from typing import Final, Literal
 from isles.proto.errors import OutOfMemoryError, QuarantinedError, StoreFullError
 
 HEALTHY_SECONDS: Final = 10.0
-"""A child that lived this long starts again without delay."""
+"""Uptime after which a child restarts without delay."""
 BACKOFF_SECONDS: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0)
 """Delay before the n-th restart in a row."""
 CRASHES_MAX: Final = 8
-"""Deaths in a row, none after ten healthy seconds: about a minute of trying."""
+"""Consecutive crashes without ten seconds of uptime that fail the run: about a minute of retries."""
 REFUSALS_MAX: Final = 3
-"""More than one: a store may still be locked by a broker that is about to die."""
+"""Consecutive refusals that fail the run. Above 1 because an exiting broker may still hold the store lock."""
 REFUSAL_CODES: Final = frozenset({2, 3, 4, 6})
-"""Exit codes of children that a person must mend: starting them unchanged cannot succeed."""
-BEGIN_SHARE: Final = 1 / 3
-"""Of the stall time: a run that nobody begins is waited for less long than the next round of one that is under way."""
+"""Exit codes that need user action: an unchanged restart cannot succeed."""
+STARTUP_FRACTION: Final = 1 / 3
+"""Fraction of the stall timeout that applies until the run has been created."""
 WAIT_CODES: Final = frozenset({StoreFullError.exit_code, QuarantinedError.exit_code})
-"""Exit codes of children that say what will pass without anybody starting anew: neither a full disk nor a quarantine of
-one learner is a reason to give up."""
+"""Exit codes of transient conditions (full disk, quarantined learner), which do not fail the run."""
 REFUSAL_MEMORY_SECONDS: Final = 60.0
-"""A refusal after a longer life than this is not one more of a row."""
+"""Uptime after which the count of consecutive refusals resets."""
 FAILED_DRAIN_SECONDS: Final = 10.0
-"""What each stage gets in a run that cannot succeed any more."""
+"""Timeout of each shutdown stage in a failed run."""
 PAUSE_SECONDS: Final = 5.0
-"""Whoever did not look for longer than this stood still (Ctrl-Z): `isles up` looks ten times a second, and nothing that
-it does in between takes as long."""
+"""A longer gap between polls means that the launcher was suspended (Ctrl-Z).
 
-NAMES_TOLD: Final = 3
-"""Children that are named where more are waited for."""
+`isles up` polls ten times a second, and nothing between two polls takes this long.
+"""
+
+NAMES_SHOWN: Final = 3
+"""Maximum number of children named in a "waiting for" message."""
 
 Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
 Status = Literal["finished", "interrupted", "failed"]
 
 AWAITED: Final[dict[Role | Literal["conclude"], str]] = {
-    "worker": "{names} to hand in what is left",
+    "worker": "{names} to submit remaining work",
     "evaluator": "the last validation",
     "conclude": "the parameters to be written to a file",
     "outer": "{names} to end",
     "relay": "{names} to end",
     "broker": "{names} to close the store",
 }
-"""What each stage of the end takes its time for."""
+"""Text of the "waiting for" message, by shutdown stage."""
 
 EXIT_CODES: Final[dict[Status, int]] = {"finished": 0, "interrupted": 130, "failed": 1}
 
 
 @dataclass(frozen=True, slots=True)
 class ChildExited:
-    """Fact: a process has ended; a negative code is the signal that killed it."""
+    """Event: a process exited. A negative code is the signal that killed it."""
 
     child: str
     code: int
@@ -71,63 +72,63 @@ class ChildExited:
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """Fact: what the broker says of the run."""
+    """Event: the broker reported the run's progress."""
 
     progress: float
     rounds: int
     asked_at: float
-    """A child that ended later than this is not judged by it."""
+    """Time of the status request. The status is not applied to children that exited later."""
 
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """Fact: somebody wants the run to stop; said twice, at once."""
+    """Event: the user asked to stop. A second interrupt stops the run immediately."""
 
 
 @dataclass(frozen=True, slots=True)
-class Concluded:
-    """Fact: Conclude was carried out, or could not be."""
+class Finalized:
+    """Event: `Finalize` completed, or failed with `fault`."""
 
     fault: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Fact: time has passed."""
+    """Event: time has passed."""
 
 
-Event = ChildExited | Observed | Interrupted | Concluded | Tick
+Event = ChildExited | Observed | Interrupted | Finalized | Tick
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Order: start this child."""
+    """Instruction: start this child."""
 
     child: str
 
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """Order: ask this child to end (SIGTERM)."""
+    """Instruction: ask this child to end (SIGTERM)."""
 
     child: str
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Order: end this child (SIGKILL)."""
+    """Instruction: end this child (SIGKILL)."""
 
     child: str
 
 
 @dataclass(frozen=True, slots=True)
-class Conclude:
-    """Order: fetch and write the results while broker and outer still run; then say Concluded."""
+class Finalize:
+    """Instruction: write the results while the broker and the outer still run, then report `Finalized`."""
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Order: all is over."""
+    """Instruction: shutdown is complete."""
 
     status: Status
     text: str
@@ -137,60 +138,60 @@ class End:
         return EXIT_CODES[self.status]
 
 
-Instruction = Start | Terminate | Kill | Conclude | End
+Instruction = Start | Terminate | Kill | Finalize | End
 
 
 @dataclass(slots=True)
-class Attention:
-    """Tells for how long nobody looked: what nobody could see happen then is nobody's delay."""
+class PauseDetector:
+    """Detects time during which this process was suspended, so that timeouts can exclude it."""
 
-    looked_at: float
+    polled_at: float
 
     def missed(self, now: float) -> float:
-        """Seconds since the last call if it stood still meanwhile, else 0."""
-        gap, self.looked_at = now - self.looked_at, now
+        """Return the seconds since the last call if they indicate a suspension, otherwise 0."""
+        gap, self.polled_at = now - self.polled_at, now
         return gap if gap > PAUSE_SECONDS else 0.0
 
 
 @dataclass(slots=True)
 class Child:
-    """One process and its history."""
+    """State and restart history of one child process."""
 
     name: str
     role: Role
     is_running: bool = False
     is_done: bool = False
-    """Ended with code 0 and is not wanted again."""
+    """The child exited normally and needs no restart."""
     started_at: float = 0.0
     ended_at: float = 0.0
     restart_at: float | None = None
     num_restarts: int = 0
     num_crashes: int = 0
-    """Deaths in a row without health in between."""
+    """Consecutive crashes since the last healthy period."""
     num_refusals: int = 0
     last_code: int | None = None
     killed_at: float | None = None
-    """When it is killed if it has not ended by then."""
+    """Deadline at which the child is killed if still running."""
 
 
 @dataclass
 class Supervision:
-    """The state of all children; `children` in the order in which they start."""
+    """Restart and shutdown state of all children. `children` is in start order."""
 
     children: dict[str, Child]
     drain_seconds: float = 60.0
     stall_seconds: float = 0.0
-    """No new round for this long ends the run; 0 = never."""
+    """The run fails after this long without a new round. 0 disables the timeout."""
     last_warning: str = ""
-    """What a child complained about last: perhaps the reason for a stall."""
+    """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
-    """What the run ends as; None while it goes on."""
+    """Final status; None until shutdown begins."""
     text: str = ""
     culprit: str = ""
-    """The child because of which the run failed, if it was one."""
+    """The child that caused the run to fail, if any."""
     progress: float = 0.0
     rounds: int = -1
-    _attention: Attention = field(default_factory=lambda: Attention(0.0))
+    _pause_detector: PauseDetector = field(default_factory=lambda: PauseDetector(0.0))
     _progressed_at: float = 0.0
     _completed_at: float | None = None
     _stages: list[Role | Literal["conclude"]] = field(default_factory=list)
@@ -199,54 +200,51 @@ class Supervision:
 
     @classmethod
     def of(cls, children: Sequence[tuple[str, Role]], *, drain_seconds: float, stall_seconds: float) -> Supervision:
-        """A supervision of these (name, role) pairs."""
+        """Create a policy for (name, role) pairs."""
         return cls({name: Child(name, role) for name, role in children}, drain_seconds, stall_seconds)
 
     @property
     def num_restarts(self) -> int:
-        """Of all children together."""
         return sum(child.num_restarts for child in self.children.values())
 
     @property
     def awaited(self) -> str:
-        """What the end of the run waits for; empty while nothing is to end."""
+        """Description of the pending shutdown step; empty if there is none."""
         is_finishing = self.status is None and self._completed_at is not None
         stage = "worker" if is_finishing else next(iter(self._stages), None)
         members = [child for child in self.children.values() if child.role == stage]
         names = [child.name for child in members if child.is_running or (is_finishing and child.restart_at is not None)]
         if stage is None or not (names or stage == "conclude"):
             return ""
-        if len(names) > NAMES_TOLD:
-            names = [*names[:NAMES_TOLD], f"{len(names) - NAMES_TOLD} more"]
+        if len(names) > NAMES_SHOWN:
+            names = [*names[:NAMES_SHOWN], f"{len(names) - NAMES_SHOWN} more"]
         return AWAITED[stage].format(names=" and ".join(filter(None, (", ".join(names[:-1]), *names[-1:]))))
 
     def start(self, now: float) -> list[Instruction]:
-        """Starts everything."""
-        self._attention.looked_at = self._progressed_at = now
+        """Return the instructions that start all children."""
+        self._pause_detector.polled_at = self._progressed_at = now
         instructions: list[Instruction] = []
         for child in self.children.values():
             instructions += self._start(child, now)
         return instructions
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Takes one fact; returns orders to carry out in turn."""
+        """Process one event and return the instructions to execute, in order."""
         if self._has_ended:
             return []
-        if missed := self._attention.missed(now):
-            self._put_off(missed)
+        if missed := self._pause_detector.missed(now):
+            self._extend_deadlines(missed)
         match event:
             case ChildExited():
-                self._take_exit(self.children[event.child], event.code, now)
+                self._handle_exit(self.children[event.child], event.code, now)
             case Observed():
                 self._observe(event, now)
             case Interrupted():
                 if self.status == "interrupted":
-                    return self._stop_at_once(
-                        "stopped at once; what was not handed in is in the last checkpoints, or lost"
-                    )
+                    return self._stop_at_once("stopped at once; unsubmitted work is in the last checkpoints, or lost")
                 self._close("interrupted", "stopped as asked", now)
-            case Concluded():
-                self._take_conclusion(event)
+            case Finalized():
+                self._handle_finalized(event)
         return [*self._advance(now), *self._tick(now)]
 
     # --------------------------------------------------------------------------------------------------------- children
@@ -255,14 +253,14 @@ class Supervision:
         child.is_running, child.started_at, child.restart_at, child.killed_at = True, now, None, None
         return [Start(child.name)]
 
-    def _take_exit(self, child: Child, code: int, now: float) -> None:
+    def _handle_exit(self, child: Child, code: int, now: float) -> None:
         child.is_running, child.ended_at, child.last_code = False, now, code
         child.killed_at = None
         if self._is_stopping(child):
             child.is_done = True
             return
         if code == 0 and child.role in ("worker", "evaluator"):
-            # A worker that is asked to leave also ends with 0: whether it is wanted again shows in the progress.
+            # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.
             child.is_done = True
             return
         self._plan_restart(child, code, now)
@@ -295,7 +293,7 @@ class Supervision:
         child.num_restarts += 1
         return self._start(child, now)
 
-    # ------------------------------------------------------------------------------------------------------ the course
+    # -------------------------------------------------------------------------------------------- progress and shutdown
 
     def _observe(self, observed: Observed, now: float) -> None:
         if observed.rounds != self.rounds:
@@ -325,8 +323,8 @@ class Supervision:
             instructions += self._advance(now)
         return instructions
 
-    def _put_off(self, seconds: float) -> None:
-        """Gives everybody the time back in which nobody looked."""
+    def _extend_deadlines(self, seconds: float) -> None:
+        """Extend all deadlines by the time that the launcher was suspended."""
         self._progressed_at += seconds
         if self._completed_at is not None:
             self._completed_at += seconds
@@ -335,12 +333,14 @@ class Supervision:
                 child.killed_at += seconds
 
     def _stall(self, now: float) -> str:
-        """Why this run is given up, if it goes on too long without progress."""
+        """Return the failure message if the run has stalled, otherwise an empty string."""
         has_begun = self.rounds >= 0
-        seconds = self.stall_seconds * (1.0 if has_begun else BEGIN_SHARE)
+        seconds = self.stall_seconds * (1.0 if has_begun else STARTUP_FRACTION)
         if not seconds or now - self._progressed_at < seconds:
             return ""
-        text = f"no round was committed for {seconds:g} s" if has_begun else f"nobody began the run in {seconds:g} s"
+        text = (
+            f"no round was committed for {seconds:g} s" if has_begun else f"no worker started the run in {seconds:g} s"
+        )
         return f"{text}; {self.last_warning}" if self.last_warning else text
 
     def _close(self, status: Status, text: str, now: float) -> None:
@@ -354,7 +354,7 @@ class Supervision:
                 child.killed_at = min(child.killed_at, now + FAILED_DRAIN_SECONDS)
 
     def _advance(self, now: float) -> list[Instruction]:
-        """Goes through the stages of the end as far as it can."""
+        """Advance through the shutdown stages as far as possible."""
         if self.status is None and self._is_complete(now):
             self._close("finished", "the budget is reached", now)
         instructions: list[Instruction] = []
@@ -363,7 +363,7 @@ class Supervision:
             members = [child for child in self.children.values() if child.role == stage and child.is_running]
             if not self._is_stage_begun:
                 self._is_stage_begun = True
-                instructions += [Conclude()] if stage == "conclude" else self._terminate(members, now)
+                instructions += [Finalize()] if stage == "conclude" else self._terminate(members, now)
             if members or stage == "conclude":
                 return instructions
             self._next_stage()
@@ -376,7 +376,7 @@ class Supervision:
         if self._completed_at is None:
             return False
         workers = [child for child in self.children.values() if child.role == "worker"]
-        is_over = all(child.is_done or _is_put_off(child) for child in workers)
+        is_over = all(child.is_done or _is_quarantined(child) for child in workers)
         return is_over or now - self._completed_at >= self.drain_seconds
 
     def _terminate(self, members: Sequence[Child], now: float) -> list[Instruction]:
@@ -387,12 +387,12 @@ class Supervision:
                 child.killed_at = now + max(seconds, self.stall_seconds)
         return [Terminate(child.name) for child in members]
 
-    def _take_conclusion(self, concluded: Concluded) -> None:
+    def _handle_finalized(self, finalized: Finalized) -> None:
         if self._stages and self._stages[0] == "conclude":
-            if concluded.fault and self.status == "finished":
-                self.status, self.text = "failed", concluded.fault
-            elif concluded.fault and self.status == "interrupted":
-                self.text = f"{self.text}; {concluded.fault}"
+            if finalized.fault and self.status == "finished":
+                self.status, self.text = "failed", finalized.fault
+            elif finalized.fault and self.status == "interrupted":
+                self.text = f"{self.text}; {finalized.fault}"
             self._next_stage()
 
     def _next_stage(self) -> None:
@@ -400,7 +400,7 @@ class Supervision:
         self._is_stage_begun = False
 
     def _is_stopping(self, child: Child) -> bool:
-        """Whether its stage of the end has come, or is over."""
+        """Return whether the child's shutdown stage has begun or passed."""
         return self.status is not None and (
             child.role not in self._stages or (self._stages[0] == child.role and self._is_stage_begun)
         )
@@ -411,11 +411,10 @@ class Supervision:
         return [*kills, End("interrupted", text)]
 
 
-def _is_put_off(child: Child) -> bool:
-    """Whether a child has ended because nobody wants its work for now."""
+def _is_quarantined(child: Child) -> bool:
     return not child.is_running and child.last_code == QuarantinedError.exit_code
 
 
 def describe_exit(code: int) -> str:
-    """An exit code in words: `exit code 3`, `signal 9`."""
+    """Format an exit code: `exit code 3`, `signal 9`."""
     return f"signal {-code}" if code < 0 else f"exit code {code}"

@@ -1,4 +1,4 @@
-"""What came of a run, in the numbers a person asks for. Pure."""
+"""Schema and computation of a run's summary. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any, Final, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict
 
-from isles.ops.monitor.loss_curve import Curve
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.messages import RelayInfo, Status
 
 LOSSES_MAX: Final = 200
-"""Points of the curve in a summary: more than a person looks at, and under 20 KB."""
+"""Maximum loss points in a summary: enough to plot, and under 20 KB."""
 
 
 class Contributions(BaseModel):
-    """Fates of all contributions."""
+    """Contribution counts by outcome."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -25,7 +25,7 @@ class Contributions(BaseModel):
 
 
 class Loss(BaseModel):
-    """One point of the curve."""
+    """One point of the validation loss curve."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -34,7 +34,7 @@ class Loss(BaseModel):
 
 
 class RelayLink(BaseModel):
-    """What a relay has carried between its region and the broker since it started last."""
+    """Traffic between a relay and the broker since the relay last started."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -43,17 +43,17 @@ class RelayLink(BaseModel):
     bytes_up: int
     bytes_down: int
     num_waiting: int
-    """Contributions that it has, and the broker has not."""
+    """Contributions in the relay's outbox."""
 
 
 class Summary(BaseModel):
-    """The content of `summary.json`; losses are of the global parameters, those of the task `gpt` in nats per byte."""
+    """Content of `summary.json`. Losses are measured on the global parameters (nats per byte for the `gpt` task)."""
 
     model_config = ConfigDict(frozen=True)
 
     status: Literal["finished", "interrupted", "failed"]
     text: str = ""
-    """One sentence about why it ended."""
+    """Reason that the run ended."""
     run: str = ""
     task: str = "gpt"
     progress: float = 0.0
@@ -61,14 +61,14 @@ class Summary(BaseModel):
     tokens_merged: int = 0
     rounds_committed: int = 0
     wall_seconds: float = 0.0
-    """Of all starts together."""
+    """Total over all starts."""
     starts: int = 1
     val_loss_first: float | None = None
-    """Of version 0."""
+    """Validation loss of version 0 of every fragment."""
     val_loss_last: float | None = None
-    """Of the newest parameters that have one: those at the end have not if it was NaN or infinite."""
+    """Latest finite validation loss. It belongs to earlier parameters if the final loss was NaN or infinite."""
     val_accuracy_last: float | None = None
-    """Of the same parameters, if the task classifies."""
+    """Accuracy of the same parameters, for classification tasks."""
     participation_mean: float = 0.0
     staleness_mean: float = 0.0
     fraction_mean: float = 0.0
@@ -83,21 +83,21 @@ class Summary(BaseModel):
     restarts_by_process: dict[str, int] = {}
     num_parameters: int = 0
     num_fragments: int = 0
-    """Of parameters."""
+    """Number of parameter fragments."""
     has_buffers: bool = False
-    """Whether there is one more fragment, of the buffers that are merged."""
+    """Whether an additional fragment holds merged buffers."""
     num_learners: int = 0
     corpus_digest: str = ""
     relays: tuple[RelayLink, ...] = ()
     losses: tuple[Loss, ...] = ()
-    """The validation losses in between, evenly chosen if there were more than 200."""
+    """Validation loss curve, evenly subsampled to at most 200 points."""
 
 
 _T = TypeVar("_T")
 
 
 def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:
-    """At most `num_max` of them, the first and the last included."""
+    """Select at most `num_max` evenly spaced values, including the first and the last."""
     if len(values) <= num_max:
         return list(values)
     step = (len(values) - 1) / max(1, num_max - 1)
@@ -105,14 +105,14 @@ def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:
 
 
 def bits_up(status: Status) -> float:
-    """Payload bits of one parameter in one contribution, as if all fragments were of one size."""
+    """Return the payload bits per parameter in a contribution, assuming equal fragment sizes."""
     totals, num_fragments = status.totals, len(status.fragments)
     accepted = totals.merged + totals.rejected + sum(status.num_pending.values())
     return _ratio(8 * totals.bytes_up * num_fragments, status.num_parameters * accepted)
 
 
 def bits_down(status: Status) -> float:
-    """Payload bits of one parameter in one published update, likewise."""
+    """Return the payload bits per parameter in a published update, assuming equal fragment sizes."""
     num_versions = sum(head.version for head in status.fragments)
     return _ratio(8 * status.totals.update_bytes * len(status.fragments), status.num_parameters * num_versions)
 
@@ -123,7 +123,7 @@ def _ratio(above: float, below: float) -> float:
 
 def summarise(
     status: Status | None,
-    curve: Curve,
+    curve: LossCurve,
     *,
     ended: Literal["finished", "interrupted", "failed"],
     text: str,
@@ -134,9 +134,9 @@ def summarise(
     num_fragments: int,
     corpus_digest: str = "",
 ) -> Summary:
-    """The summary out of the broker's last words; without a status, of what `up` itself knows.
+    """Build the summary from the launcher's own data and the broker's last status, if there is one.
 
-    `num_fragments` is P: what the broker has besides is the fragment of buffers.
+    `num_fragments` counts parameter fragments (P). An additional fragment in the status holds buffers.
     """
     own: dict[str, Any] = {
         "status": ended,
@@ -151,11 +151,11 @@ def summarise(
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
-    return Summary(**own, **({} if status is None else _figures(status, num_fragments)))
+    return Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
 
 
-def _figures(status: Status, num_fragments: int) -> dict[str, Any]:
-    """What the broker knows."""
+def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
+    """Return the summary fields that come from the broker."""
     totals = status.totals
     return {
         "run": status.run,

@@ -1,0 +1,1 @@
+"""Read-only access to a run's status, logs and version history."""

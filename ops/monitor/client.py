@@ -1,11 +1,11 @@
-"""Reaching a broker: its address and the key that opens it, for every command that asks one.
+"""Locate a broker and connect to it as an operator.
 
-Such a command is told of a run folder, whose operator's key lies in it, or of an address (`--broker`) and a key file
-(`--key`).
+Commands take either a run folder, which contains the operator key, or `--broker` and `--key`.
 """
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -18,29 +18,37 @@ from isles.proto.transport.address import DEFAULT_BROKER
 
 if TYPE_CHECKING:
     from isles.proto.client.connection import Connection
+    from isles.proto.messages import Hello
     from isles.proto.transport.zmq_transport import ZmqClient
 
 OPERATOR_NAME: Final = "operator"
-"""Of the key in a run folder that commands use."""
+"""Name of the key in a run folder that commands use."""
 KEY_VARIABLE: Final = variable_name("operator.key")
+
+
+def operator_hello(name: str = "operator") -> Hello:
+    """Build an operator HELLO with a random ID and incarnation, so that it displaces no other session."""
+    from isles.proto.messages import Hello
+
+    token = secrets.token_hex(8)
+    return Hello(role="operator", id=f"{name}-{token[:8]}", incarnation=token)
 
 
 @dataclass(frozen=True)
 class Reach:
-    """Where a broker is, and the file with the key that opens it; None = a broker without keys."""
+    """A broker's address and the client key file for it. `key` is None for a broker without authentication."""
 
     address: str
     key: Path | None = None
 
     def dial(self) -> ZmqClient:
-        """The way there over ZeroMQ. Raises ConfigError for an address or a key file that cannot be used."""
+        """Open a ZeroMQ transport. Raises ConfigError for an invalid address or key file."""
         from isles.proto.transport.dial import dial
 
         return dial(self.address, self.key)
 
     def connect(self, name: str = OPERATOR_NAME) -> Connection:
-        """A connection of an operator; nothing is said yet. Raises as `dial`."""
-        from isles.ops.monitor.status_poller import operator_hello
+        """Create an operator connection without sending any message. Raises like `dial`."""
         from isles.proto.client.connection import Connection
         from isles.proto.runtime.clock import SystemClock
 
@@ -48,12 +56,12 @@ class Reach:
 
     @property
     def flags(self) -> list[str]:
-        """What tells a command of it."""
+        """Command-line flags that select this broker."""
         return ["--broker", self.address, *([] if self.key is None else ["--key", str(self.key)])]
 
 
-def key_option(text: str = "Key file of an operator, as `isles keys new` wrote it.") -> click.Option:
-    """`--key`, beside a `--broker`."""
+def key_option(text: str = "Operator key file, created by `isles keys new`.") -> click.Option:
+    """Build the `--key` option that accompanies `--broker`."""
     return click.Option(
         ["--key"],
         default=None,
@@ -66,7 +74,7 @@ def key_option(text: str = "Key file of an operator, as `isles keys new` wrote i
 
 
 def key_in(run_dir: Path) -> Path | None:
-    """The operator's key of a run folder; None if its run has no keys."""
+    """Return the operator key file of a run folder, or None if the run has no keys."""
     from isles.ops.launcher.run_dir import RunFolder
     from isles.proto.auth.key_files import client_file
 
@@ -75,24 +83,26 @@ def key_in(run_dir: Path) -> Path | None:
 
 
 def find_reach(broker: str | None, key: Path | None, run_dir: Path | None) -> Reach:
-    """The broker of the run that is under way in a folder, or the one at an address. Raises UsageError if none is."""
+    """Resolve the broker from an address or a run folder. Raises UsageError if the folder's run is not running."""
     if broker is not None and run_dir is not None:
-        raise click.UsageError("give either --broker or --run-dir")
+        raise click.UsageError("Pass either --broker or --run-dir, not both.")
     if run_dir is None:
         return Reach(broker or DEFAULT_BROKER, key)
     return Reach(running_broker(run_dir), key or key_in(run_dir))
 
 
 def running_broker(run_dir: Path) -> str:
-    """The address of the broker of a run that is under way. Raises UsageError if none is."""
+    """Return the broker address of a run folder. Raises UsageError if the run is not running."""
     from isles.ops.launcher.run_dir import RunFolder
 
     folder = RunFolder(run_dir)
     if not folder.is_locked():
         if not run_dir.is_dir():
-            raise UsageError(f"there is no folder {run_dir}: name that of `isles up`, or a broker with --broker")
+            raise UsageError(
+                f"There is no folder {run_dir}. Pass the run folder of `isles up`, or an address with --broker."
+            )
         raise UsageError(
-            f"no `isles up` is running in {run_dir}: start it first, or name a broker with --broker; the figures of "
-            "its last start are in its summary.json"
+            f"No `isles up` is running in {run_dir}. Start it first, or pass an address with --broker. The results of "
+            "its last start are in its summary.json."
         )
     return folder.read_state().address

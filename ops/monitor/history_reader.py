@@ -1,7 +1,7 @@
-"""A run as it can be read afterwards, or while it goes on: its record, its versions and its blobs.
+"""Read a run's version history: its record, versions and blobs.
 
-A stopped run is read from its store, under the store's own lock, without changing anything in it. Of one that is
-running the broker is asked; what its index has at one moment is read from a copy.
+A stopped run is read from its store, under the store lock and without modifying it. A live run is read through its
+broker, or from a copy of the index if a consistent snapshot is needed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Protocol, TypeVar
 
-from isles.brokers.core import retention as versions
+from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
 from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
@@ -39,59 +39,62 @@ from isles.proto.messages import (
 from isles.proto.run_record import RunRecord
 
 PAGE_VERSIONS_MAX: Final = 256
-"""Versions that one question may ask for."""
+"""Maximum versions per request."""
 PAGE_BYTES_MAX: Final = 4 << 20
-"""Of the entries that are read from a store at a time: recipes of large fleets are long."""
+"""Maximum size of the entries read from a store at once. Merge records grow with the number of learners."""
 UNREADABLE: Final = (sqlite3.Error, DamagedEntryError, ValueError)
-"""What an entry of the index that was damaged makes its readers raise."""
-NO_RUN: Final = "has no run yet: the first worker starts one"
+"""Exceptions raised when reading a damaged index entry."""
+NO_RUN: Final = "has no run yet. Start a worker to create one."
 
 _Reply = TypeVar("_Reply", bound=Message)
 _Result = TypeVar("_Result")
 
 
 class Tape(Protocol):
-    """What can be read of a run."""
+    """Read-only access to a run's version history."""
 
     @property
     def place(self) -> str:
-        """Where it is read from, for messages."""
+        """Store path or broker address, for messages."""
 
     @property
     def record(self) -> RunRecord:
-        """What the run's processes agree on."""
+        """The run record."""
 
     @property
     def num_rejected(self) -> int:
         """Contributions rejected since the run began."""
 
     def heads(self) -> tuple[Head, ...]:
-        """The newest version of every fragment."""
+        """Return the newest version of every fragment."""
 
     def rejected_rows(self) -> list[Row]:
-        """Of learners and fragments whose last contribution was rejected, as far as that can be read."""
+        """Return the status of each learner and fragment whose last contribution was rejected, if available."""
 
     def rows(self) -> list[Row] | None:
-        """The rows of all learners and fragments; None where they cannot be read."""
+        """Return the contribution status of every learner and fragment, or None if unavailable."""
 
     def versions(self, fragment: int, first: int, num_max: int) -> Sequence[VersionInfo]:
-        """Contiguous versions from `first` on. Raises PayloadError for an entry that is damaged."""
+        """Return contiguous versions starting at `first`. Raises PayloadError for a damaged entry."""
 
     def read(self, blob: BlobRef, *, bytes_max: int) -> bytes | bytearray:
-        """A blob that has its digest. Raises PayloadError if it is missing or damaged."""
+        """Read a blob and verify its digest. Raises PayloadError if it is missing or damaged."""
 
 
 class StoreTape:
-    """A stopped run. Belongs to one thread, and holds the store's lock until `close`."""
+    """Reads a stopped run from its store. Not thread-safe. Holds the store lock until `close`."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises StoreLockedError if a broker is running on the store, StoreError or UsageError if it has no run."""
+        """Open the store.
+
+        Raises StoreLockedError if a broker is using it, StoreError or UsageError if it has no run.
+        """
         self.place = str(folder)
         self._store = Store.open(folder)
         try:
             record = self._entry("the run record", lambda: run_record(self._store.index))
             if record is None:
-                raise UsageError(f"the store {folder} {NO_RUN}")
+                raise UsageError(f"The store {folder} {NO_RUN}")
         except BaseException:
             self.close()
             raise
@@ -102,7 +105,7 @@ class StoreTape:
         return self._store.index.counter(REJECTED_COUNTER)
 
     def heads(self) -> tuple[Head, ...]:
-        return self._entry("the newest versions", lambda: versions.heads(self._store.index))
+        return self._entry("the newest versions", lambda: retention.heads(self._store.index))
 
     def rejected_rows(self) -> list[Row]:
         return [row for row in self.rows() if row.state == "rejected"]
@@ -117,7 +120,7 @@ class StoreTape:
             return index.versions(fragment, first, num_max, PAGE_BYTES_MAX)
         except UNREADABLE:
             found: list[VersionInfo] = []
-        # One by one, so that those before the damaged one can be had, and it is named.
+        # Retry one by one, to return the intact entries and identify the damaged one.
         for version in range(first, first + num_max):
             try:
                 page = index.versions(fragment, version, 1, PAGE_BYTES_MAX)
@@ -138,14 +141,14 @@ class StoreTape:
         if stored is None:
             raise PayloadError(f"blob {blob.digest[:12]} is not in the store {self.place}")
         if stored.size_bytes > bytes_max:
-            raise PayloadError(f"blob {blob.digest[:12]} has {stored.size_bytes} bytes, at most {bytes_max} are right")
+            raise PayloadError(f"blob {blob.digest[:12]} has {stored.size_bytes} bytes, expected at most {bytes_max}")
         try:
             return self._store.blobs.read(stored, 0, stored.size_bytes)
         except MissingBlobError as error:
             raise PayloadError(f"blob {blob.digest[:12]} is missing in {Path(self.place, BLOBS_NAME)}") from error
 
     def close(self) -> None:
-        """Gives the store back; idempotent."""
+        """Release the store. Idempotent."""
         self._store.close()
 
     def _entry(self, what: str, read: Callable[[], _Result]) -> _Result:
@@ -153,22 +156,22 @@ class StoreTape:
             return read()
         except UNREADABLE as error:
             raise PayloadError(
-                f"{what} in the index of {self.place} cannot be read ({type(error).__name__}): restore the store from "
-                "a copy; nothing in it was changed"
+                f"Cannot read {what} in the index of {self.place} ({type(error).__name__}). Restore the store from a "
+                "backup; nothing in it was changed."
             ) from error
 
 
-class BrokerTape:
-    """A run that is going on, asked of its broker. Belongs to one thread."""
+class BrokerHistoryReader:
+    """Reads a live run through its broker. Not thread-safe."""
 
     def __init__(self, connection: Connection, address: str, timeout_seconds: float) -> None:
-        """Waits for the broker. Raises UnreachableError after the timeout, UsageError if it has no run yet."""
+        """Wait for the broker. Raises UnreachableError on timeout, or UsageError if it has no run yet."""
         self.place = address
         self._connection = connection
         self._timeout_seconds = timeout_seconds
         record = connection.wait_for_welcome(timeout_seconds, address=address).welcome.run_record
         if record is None:
-            raise UsageError(f"the broker at {address} {NO_RUN}")
+            raise UsageError(f"The broker at {address} {NO_RUN}")
         self.record = record
 
     @property
@@ -192,7 +195,6 @@ class BrokerTape:
         return self._connection.fetch_and_wait(blob, self._timeout_seconds, bytes_max=bytes_max, address=self.place)
 
     def close(self) -> None:
-        """Ends the connection."""
         self._connection.close()
 
     def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
@@ -204,30 +206,32 @@ class BrokerTape:
 
 @contextmanager
 def open_tape(
-    run: Path | None, reach: Reach | None, timeout_seconds: float, key: Path | None = None
-) -> Iterator[StoreTape | BrokerTape]:
-    """The tape of a run folder, of a store folder, or of a broker. Exactly one is given.
+    run: Path | None, endpoint: Reach | None, timeout_seconds: float, key: Path | None = None
+) -> Iterator[StoreTape | BrokerHistoryReader]:
+    """Open the history of either a run folder or store (`run`), or a broker.
 
-    Of a folder whose broker is running, that broker is asked, with `key` or the one in the folder. Raises UsageError
-    for a folder that has no run, UnreachableError if the broker does not answer in time.
+    If the folder's broker is running, it is queried using `key` or the folder's operator key. Raises UsageError if the
+    folder has no run, or UnreachableError if the broker does not answer in time.
     """
-    if (run is None) == (reach is None):
-        raise UsageError("name either a run folder or a broker (--broker ADDRESS)")
-    tape = (
-        _ask_broker(reach, timeout_seconds) if reach is not None else _open_folder(run or Path(), timeout_seconds, key)
+    if (run is None) == (endpoint is None):
+        raise UsageError("Pass either a run folder or a broker (--broker ADDRESS).")
+    reader = (
+        _ask_broker(endpoint, timeout_seconds)
+        if endpoint is not None
+        else _open_folder(run or Path(), timeout_seconds, key)
     )
     try:
-        yield tape
+        yield reader
     finally:
-        tape.close()
+        reader.close()
 
 
 @contextmanager
 def index_snapshot(run: Path) -> Iterator[StoreTape]:
-    """A run as its store is at this moment, whether or not a broker goes on writing there; it has no blobs.
+    """Open a consistent snapshot of a run's index, without blobs, even while a broker is writing.
 
-    The index is copied in one read transaction, which no broker waits for. Raises UsageError if there is no store, or
-    if this process cannot read or copy its index.
+    The index is copied in one read transaction, which does not block the broker. Raises UsageError if there is no store
+    or its index cannot be read or copied.
     """
     store = store_of(run)
     with TemporaryDirectory(prefix="isles-") as folder:
@@ -240,48 +244,48 @@ def index_snapshot(run: Path) -> Iterator[StoreTape]:
                 source.backup(copy)
         except sqlite3.Error as error:
             raise UsageError(
-                f"the index of {store} cannot be copied to {folder} ({error}): who runs its broker can, where there is "
-                "room for it"
+                f"The index of {store} cannot be copied to {folder} ({error}). Run this as the broker's user and "
+                "check the free disk space."
             ) from error
-        tape = StoreTape(Path(folder))
-        tape.place = str(store)
+        reader = StoreTape(Path(folder))
+        reader.place = str(store)
         try:
-            yield tape
+            yield reader
         finally:
-            tape.close()
+            reader.close()
 
 
 def check_index(run: Path) -> None:
-    """Reads a run's whole index. Raises StoreError if it is damaged, also where nobody would come across it."""
+    """Check the integrity of the whole index, including unused parts. Raises StoreError if it is damaged."""
     path = (store_of(run) / INDEX_NAME).resolve()
     try:
         with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as database:
             found = str(database.execute("PRAGMA integrity_check(1)").fetchone()[0])
     except sqlite3.OperationalError:
-        return  # it cannot be opened or read: who does so next says more
+        return  # cannot be opened or read: the next reader reports a more specific error
     except sqlite3.DatabaseError as error:
         found = str(error)
     if found != "ok":
         raise StoreError(
-            f"the index {path} is damaged ({' '.join(found.split())}): restore the store folder from a copy; nothing "
-            "in it was changed"
+            f"The index {path} is damaged ({' '.join(found.split())}). Restore the store folder from a backup; "
+            "nothing in it was changed."
         )
 
 
 def store_of(run: Path) -> Path:
-    """The store of a run folder, or of itself. Raises UsageError if there is none."""
+    """Return the store of a run folder, or `run` itself if it is a store. Raises UsageError if it is neither."""
     for folder in (run / "store", run):
         if (folder / INDEX_NAME).is_file():
             return folder
     raise UsageError(
-        f"{run} is no run folder: it has no store; name the --run-dir of `isles up`, or a broker's --store"
+        f"{run} is not a run folder: it has no store. Pass the --run-dir of `isles up`, or a broker's --store."
     )
 
 
-def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreTape | BrokerTape:
+def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreTape | BrokerHistoryReader:
     store = store_of(run)
     try:
-        # Under `isles up` the store is the broker's even while that is being started again: it must find it free.
+        # Never lock the store while `isles up` runs: a restarting broker must find it unlocked.
         if not RunFolder(run).is_locked():
             return StoreTape(store)
     except StoreLockedError:
@@ -290,16 +294,16 @@ def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreTa
         address = (store / "address").read_text(encoding="utf-8").strip()
     except OSError as error:
         raise UsageError(
-            f"another process is using the store {store}, and no broker has written its address there "
-            f"({error.strerror}): wait for it"
+            f"Another process is using the store {store}, and no broker has written its address there "
+            f"({error.strerror}). Try again later."
         ) from error
     return _ask_broker(Reach(address, key or key_in(store.parent)), timeout_seconds)
 
 
-def _ask_broker(reach: Reach, timeout_seconds: float) -> BrokerTape:
-    connection = reach.connect()
+def _ask_broker(endpoint: Reach, timeout_seconds: float) -> BrokerHistoryReader:
+    connection = endpoint.connect()
     try:
-        return BrokerTape(connection, reach.address, timeout_seconds)
+        return BrokerHistoryReader(connection, endpoint.address, timeout_seconds)
     except BaseException:
         connection.close()
         raise

@@ -1,7 +1,4 @@
-"""The log of a process, read while it grows or afterwards.
-
-Reads along in the logs of some processes for what somebody should see: warnings, errors and the devices in use.
-"""
+"""Read JSON process logs incrementally, and follow them for warnings, errors and device selection."""
 
 from __future__ import annotations
 
@@ -15,23 +12,23 @@ from typing import Any, Final
 from isles.ops.terminal.format import counted
 
 LINE_BYTES_MAX: Final = 1 << 20
-"""Longest line that is read; longer ones are no log of ours."""
+"""Longer lines are skipped, because isles never writes them."""
 
 LINE_BEGIN: Final = b'{"timestamp":'
-"""As `isles.proto.observability.logs` writes it."""
+"""Prefix of every line that `isles.proto.observability.logs` writes."""
 
 Line = dict[str, Any]
 
 
 class LogReader:
-    """Reads what has been added to a file since the last call."""
+    """Incremental reader of one log file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._offset = 0
 
     def read(self) -> list[Line]:
-        """Whole new lines; one that is no JSON object is left out. A file that is not there has none."""
+        """Return the complete lines added since the last call. Invalid lines and a missing file are ignored."""
         try:
             with self._path.open("rb") as file:
                 file.seek(self._offset)
@@ -45,9 +42,10 @@ class LogReader:
 
 
 def parse(data: bytes) -> Line | None:
-    """One line; None if it is no JSON object with an event, as the last words of a killed process may be.
+    """Parse a log line. Return None unless it is a JSON object with an event.
 
-    A line that a full disk cut short has the next one behind it: that one is read.
+    A killed process may leave a partial line. If a full disk truncated a line and the next one follows directly, the
+    second is returned.
     """
     try:
         line = json.loads(data)
@@ -58,7 +56,7 @@ def parse(data: bytes) -> Line | None:
 
 
 def unix_of(line: Line) -> float:
-    """When it was written, in seconds since 1970; 0 if it does not say."""
+    """Return a line's Unix timestamp, or 0 if it has none."""
     try:
         return datetime.fromisoformat(str(line.get("timestamp"))).timestamp()
     except ValueError:
@@ -68,9 +66,9 @@ def unix_of(line: Line) -> float:
 def settled(
     read: Callable[[], Sequence[Mapping[str, Any]]], workers: Sequence[str], since_unix: float = 0.0
 ) -> Callable[[], bool]:
-    """Says whether every worker has had a contribution accepted, and a round was committed, by lines of the broker.
+    """Build a predicate over the broker's log: has every worker contributed, and has a round been committed?
 
-    Those before `since_unix` are left out, where lines have a time as `unix`.
+    If `since_unix` is set, lines need a `unix` field and earlier ones are ignored.
     """
     missing = {*workers, ""}
 
@@ -88,17 +86,17 @@ def settled(
 
 
 READ_BYTES_MAX: Final = 1 << 20
-"""Of one log at one look: more than a process says in the second between two looks, unless it is in trouble."""
+"""Maximum bytes read from one log per poll. A healthy process logs less in the second between polls."""
 LEVELS: Final = frozenset({"warning", "error", "critical"})
 SHOWN_FIRST: Final = ("text", "reason", "error")
-"""The fields that say what is wrong, the most telling first."""
+"""Fields that describe a problem, most informative first."""
 OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "event", "traceback", "exception"})
 CHARACTERS_MAX: Final = 200
 
 
 @dataclass(frozen=True)
-class Warned:
-    """One line that a process logged."""
+class LoggedWarning:
+    """A warning or error that a process logged."""
 
     child: str
     level: str
@@ -107,28 +105,28 @@ class Warned:
 
 
 @dataclass
-class _Place:
+class _Cursor:
     path: Path
     inode: int = 0
     offset: int = 0
 
 
-class LogWatch:
-    """New lines of logs that may not exist yet, grow, or are moved away."""
+class LogFollower:
+    """Follows log files, which may not exist yet or may be rotated."""
 
     def __init__(self, logs: Mapping[str, Path]) -> None:
-        """`logs` are the files by the name of their process; what stands in them now is not looked at."""
-        self._places = {child: _Place(path) for child, path in logs.items()}
+        """Start at the current end of each file. `logs` maps process names to files."""
+        self._cursors = {child: _Cursor(path) for child, path in logs.items()}
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
-        for place in self._places.values():
-            _, place.inode, place.offset = _state(place.path)
+        for cursor in self._cursors.values():
+            _, cursor.inode, cursor.offset = _state(cursor.path)
 
-    def poll(self) -> list[Warned]:
-        """Warnings and errors since the last call, process by process."""
+    def poll(self) -> list[LoggedWarning]:
+        """Return the warnings and errors since the last call, grouped by process."""
         warnings = []
-        for child, place in self._places.items():
-            for line in _read(place):
+        for child, cursor in self._cursors.items():
+            for line in _read(cursor):
                 if line["event"] == "device.selected":
                     self.devices[child] = _device_text(line)
                 elif (warned := _warned(child, line)) is not None:
@@ -137,7 +135,7 @@ class LogWatch:
 
 
 def _state(path: Path) -> tuple[bool, int, int]:
-    """Whether there is a file, which one, and its size."""
+    """Return (exists, inode, size)."""
     try:
         found = path.stat()
     except OSError:
@@ -145,23 +143,23 @@ def _state(path: Path) -> tuple[bool, int, int]:
     return True, found.st_ino, found.st_size
 
 
-def _read(place: _Place) -> list[Line]:
-    exists, inode, size = _state(place.path)
+def _read(cursor: _Cursor) -> list[Line]:
+    exists, inode, size = _state(cursor.path)
     if not exists:
         return []
-    if inode != place.inode or size < place.offset:
-        place.inode, place.offset = inode, 0
-    if size == place.offset:
+    if inode != cursor.inode or size < cursor.offset:
+        cursor.inode, cursor.offset = inode, 0
+    if size == cursor.offset:
         return []
     try:
-        with place.path.open("rb") as file:
-            file.seek(place.offset)
+        with cursor.path.open("rb") as file:
+            file.seek(cursor.offset)
             data = file.read(READ_BYTES_MAX)
     except OSError:
         return []
     whole = data.rfind(b"\n") + 1
-    # A line that is still being written is read when it is whole; one longer than a look is none of ours.
-    place.offset += whole or (len(data) if len(data) == READ_BYTES_MAX else 0)
+    # Leave a partial line for the next poll, but skip one that exceeds the read limit.
+    cursor.offset += whole or (len(data) if len(data) == READ_BYTES_MAX else 0)
     return [line for text in data[:whole].splitlines() if (line := parse(text)) is not None]
 
 
@@ -171,17 +169,17 @@ def _device_text(line: Line) -> str:
     return f"{device} ({detail})"
 
 
-def _warned(child: str, line: Line) -> Warned | None:
+def _warned(child: str, line: Line) -> LoggedWarning | None:
     if line["event"] == "data.warning":  # `isles up` prints these before it starts any process
         return None
     level = line.get("level")
-    return Warned(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
+    return LoggedWarning(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
 
 
 def _text(entry: Line) -> str:
     event = entry["event"]
-    said = next((str(entry[name]) for name in SHOWN_FIRST if entry.get(name)), "")
-    if not said:
-        said = ", ".join(f"{name} {value}" for name, value in entry.items() if name not in OWN_FIELDS)
-    text = " ".join(f"{event}: {said}".split() if said else event.split())
+    detail = next((str(entry[name]) for name in SHOWN_FIRST if entry.get(name)), "")
+    if not detail:
+        detail = ", ".join(f"{name} {value}" for name, value in entry.items() if name not in OWN_FIELDS)
+    text = " ".join(f"{event}: {detail}".split() if detail else event.split())
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"

@@ -1,7 +1,7 @@
-"""The validation losses of a run, however long it is, in bounded memory. Pure.
+"""Validation loss curve in bounded memory. Performs no I/O.
 
-Every n-th is kept. Once there are too many, every second of them is left out and n doubles. So what is kept shows the
-whole course evenly: some hundred points, after a day as after a year.
+Every n-th loss is kept. At the limit, every other point is dropped and n doubles, so a few hundred points cover a run
+of any length evenly.
 """
 
 from __future__ import annotations
@@ -12,46 +12,46 @@ from typing import Final, NamedTuple, Self
 from isles.proto.messages import ReportInfo
 
 LOSS_NAME: Final = "validation_loss"
-"""As the evaluator reports it."""
+"""Metric name that the evaluator reports."""
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
-"""Twice as many as a summary has, so that half of them are enough for it."""
+"""More than twice the points of a summary, so that enough remain after halving."""
 
 
 class Point(NamedTuple):
-    """One loss, and the tokens that had been merged."""
+    """A validation loss and the number of tokens merged at that time."""
 
     tokens: float
     value: float
 
 
-class Curve:
-    """What there is to show of all losses that were reported."""
+class LossCurve:
+    """Evenly subsampled validation losses of a run."""
 
     def __init__(self) -> None:
         self.first: float | None = None
-        """That of version 0 of every fragment."""
+        """Validation loss of version 0 of every fragment."""
         self.last: float | None = None
-        """That of the newest parameters; of several about the same ones, the last."""
+        """Loss of the newest parameters. The last report wins if there are several."""
         self.accuracy: float | None = None
-        """The last one that was reported, by a task that classifies."""
+        """Last reported accuracy, for classification tasks."""
         self._newest = -1
-        """The versions of the newest parameters, added up."""
+        """Sum of the fragment versions of the newest parameters."""
         self._kept: list[Point] = []
         self._end: Point | None = None
-        """The last that was reported."""
+        """Last reported point."""
         self._num_taken = 0
         self._every = 1
 
     @classmethod
     def of(cls, reports: Iterable[ReportInfo]) -> Self:
-        """The curve of these."""
+        """Build a curve from reports."""
         curve = cls()
         curve.take(reports)
         return curve
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
-        """Adds what was reported since the last call; other figures are left out."""
+        """Add new loss and accuracy reports, ignoring other metrics."""
         for report in sorted(reports, key=lambda one: one.seq):
             if report.name == LOSS_NAME:
                 self._add(report)
@@ -60,7 +60,7 @@ class Curve:
 
     @property
     def points(self) -> list[Point]:
-        """At most `POINTS_MAX`, in the order in which they were reported, the first and the last included."""
+        """At most `POINTS_MAX` points in report order, including the first and the last."""
         if self._end is None or (self._num_taken - 1) % self._every == 0:
             return list(self._kept)
         return [*self._kept, self._end]

@@ -1,4 +1,4 @@
-"""Which contributions of a run were rejected, and why: from the broker's log, or from what the store still has."""
+"""Find a run's rejected contributions and the reasons in the broker's log or the store."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ EVENT: Final = "contribution.rejected"
 FIELDS: Final = ("learner", "fragment", "number", "reason")
 
 
-def find_rejections(tape: Tape, run: Path | None) -> list[dict[str, Any]]:
-    """Learner, fragment, number and reason of each rejected contribution that is known of, in order.
+def find_rejections(reader: Tape, run: Path | None) -> list[dict[str, Any]]:
+    """Return the learner, fragment, number and reason of each known rejection, in order.
 
-    The broker of a run folder logs every one. Without its log the store of a stopped run has the last one of each
-    learner and fragment, if none was accepted after it; a running broker tells only their number.
+    The broker's log has all of them. Without it, a stopped run's store has the last rejection per learner and fragment,
+    unless a later contribution was accepted. A running broker reports only a count.
     """
     logged = _from_log(run / "logs" / "broker.jsonl") if run is not None else []
-    rows = tape.rejected_rows()
+    rows = reader.rejected_rows()
     if len(logged) >= len(rows):
         return logged
     return [

@@ -1,34 +1,24 @@
-"""Looking at a run from outside: asks a broker for its status again and again, and never minds its absence.
+"""Poll a broker for the run's status, tolerating outages.
 
-The next question waits for the answer to the one before, however long that takes: a broker that is slow gets no more to
-do because of it.
-
-A broker that refuses this process is not asked again: `wait` raises that, whoever only polls sees it in `refusal`.
+At most one request is in flight, so polling adds no backlog to a slow broker. Polling stops if the broker refuses this
+client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 """
 
 from __future__ import annotations
 
-import secrets
-
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.loss_curve import Curve
+from isles.ops.monitor.client import Reach, operator_hello
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.client.connection import Connection, raise_if_refused
 from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.errors import unanswered
-from isles.proto.messages import AskStatus, Hello, Message, ReportInfo, Status
+from isles.proto.messages import AskStatus, Message, ReportInfo, Status
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 
 
-def operator_hello(name: str = "operator") -> Hello:
-    """A HELLO that disturbs nobody: each operator is its own incarnation of a name that no learner has."""
-    token = secrets.token_hex(8)
-    return Hello(role="operator", id=f"{name}-{token[:8]}", incarnation=token)
-
-
 class StatusWatch:
-    """The newest status of a broker and the course of the loss. Belongs to one thread."""
+    """Tracks a broker's latest status and the loss curve. Not thread-safe."""
 
     def __init__(
         self,
@@ -38,7 +28,7 @@ class StatusWatch:
         wants_newest: bool = False,
         clock: Clock | None = None,
     ) -> None:
-        """With `wants_newest`, older figures than one answer holds are left out; else all come, the oldest first."""
+        """Create a poller that fetches all metrics oldest first, or with `wants_newest` only the latest page."""
         self._clock: Clock = clock or SystemClock()
         self._connection = Connection(operator_hello(), transport, self._clock)
         self._every_seconds = every_seconds
@@ -46,39 +36,38 @@ class StatusWatch:
         self._asked_at: float | None = None
         self.status: Status | None = None
         self.status_asked_at = 0.0
-        """When the newest status was asked for: it is no older than this."""
+        """Request time of the latest status, which bounds its age."""
         self.status_at: float | None = None
-        """When the newest status arrived."""
+        """Arrival time of the latest status."""
         self.reports: tuple[ReportInfo, ...] = ()
-        """Figures that came with the newest status and are new."""
-        self.curve = Curve()
-        """Of all losses so far."""
+        """New metrics in the latest status."""
+        self.curve = LossCurve()
         self._last_seq = 0
         self.record: RunRecord | None = None
-        """The run's, some time after it was asked for."""
+        """The run record, once the reply to `ask_record` has arrived."""
         self.refusal: Refused | None = None
-        """Why the broker will not have this process, if it said so."""
+        """The broker's refusal of this client, if any."""
 
     def poll(self, timeout_seconds: float) -> bool:
-        """Waits at most so long; whether a new status has arrived."""
+        """Wait up to the timeout and return whether a new status arrived."""
         now = self._clock.now()
         is_due = self._asked_at is None or now - self._asked_at >= self._every_seconds
         if is_due and self.refusal is None and not self._connection.client.is_asking(AskStatus):
             self._ask(now)
         is_new = False
-        for news in self._connection.poll(timeout_seconds):
-            if isinstance(news, Welcomed):
-                self.record = news.welcome.run_record
-            if isinstance(news, Refused):
-                self.refusal = news
-            reply: Message | None = getattr(news, "reply", None)
+        for event in self._connection.poll(timeout_seconds):
+            if isinstance(event, Welcomed):
+                self.record = event.welcome.run_record
+            if isinstance(event, Refused):
+                self.refusal = event
+            reply: Message | None = getattr(event, "reply", None)
             if isinstance(reply, Status):
-                self._take(reply)
+                self._handle_status(reply)
                 is_new = True
         return is_new
 
     def wait(self, timeout_seconds: float, *, address: str) -> Status:
-        """The first status. Raises UnreachableError after the timeout, RefusedError if the broker refuses."""
+        """Wait for the first status. Raises UnreachableError on timeout, or RefusedError if refused."""
         deadline = self._clock.now() + timeout_seconds
         while self.status is None:
             left = deadline - self._clock.now()
@@ -90,18 +79,17 @@ class StatusWatch:
         return self.status
 
     def ask_record(self) -> None:
-        """Asks for the run's record, which may be long; `poll` takes the answer."""
+        """Request the run record, which may be large. A later `poll` stores it in `record`."""
         self._connection.start()
 
     def close(self) -> None:
-        """Closes the connection."""
         self._connection.close()
 
     def _ask(self, now: float) -> None:
         self._connection.ask(AskStatus(reports_after=self._last_seq, wants_newest=self._wants_newest))
         self._asked_at = now
 
-    def _take(self, status: Status) -> None:
+    def _handle_status(self, status: Status) -> None:
         reports = sorted(status.reports, key=lambda one: one.seq)
         self.reports = tuple(report for report in reports if report.seq > self._last_seq)
         self._last_seq = max([self._last_seq, *(report.seq for report in self.reports)])
@@ -111,6 +99,6 @@ class StatusWatch:
         self.status_at = self._clock.now()
 
 
-def watch(reach: Reach, *, wants_newest: bool = False) -> StatusWatch:
-    """A watch over ZeroMQ. Raises ConfigError for an address or a key file that cannot be used."""
-    return StatusWatch(reach.dial(), wants_newest=wants_newest)
+def watch(endpoint: Reach, *, wants_newest: bool = False) -> StatusWatch:
+    """Create a poller over ZeroMQ. Raises ConfigError for an invalid address or key file."""
+    return StatusWatch(endpoint.dial(), wants_newest=wants_newest)

@@ -1,0 +1,1 @@
+"""Terminal output: number formats, the live display, summaries and plots."""

@@ -1,4 +1,4 @@
-"""What a broker warns of, in one line for each."""
+"""Format a broker's alerts, one per line."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from isles.ops.terminal.format import counted, seconds_text
 from isles.proto.messages import Status, WarningInfo
 
 SHOWN_MAX: Final = 4
-"""Lines in a display that is redrawn in place; `isles status` shows all."""
+"""Maximum alert lines in the live display. `isles status` shows all."""
 
 
 def concern_lines(status: Status, *, num_max: int | None = None) -> list[str]:
-    """What is wrong with the run now, each with since when; the rounds that wait for learners come first."""
+    """Return the active alerts with their durations. A missing quorum comes first."""
     lines = [_line(one, status) for one in status.warnings]
     live = sum(learner.is_live for learner in status.learners)
     if status.run and status.progress < 1 and live < status.num_required:
@@ -25,17 +25,17 @@ def concern_lines(status: Status, *, num_max: int | None = None) -> list[str]:
 
 
 def _relay_lines(status: Status) -> list[str]:
-    """Regions whose relays the broker does not hear; what becomes of their workers it cannot tell."""
+    """Return alerts for regions without a live relay. The broker cannot tell how their workers are doing."""
     linked = {relay.facts.region for relay in status.relays if relay.is_live}
     return [
         f"relay.silent {relay.relay} for {seconds_text(max(0.0, status.unix - relay.last_seen_unix))}: the workers of "
-        f"{relay.facts.region} go on behind it, or come without it"
+        f"{relay.facts.region} keep training behind it or connect directly"
         for relay in status.relays
         if relay.facts.region not in linked
     ]
 
 
 def _line(warning: WarningInfo, status: Status) -> str:
-    """Its age by the broker's own clock, so that it does not matter how ours goes."""
+    """Format an alert. Its age uses only the broker's clock, so clock skew has no effect."""
     age = f" for {seconds_text(max(0.0, status.unix - warning.since_unix))}" if status.unix else ""
     return f"{warning.name}{' ' if warning.subject else ''}{warning.subject}{age}: {warning.text}"

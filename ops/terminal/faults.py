@@ -1,4 +1,4 @@
-"""Faults that happen to a run on purpose, as a person is shown them: said by whoever makes them happen. Pure values."""
+"""Display state of injected faults, supplied by the chaos runner."""
 
 from __future__ import annotations
 
@@ -7,49 +7,49 @@ from typing import Protocol
 
 
 @dataclass(frozen=True, slots=True)
-class FaultShown:
-    """One fault that lasts at the moment."""
+class ActiveFault:
+    """A fault that is currently active."""
 
     text: str
-    """Which of how many it is, and what happens to whom: `fault 3 of 12: freeze us-0`."""
+    """Number, kind and target: `fault 3 of 12: freeze us-0`."""
     ends_at: float
-    """In monotonic seconds."""
+    """End time in monotonic seconds."""
     processes: frozenset[str] = frozenset()
-    """Names of those it happens to."""
+    """Names of the affected processes."""
     state: str = ""
-    """What they are meanwhile: `frozen`."""
+    """State shown for the affected processes, such as `frozen`."""
     started_before: float | None = None
-    """If whoever takes the place of such a process is not hit: when it began, in monotonic seconds."""
+    """If set, only processes started before this monotonic time are affected, not their replacements."""
 
 
 @dataclass(frozen=True, slots=True)
-class FaultsShown:
-    """All faults of a run so far."""
+class FaultProgress:
+    """Progress of a fault plan."""
 
     num_faults: int
     num_begun: int = 0
     next_at: float | None = None
-    """When the next one happens, in monotonic seconds; None if that is not known, or none is left."""
-    lasting: tuple[FaultShown, ...] = ()
-    """Those of this moment, the oldest first."""
+    """Monotonic time of the next fault; None if unknown or no fault is left."""
+    lasting: tuple[ActiveFault, ...] = ()
+    """Active faults, oldest first."""
     is_over: bool = False
-    """Whether nothing is left to happen or to end."""
+    """Whether all faults have ended."""
 
 
 class FaultSource(Protocol):
-    """Whoever makes faults happen. May be asked from another thread than the one in which it works."""
+    """A fault injector as seen by the display. Its methods may be called from another thread."""
 
-    def news(self) -> list[str]:
-        """Sentences about what has happened since the last call."""
+    def new_messages(self) -> list[str]:
+        """Return the fault messages since the last call."""
 
-    def shown(self) -> FaultsShown:
-        """How things stand."""
+    def shown(self) -> FaultProgress:
+        """Return the current progress of the plan."""
 
 
 class NoFaults:
-    """Nobody makes any."""
+    """Fault source of a run without fault injection."""
 
-    def news(self) -> list[str]:
+    def new_messages(self) -> list[str]:
         return []
 
     def shown(self) -> None:

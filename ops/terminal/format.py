@@ -1,4 +1,4 @@
-"""Numbers as a person reads them, and where they are printed."""
+"""Human-readable number formats, and console and table helpers."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ if TYPE_CHECKING:
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 FILE_WIDTH: Final = 120
-"""Columns of a table that goes into a file or a pipe."""
+"""Output width in columns for files and pipes."""
 
 
 def make_console() -> Console:
-    """Standard output: as wide as the terminal, or wide enough for any table where there is none."""
+    """Create a stdout console as wide as the terminal, or `FILE_WIDTH` if there is none."""
     from rich.console import Console
 
-    class PatientConsole(Console):
-        """Goes on in silence when whoever read it has left: `isles up | head` is no reason to end a run."""
+    class PipeSafeConsole(Console):
+        """Discards output after a broken pipe, so that `isles up | head` does not end the run."""
 
         def on_broken_pipe(self) -> None:
             self.quiet = True
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
-    console = PatientConsole()
-    return console if console.is_terminal else PatientConsole(width=FILE_WIDTH)
+    console = PipeSafeConsole()
+    return console if console.is_terminal else PipeSafeConsole(width=FILE_WIDTH)
 
 
 def show(parts: Iterable[RenderableType]) -> None:
-    """Prints these on standard output, one below the other."""
+    """Print each part to stdout."""
     console = make_console()
     for part in parts:
         console.print(part)
 
 
 def make_table(left: Sequence[str], right: Sequence[str]) -> Table:
-    """An empty table with these columns: texts to the left, numbers to the right of them."""
+    """Create a table with left-aligned text columns followed by right-aligned number columns."""
     from rich import box
     from rich.table import Table
 
@@ -54,7 +54,7 @@ def make_table(left: Sequence[str], right: Sequence[str]) -> Table:
 
 
 def amount(value: float) -> str:
-    """A count: `950`, `12,345`, `1.23 M`, `4.56 G`."""
+    """Format a count: `950`, `12,345`, `1.23 M`, `4.56 G`."""
     if value < 100_000:
         return f"{value:,.0f}"
     for size, letter in ((1e12, "T"), (1e9, "G"), (1e6, "M")):
@@ -64,12 +64,12 @@ def amount(value: float) -> str:
 
 
 def counted(count: int, noun: str) -> str:
-    """A number of things: `1 round`, `12,345 rounds`."""
+    """Format a count with its noun: `1 round`, `12,345 rounds`."""
     return f"{amount(count)} {noun}" if count == 1 else f"{amount(count)} {noun}s"
 
 
 def fragments_text(count: int, *, has_buffers: bool) -> str:
-    """What a model is split into: `4 fragments`, and its buffers if any are merged."""
+    """Format a fragment count: `4 fragments`, `4 fragments and buffers`."""
     return counted(count, "fragment") + (" and buffers" if has_buffers else "")
 
 
@@ -83,25 +83,25 @@ def loss_unit(task: str, accuracy: float | None = None) -> str:
 
 
 def rate(value: float) -> str:
-    """A rate: three digits or whole numbers."""
+    """Format a rate with three significant digits, or as an integer from 100 up."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def bytes_text(value: float) -> str:
-    """A number of bytes, in the units that disks are sold in: `512 B`, `1.5 MB`."""
+    """Format a size in decimal units: `512 B`, `1.5 MB`."""
     for size, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
         if value >= size:
             return f"{value / size:.3g} {unit}" if value < 1000 * size else f"{value / size:.0f} {unit}"
     return f"{value:.0f} B"
 
 
-def percent(share: float) -> str:
-    """A share in [0, 1]; 100 % only if it is all."""
-    return f"{min(share * 100, 99.9):.1f} %" if share < 1 else "100 %"
+def percent(fraction: float) -> str:
+    """Format a fraction in [0, 1] as a percentage, never rounding up to 100 %."""
+    return f"{min(fraction * 100, 99.9):.1f} %" if fraction < 1 else "100 %"
 
 
 def seconds_text(seconds: float) -> str:
-    """A duration: `4.2 s`, `38 s`, `3 min 05 s`, `2 h 10 min`, `3 d 4 h`."""
+    """Format a duration: `4.2 s`, `38 s`, `3 min 05 s`, `2 h 10 min`, `3 d 4 h`."""
     if seconds < 9.95:
         return f"{seconds:.1f} s"
     whole = round(seconds)
@@ -115,16 +115,16 @@ def seconds_text(seconds: float) -> str:
 
 
 def brief(seconds: float) -> str:
-    """A duration that may be tiny: `0.4 ms`, `12 ms`, `1.5 s`."""
+    """Format a duration that may be below a second: `0.4 ms`, `12 ms`, `1.5 s`."""
     if seconds < 0.995:
         return f"{rate(seconds * 1000)} ms" if seconds * 1000 >= 100 else f"{seconds * 1000:.2g} ms"
     return seconds_text(seconds)
 
 
 def sparkline(values: Sequence[float], width: int) -> str:
-    """A line of at most `width` bars, the lowest value lowest; heights go with the square root above the lowest.
+    """Draw at most `width` bars, scaled by the square root of each value's distance from the minimum.
 
-    So the end of a falling curve, which is flat against its beginning, still shows its slope.
+    The square root keeps the slope visible in the flat tail of a loss curve.
     """
     if not values or width < 1:
         return ""

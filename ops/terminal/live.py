@@ -1,6 +1,6 @@
-"""What `isles up` shows while a run is under way.
+"""Progress display of `isles up`.
 
-On a terminal a display that is redrawn in place; elsewhere a line now and then; with `--json` nothing.
+A terminal is redrawn in place, other outputs get periodic lines, and `--json` shows nothing.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from rich.text import Text
 
 from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import bits_down, bits_up
-from isles.ops.monitor.logs import Warned
-from isles.ops.monitor.loss_curve import Curve
+from isles.ops.monitor.logs import LoggedWarning
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.terminal.alerts import SHOWN_MAX, concern_lines
-from isles.ops.terminal.faults import FaultShown, FaultsShown
+from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.format import (
     amount,
     bytes_text,
@@ -41,22 +41,22 @@ from isles.workers.tasks.base import BUILT_IN
 
 REDRAW_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 10.0
-"""Between two lines where nobody watches."""
+"""Interval between progress lines if the output is not a terminal."""
 EVENTS_SHOWN: Final = 5
 EVENTS_KEPT: Final = 256
-"""More than can happen between two looks, also when all processes of a large run die at once."""
+"""Enough for all events between two updates, even if every process of a large run dies at once."""
 BAR_WIDTH: Final = 24
 SPARK_WIDTH: Final = 24
 STALE_SECONDS: Final = 5.0
-"""Without an answer of the broker for this long the figures are shown as old."""
-PROGRESS_TOLD: Final = 0.02
-"""A share of the run that must have passed before its pace means anything."""
+"""The status is marked as stale after this long without a reply from the broker."""
+ETA_PROGRESS_MIN: Final = 0.02
+"""Fraction of the run that must complete before the remaining time is estimated."""
 REGION_COLOURS: Final = ("cyan", "magenta", "yellow", "green", "blue", "red")
 
 
 @dataclass
 class View:
-    """Everything there is to show; the shell keeps it up to date."""
+    """Data for the display, kept up to date by the supervisor."""
 
     run_dir: Path
     budget: Budget
@@ -68,41 +68,41 @@ class View:
     status: Status | None = None
     status_at: float | None = None
     unix: float = 0.0
-    """The time on everybody's clock, for `last seen`."""
-    curve: Curve = field(default_factory=Curve)
+    """Current Unix time, for `last seen`."""
+    curve: LossCurve = field(default_factory=LossCurve)
     restarts_before: int = 0
     phase: str = "starting"
     awaited: str = ""
-    """What the end of the run waits for, if it is ending."""
+    """Description of the pending shutdown step, if any."""
     progress_at_start: tuple[float, float] | None = None
-    """The first progress that was seen after this start, and when: what is left is estimated from there."""
+    """First (progress, time) observed in this start: the baseline for estimating the remaining time."""
     events: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=EVENTS_KEPT))
 
-    warned: Warned | None = None
+    warned: LoggedWarning | None = None
     """The last warning or error in a child's log."""
     warned_at: float = 0.0
     num_warned: int = 0
-    faults: FaultsShown | None = None
-    """What is done to the run on purpose, if anything is."""
+    faults: FaultProgress | None = None
+    """Injected faults, if the run has a fault plan."""
     devices: Mapping[str, str] = field(default_factory=dict)
     """Process -> the device that it computes on."""
 
-    def warn(self, now: float, warned: Warned) -> None:
-        """Remembers what a child complained about."""
+    def warn(self, now: float, warned: LoggedWarning) -> None:
+        """Record a child's warning."""
         self.warned, self.warned_at = warned, now
         self.num_warned += 1
 
     def note(self, now: float, text: str) -> None:
-        """Remembers something that happened."""
+        """Record an event."""
         self.events.append((now - self.started_at, text))
 
     def seconds_left(self, now: float) -> float | None:
-        """How long it takes at the pace since the start; None until that can be told."""
+        """Estimate the remaining time from the speed since the start. Return None if there is no estimate."""
         if self.progress_at_start is None or self.status is None:
             return None
         first, at = self.progress_at_start
         gained, left = self.status.progress - first, 1.0 - self.status.progress
-        return (now - at) * left / gained if gained >= PROGRESS_TOLD and left > 0 else None
+        return (now - at) * left / gained if gained >= ETA_PROGRESS_MIN and left > 0 else None
 
     @property
     def num_restarts(self) -> int:
@@ -110,18 +110,16 @@ class View:
 
 
 class Display(Protocol):
-    """Shows a view."""
+    """Renders a `View`."""
 
     def update(self, view: View, now: float) -> None:
-        """Shows it if it is time to."""
+        """Render the view if an update is due."""
 
     def close(self) -> None:
-        """Leaves the screen."""
+        """Release the terminal."""
 
 
 class SilentDisplay:
-    """Shows nothing."""
-
     def update(self, view: View, now: float) -> None:
         return
 
@@ -130,7 +128,7 @@ class SilentDisplay:
 
 
 class LineDisplay:
-    """Prints a line now and then, and events as they come."""
+    """Prints periodic progress lines, and events as they occur."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -161,7 +159,7 @@ class LineDisplay:
         return events
 
     def _print(self, seconds: float, text: str) -> None:
-        with suppress(OSError):  # a file on a full disk: the run matters more than the line
+        with suppress(OSError):  # output to a full disk must not end the run
             self._console.print(f"{clock_text(seconds)}  {text}", soft_wrap=True, highlight=False, markup=False)
 
     def close(self) -> None:
@@ -186,22 +184,22 @@ class LiveDisplay:
 
 
 def make_display(console: Console, *, is_silent: bool) -> Display:
-    """The display that suits the place."""
+    """Choose the display for this console."""
     if is_silent:
         return SilentDisplay()
     return LiveDisplay(console) if console.is_terminal else LineDisplay(console)
 
 
-# ------------------------------------------------------------------------------------------------------------- one line
+# ---------------------------------------------------------------------------------------------------------- line output
 
 
 def clock_text(seconds: float) -> str:
-    """Minutes and seconds since the start."""
+    """Format elapsed time as minutes and seconds."""
     return f"{int(seconds) // 60:3d}:{int(seconds) % 60:02d}"
 
 
 def progress_line(view: View) -> str:
-    """The state of a run in one line."""
+    """Format the state of the run as one line."""
     status = view.status
     phase = f"{view.phase}, waiting for {view.awaited}" if view.awaited else view.phase
     if status is None or not status.run:
@@ -220,13 +218,13 @@ def progress_line(view: View) -> str:
         parts.append(f"{counted(sum(relay.is_live for relay in status.relays), 'relay')} linked")
     if view.num_restarts:
         parts.append(counted(view.num_restarts, "restart"))
-    if concerns := concern_lines(status):
-        parts.append(f"{counted(len(concerns), 'warning')}: {', '.join(line.partition(':')[0] for line in concerns)}")
+    if alerts := concern_lines(status):
+        parts.append(f"{counted(len(alerts), 'warning')}: {', '.join(line.partition(':')[0] for line in alerts)}")
     return ", ".join(parts if view.phase == "training" else [phase, *parts])
 
 
-def warning_line(warned: Warned, num_others: int) -> str:
-    """A complaint of a child in one line; `num_others` were logged besides it."""
+def warning_line(warned: LoggedWarning, num_others: int) -> str:
+    """Format a child's warning. `num_others` counts the warnings that are not shown."""
     more = f" ({num_others} more in the logs)" if num_others else ""
     return f"{warned.level} of {warned.child}: {warned.text}{more}"
 
@@ -238,24 +236,24 @@ def _loss_text(view: View) -> str:
     return f"{points[0].value:.3f}" + (f" -> {view.curve.last:.3f}" if len(points) > 1 else "")
 
 
-# ----------------------------------------------------------------------------------------------------------- the screen
+# ---------------------------------------------------------------------------------------------------------- live screen
 
 
 def render(view: View, now: float) -> RenderableType:
-    """The whole screen."""
+    """Render the whole screen."""
     parts: list[RenderableType] = [_title(view, now), Text()]
     if view.devices:
         devices = ", ".join(sorted(set(view.devices.values())))
         parts.append(Text.assemble(("device  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
     if view.status is not None and view.status.run:
-        parts += [_figures(view, view.status), Text()]
+        parts += [_metrics(view, view.status), Text()]
     parts += [_process_table(view, now)]
     if view.awaited:
         parts.append(Text(f"waiting for {view.awaited}", no_wrap=True, overflow="ellipsis"))
     if view.faults is not None:
         parts.append(_faults(view.faults, now))
     if view.status is not None:
-        parts += [_concern(line) for line in concern_lines(view.status, num_max=SHOWN_MAX)]
+        parts += [_alert(line) for line in concern_lines(view.status, num_max=SHOWN_MAX)]
     if view.warned is not None:
         parts.append(_warning(view, view.warned, now))
     for seconds, text in list(view.events)[-EVENTS_SHOWN:]:
@@ -263,8 +261,8 @@ def render(view: View, now: float) -> RenderableType:
     return Group(*parts)
 
 
-def _faults(faults: FaultsShown, now: float) -> Text:
-    """What happens to the run on purpose, in one line for each fault that lasts."""
+def _faults(faults: FaultProgress, now: float) -> Text:
+    """Render one line per active fault, or the plan's progress if none is active."""
     if faults.lasting:
         lines = [f"{fault.text} ({_seconds_left(fault, now)} left)" for fault in faults.lasting]
         return Text("\n".join(lines), style="bold yellow", no_wrap=True, overflow="ellipsis")
@@ -278,16 +276,16 @@ def _faults(faults: FaultsShown, now: float) -> Text:
     return Text(so_far, style="dim")
 
 
-def _is_hit(child: Child, fault: FaultShown) -> bool:
+def _is_hit(child: Child, fault: ActiveFault) -> bool:
     return fault.started_before is None or child.started_at < fault.started_before
 
 
-def _seconds_left(fault: FaultShown, now: float) -> str:
+def _seconds_left(fault: ActiveFault, now: float) -> str:
     return f"{max(0.0, fault.ends_at - now):.0f} s"
 
 
-def _warning(view: View, warned: Warned, now: float) -> Text:
-    """The last complaint in one line of whatever width there is."""
+def _warning(view: View, warned: LoggedWarning, now: float) -> Text:
+    """Render the latest warning, truncated to one line."""
     text = Text.assemble((f"{clock_text(view.warned_at - view.started_at)}  ", "dim"))
     is_new = now - view.warned_at < STALE_SECONDS
     style = "red" if warned.level != "warning" else "yellow"
@@ -296,8 +294,8 @@ def _warning(view: View, warned: Warned, now: float) -> Text:
     return text
 
 
-def _concern(line: str) -> Text:
-    """What the broker warns of, in one line of whatever width there is."""
+def _alert(line: str) -> Text:
+    """Render a broker alert, truncated to one line."""
     return Text(line, style="yellow", no_wrap=True, overflow="ellipsis")
 
 
@@ -317,7 +315,7 @@ def _title(view: View, now: float) -> Text:
     return title
 
 
-def _figures(view: View, status: Status) -> RenderableType:
+def _metrics(view: View, status: Status) -> RenderableType:
     totals = status.totals
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True, min_width=6)
@@ -404,7 +402,7 @@ def _learner_cells(learner: LearnerInfo | None, relay: RelayInfo | None, unix: f
 def child_state(
     child: Child, learner: LearnerInfo | None, now: float, unix: float, relay: RelayInfo | None = None
 ) -> str:
-    """What a process is doing, with colour marks; `now` and `unix` are the same moment on two clocks."""
+    """Return a process's state with colour markup. `now` (monotonic) and `unix` are the same instant."""
     if child.restart_at is not None:
         return f"[red]starts again in {max(0.0, child.restart_at - now):.0f} s[/]"
     if not child.is_running:
@@ -415,14 +413,14 @@ def child_state(
         return _relay_state(child, relay, now, unix)
     if child.role != "worker":
         return "[green]running[/]"
-    # A learner stays live for a while after its process died: what counts is whether this one has been heard.
+    # A lease outlives its process, so check that the broker has seen the learner since this process started.
     if learner is None or learner.last_seen_unix < unix - (now - child.started_at):
         return "[yellow]joining[/]"
     return "[green]training[/]" if learner.is_live else "[yellow]unheard[/]"
 
 
 def _relay_state(child: Child, relay: RelayInfo | None, now: float, unix: float) -> str:
-    """Whether the broker hears a relay, and how many contributions wait there."""
+    """Return a relay's link state and outbox size, with colour markup."""
     waiting = f", holds {amount(relay.facts.num_waiting)}" if relay is not None and relay.facts.num_waiting else ""
     is_heard = relay is not None and relay.is_live and relay.last_seen_unix >= unix - (now - child.started_at)
     return f"[green]linked{waiting}[/]" if is_heard else f"[yellow]no link{waiting}[/]"

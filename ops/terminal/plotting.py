@@ -1,4 +1,4 @@
-"""Figures that commands draw into a file: PNG or SVG, by matplotlib, which only the extra `plot` brings."""
+"""Write PNG and SVG plots with matplotlib, which the `plot` extra installs."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 SUFFIXES: Final = (".png", ".svg")
 DOTS_PER_INCH: Final = 160
-"""Of a PNG: 1,280 points on the 8 inches of a figure, sharp on a page and still a small file."""
+"""PNG resolution: 1,280 pixels across an 8-inch figure is sharp and keeps the file small."""
 
 COLOURS: Final = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
-"""Okabe and Ito's palette, which also people tell apart who do not see all colours."""
+"""The colour-blind-safe Okabe-Ito palette."""
 GREY: Final = "#666666"
 
 STYLE: Final[Any] = {
@@ -36,24 +36,24 @@ STYLE: Final[Any] = {
     "svg.fonttype": "none",
     "svg.hashsalt": "isles",
 }
-"""Letters of an SVG stay letters, and the same figure makes the same file."""
+"""Plot style. SVG output keeps text as text and is reproducible."""
 
 
 def check_plot(path: Path) -> None:
-    """Whether a figure can be drawn there, before anything is computed. Raises UsageError that says what to do."""
+    """Raise UsageError if a plot cannot be written to `path`. Call this before any long computation."""
     if path.suffix.lower() not in SUFFIXES:
-        raise UsageError(f"--plot {path}: a figure is drawn as PNG or SVG, so name a file that ends with .png or .svg")
+        raise UsageError(f"--plot {path}: unsupported format. Use a file name that ends with .png or .svg.")
     if not path.parent.is_dir():
-        raise UsageError(f"--plot {path}: there is no folder {path.parent}")
+        raise UsageError(f"--plot {path}: there is no folder {path.parent}. Create it first.")
     if find_spec("matplotlib") is None:
         raise UsageError(
-            "--plot needs matplotlib, which is not installed here: install isles with its extra, as in "
-            "`pip install 'isles[plot]'`, or leave --plot out"
+            "--plot needs matplotlib, which is not installed. Run `pip install '.[plot]'` in the isles checkout, or "
+            "omit --plot."
         )
 
 
 def new_figure(num_axes: int, *, width: float = 8.0, height: float = 4.8) -> tuple[Figure, list[Axes]]:
-    """An empty figure with axes side by side, sizes in inches."""
+    """Create a figure with axes side by side. Sizes are in inches."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 
@@ -64,7 +64,7 @@ def new_figure(num_axes: int, *, width: float = 8.0, height: float = 4.8) -> tup
 
 
 def save(figure: Figure, path: Path) -> None:
-    """Writes the figure. Raises UsageError if the file cannot be written."""
+    """Write the figure. Raises UsageError on failure."""
     import matplotlib as mpl
 
     metadata = {"Date": None} if path.suffix.lower() == ".svg" else {}
@@ -72,4 +72,4 @@ def save(figure: Figure, path: Path) -> None:
         with mpl.rc_context(STYLE):
             figure.savefig(path, dpi=DOTS_PER_INCH, metadata=metadata)
     except OSError as error:
-        raise UsageError(f"the figure {path} cannot be written: {error.strerror or error}") from error
+        raise UsageError(f"The plot {path} cannot be written: {error.strerror or error}.") from error

@@ -1,4 +1,4 @@
-"""What came of a run, as a person reads it at its end."""
+"""Render the end-of-run summary for the terminal."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ STYLES: Final = {"finished": "bold green", "interrupted": "bold yellow", "failed
 
 
 def render_summary(summary: Summary) -> RenderableType:
-    """What came of a run."""
     head = Text.assemble(
         (HEADLINES[summary.status], STYLES[summary.status]),
         f" after {seconds_text(summary.wall_seconds)}",
@@ -47,18 +46,20 @@ def _summary_grid(summary: Summary) -> Table:
         if round(measured) < summary.tokens_merged:  # a loss that is not finite is only logged
             text = f"measured at {amount(measured)} tokens; the last parameters have none: see the evaluator's log"
             grid.add_row("", Text(text, style="yellow"))
-    share = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
+    fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     grid.add_row(
         "  tokens",
-        f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(share)})",
+        f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(fraction)})",
     )
     grid.add_row(
         "  rounds",
         f"{summary.rounds_committed} of {summary.participation_mean:.1f} contributions, "
         f"fraction {summary.fraction_mean:.2f}, staleness {summary.staleness_mean:.2f}",
     )
-    fates = summary.contributions
-    grid.add_row("  contributions", f"{fates.merged} merged, {fates.rejected} rejected, {fates.expired} expired")
+    outcomes = summary.contributions
+    grid.add_row(
+        "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
+    )
     grid.add_row(
         "  wire",
         f"{summary.bits_per_parameter_up:.2f} bits per parameter up, {summary.bits_per_parameter_down:.2f} down",
@@ -83,5 +84,5 @@ def _restarts(summary: Summary) -> str:
 
 
 def _link(relay: RelayLink) -> str:
-    waiting = f", {relay.num_waiting} not handed over" if relay.num_waiting else ""
+    waiting = f", {relay.num_waiting} not forwarded" if relay.num_waiting else ""
     return f"{relay.relay} carried {bytes_text(relay.bytes_up)} up, {bytes_text(relay.bytes_down)} down{waiting}"

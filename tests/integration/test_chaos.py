@@ -1,4 +1,4 @@
-"""Real processes, real faults, one of each kind: the run goes on, and the checker finds nothing broken."""
+"""A run of real processes survives each kind of fault and passes the audit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`isles doctor` against whatever may be at the other end of an address: real sockets, all of this machine."""
+"""`isles doctor` against brokers, other programs and closed ports, over local sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from isles.brokers.service import serve
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli import main
-from isles.ops.monitor.status_poller import operator_hello
+from isles.ops.monitor.client import operator_hello
 from isles.proto.client.connection import Connection
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, Initialised, Upload, VersionInfo
@@ -176,7 +176,7 @@ def test_the_one_port_that_is_closed_is_named(
     assert code == 1
     assert [check for check, finding in found.items() if finding["verdict"] == "wrong"] == [f"port {channel}"]
     assert "refused" in found[f"port {channel}"]["text"]
-    assert "nobody listens there" in found[f"port {channel}"]["advice"]
+    assert "nothing is listening" in found[f"port {channel}"]["advice"]
 
 
 @pytest.mark.parametrize(
@@ -275,7 +275,7 @@ def test_a_key_and_a_broker_without_any_do_not_belong_together(
 ) -> None:
     code, found = examine(capsys, str(broker), "--key", str(keys.path / "operator.key"))
     assert code == 1
-    assert "lets everybody in" in found["key"]["text"]
+    assert "has authentication disabled" in found["key"]["text"]
 
 
 def test_a_key_that_is_no_longer_allowed_is_denied_in_the_words_of_the_transport(

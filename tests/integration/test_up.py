@@ -1,4 +1,4 @@
-"""Whole runs with real processes and sockets: to the end, resumed, extended, interrupted, broken."""
+"""`isles up` end to end: finishing, resuming, extending, interrupting and failing a run."""
 
 from __future__ import annotations
 
@@ -314,7 +314,7 @@ def test_a_second_up_in_the_same_folder_is_refused_in_one_sentence(up: Up, tmp_p
     wait_for(process, lambda: has_event(tmp_path / "run", "up", "child.started"), "the start")
     code, _, err = finish(up("--workers=us=1"))
     assert code == 2
-    assert "another `isles up` is running" in err
+    assert "Another `isles up` is running" in err
     assert err.count("\n") == 1
 
 

@@ -1,4 +1,4 @@
-"""A stopped run can be given a larger budget and other settings, and nothing that would make it another run."""
+"""Allowed and rejected changes to the budget and settings of a stopped run."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_an_equal_or_larger_budget_is_permitted(rounds: int) -> None:
     ("settings", "part"),
     [
         ({"run__rounds": 15}, "raised but not lowered to 15"),
-        ({"run__tokens": 500}, "not replaced by one of another kind"),
+        ({"run__tokens": 500}, "its unit cannot change"),
     ],
 )
 def test_another_budget_is_refused(settings: Mapping[str, Any], part: str) -> None:
@@ -177,5 +177,5 @@ def test_a_damaged_record_is_one_sentence(store: Path) -> None:
     with opened.index.transaction():
         opened.index.put_value(RUN_RECORD, b"{")
     opened.close()
-    with pytest.raises(StoreError, match=r"the run record in .* is damaged"):
+    with pytest.raises(StoreError, match=r"The run record in .* is damaged"):
         read_record(store)

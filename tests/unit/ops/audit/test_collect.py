@@ -1,4 +1,4 @@
-"""Facts are what logs and store say, and what they do not say is named."""
+"""Collection of audit evidence from logs and the store, including missing sources."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from isles.ops.audit.collect import _replayed, logged, logged_in
-from isles.ops.audit.invariants import HeldFact, RelayedFact
+from isles.ops.audit.invariants import HeldVersion, RelayEntry
 from isles.ops.chaos.report import damaged_before, read_logs
 from isles.ops.cli.check import read_lines
 from isles.ops.launcher.run_dir import RunFolder, State
@@ -80,11 +80,11 @@ def test_logs_give_contributions_commits_starts_and_applied_versions(folder: Run
     assert found["commits"] == [(1, 3, 2)]
     assert (found["starts"], found["num_up_starts"], found["has_ended_in_order"]) == ({"us-0": 2}, 1, True)
     assert found["held"] == [
-        HeldFact("us-0", 1, 1, 3, is_joining=True),
-        *(HeldFact("us-0", 1, 0, 5), HeldFact("us-0", 1, 1, 4)),
-        *(HeldFact("us-0", 1, 0, 5), HeldFact("us-0", 1, 1, 6)),
-        HeldFact("us-0", 1, 1, 3),
-        *(HeldFact("us-0", 2, 0, 5), HeldFact("us-0", 2, 1, 6)),
+        HeldVersion("us-0", 1, 1, 3, is_joining=True),
+        *(HeldVersion("us-0", 1, 0, 5), HeldVersion("us-0", 1, 1, 4)),
+        *(HeldVersion("us-0", 1, 0, 5), HeldVersion("us-0", 1, 1, 6)),
+        HeldVersion("us-0", 1, 1, 3),
+        *(HeldVersion("us-0", 2, 0, 5), HeldVersion("us-0", 2, 1, 6)),
     ]
     assert found["missing"] == {}
 
@@ -112,8 +112,8 @@ def test_lines_of_all_processes_in_one_file_are_told_apart() -> None:
     assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
     assert found["commits"] == [(1, 3, 2)]
     assert found["held"] == [
-        *(HeldFact("us-0", 0, 0, 4), HeldFact("us-0", 0, 0, 5), HeldFact("us-0", 1, 0, 6)),
-        HeldFact("eu-0", 0, 0, 3),
+        *(HeldVersion("us-0", 0, 0, 4), HeldVersion("us-0", 0, 0, 5), HeldVersion("us-0", 1, 0, 6)),
+        HeldVersion("eu-0", 0, 0, 3),
     ]
     assert "no lines of a broker" in logged_in([progressed])["missing"]["the broker's log"]
 
@@ -179,4 +179,4 @@ def test_relays_say_what_they_took_and_handed_over_or_too_little(folder: RunFold
     taken = {**ACCEPTED, "event": "contribution.kept", "id": "relay-us"}
     say(folder, "relay-us", taken, {**taken, "event": "contribution.forwarded", "answer": "accepted"})
     name = ContributionId("us-0", 1, "ab" * 8, 7)
-    assert logged(folder)["relayed"] == (RelayedFact("relay-us", name), RelayedFact("relay-us", name, "accepted"))
+    assert logged(folder)["relayed"] == (RelayEntry("relay-us", name), RelayEntry("relay-us", name, "accepted"))

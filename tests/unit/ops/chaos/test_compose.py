@@ -1,4 +1,4 @@
-"""A compose project is found, read and checked through Docker; here a script stands in for it."""
+"""Discovery, logs and audit of a compose project, with a fake `docker` script."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_a_plan_for_whom_a_project_does_not_have_is_refused_before_anything_happ
 
 def test_a_project_that_does_not_run_and_a_docker_that_fails_are_one_sentence(docker: Docker) -> None:
     docker.says("ps", "")
-    with pytest.raises(UsageError, match="no container of the compose project isles is running"):
+    with pytest.raises(UsageError, match="No container of the compose project isles is running"):
         Project("isles").find()
     docker.says("ps", "", err="Cannot connect to the\nDocker daemon", code=1)
     with pytest.raises(UsageError, match="docker ps failed: Cannot connect to the Docker daemon"):
@@ -141,7 +141,7 @@ def test_a_project_that_does_not_run_and_a_docker_that_fails_are_one_sentence(do
 
 def test_a_machine_without_docker_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda _: None)
-    with pytest.raises(UsageError, match="there is no `docker`"):
+    with pytest.raises(UsageError, match="needs `docker`, which was not found"):
         Project("isles").find()
 
 
@@ -169,7 +169,7 @@ def test_a_project_is_checked_in_the_container_of_an_outer(code: int, docker: Do
 def test_without_an_outer_the_broker_is_asked_at_its_own_port(docker: Docker) -> None:
     docker.has(container("broker", Args=["broker"], Config={"Env": ["ISLES_BROKER__PORT=7711"]}))
     docker.says("exec", "", err="isles: no broker answered", code=5)
-    with pytest.raises(UsageError, match="in a container said: isles: no broker answered"):
+    with pytest.raises(UsageError, match=r"failed in a container\. Its output: isles: no broker answered"):
         Project("isles").check()
     assert "--broker tcp://127.0.0.1:7711 " in docker.calls[-1]
 

@@ -1,4 +1,4 @@
-"""Damage is done to payloads only, and to no disk that somebody else needs."""
+"""Disk faults corrupt only payloads and never fill a shared file system."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_store_that_is_not_there_is_named(tmp_path: Path) -> None:
 def test_the_machines_own_file_system_is_not_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "home", lambda: tmp_path)
     ballast = Ballast(tmp_path)
-    with pytest.raises(UsageError, match="is not filled: it is the machine's own"):
+    with pytest.raises(UsageError, match=r"Refusing to fill .*: it holds the root or home folder"):
         ballast.fill()
     assert not (tmp_path / BALLAST_NAME).exists()
     ballast.free()
@@ -65,6 +65,6 @@ def test_a_lost_folder_is_out_of_the_way_before_anybody_can_start_in_it_again(st
     assert lose_folder(store, lambda: was_there.append(store.exists())) == 4
     assert was_there == [False]
     assert list(store.parent.glob(f"{store.name}*")) == []
-    with pytest.raises(UsageError, match="could not be taken away"):
+    with pytest.raises(UsageError, match="could not be removed"):
         lose_folder(store, lambda: was_there.append(True))
     assert was_there == [False], "nobody is killed for a disk that was not lost"

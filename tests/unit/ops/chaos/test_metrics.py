@@ -1,4 +1,4 @@
-"""Figures come out of logs as a person would work them out by hand."""
+"""Chaos metrics computed from synthetic logs."""
 
 from __future__ import annotations
 

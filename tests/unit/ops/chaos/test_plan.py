@@ -1,4 +1,4 @@
-"""A plan says what it means, in one sentence if it cannot be meant."""
+"""Validation and random generation of fault plans."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from isles.ops.chaos.plan import (
     parse_kinds,
     validate,
 )
-from isles.ops.chaos.target_list import Member, Roster, roster_of
+from isles.ops.chaos.target_list import Roster, Target, roster_of
 from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.settings import UpSettings
 from isles.proto.errors import ConfigError, UsageError
@@ -40,17 +40,20 @@ def complaint(fault: dict[str, Any]) -> str:
     ("fault", "words"),
     [
         ({"kind": "kill"}, "plan.toml: fault 2: at is missing"),
-        ({"at": 1.0, "kind": "explode"}, "kind = 'explode' is none of kill, kill-all"),
-        ({"at": 1.0, "kind": "kill", "proces": "us-0"}, "there is no setting proces: at, kind, process"),
+        ({"at": 1.0, "kind": "explode"}, "kind = 'explode' is not one of kill, kill-all"),
+        (
+            {"at": 1.0, "kind": "kill", "proces": "us-0"},
+            "there is no setting proces. Valid settings: at, kind, process",
+        ),
         ({"at": -1.0, "kind": "kill"}, "fault 2: at: input should be greater than or equal to 0"),
         ({"at": 1.0, "kind": "kill", "process": "us-0", "role": "worker"}, "both a process and a role"),
-        ({"at": 1.0, "kind": "kill-all", "process": "us-0"}, "kill-all concerns the whole run: leave process out"),
-        ({"at": 1.0, "kind": "cut"}, 'cut takes a region: region = "us"'),
-        ({"at": 1.0, "kind": "freeze", "region": "us"}, "give process or role instead of region"),
+        ({"at": 1.0, "kind": "kill-all", "process": "us-0"}, "kill-all affects the whole run. Remove process."),
+        ({"at": 1.0, "kind": "cut"}, 'cut needs a region, such as region = "us"'),
+        ({"at": 1.0, "kind": "freeze", "region": "us"}, "Set process or role instead of region"),
         ({"at": 1.0, "kind": "delay", "role": "outer"}, "role can only be worker"),
-        ({"at": 1.0, "kind": "kill", "seconds": 3.0}, "kill is over at once: leave seconds out"),
+        ({"at": 1.0, "kind": "kill", "seconds": 3.0}, "kill has no duration. Remove seconds."),
         ({"at": 1.0, "kind": "freeze", "delay_seconds": 1.0}, "delay_seconds belongs to the kind delay"),
-        ({"at": 1.0, "kind": "kill", "process": "../etc"}, "is no name of a process"),
+        ({"at": 1.0, "kind": "kill", "process": "../etc"}, "is not a valid process or region name"),
     ],
 )
 def test_a_fault_that_cannot_be_meant_is_refused_in_one_sentence(fault: dict[str, Any], words: str) -> None:
@@ -64,14 +67,14 @@ def test_faults_that_are_no_list_of_tables_are_told_how_to_be_written(fault: Any
 
 
 def test_an_unknown_key_of_a_plan_is_refused() -> None:
-    with pytest.raises(ConfigError, match="there is no setting faults: seed, fault exist"):
+    with pytest.raises(ConfigError, match=r"there is no setting faults\. Valid settings: seed, fault\."):
         validate({"faults": []}, "plan.toml")
 
 
 def test_every_kind_has_a_sentence_and_every_fault_too() -> None:
     for kind in KINDS:
         given: dict[str, Any] = {"at": 2.0, "kind": kind} | ({"region": "us"} if kind == "cut" else {})
-        assert Fault(**given).sentence.startswith(f"2 s: {kind}")
+        assert Fault(**given).description.startswith(f"2 s: {kind}")
         assert KINDS[kind]
 
 
@@ -136,17 +139,17 @@ def test_relays_of_a_run_are_drawn_and_change_nothing_for_a_run_without_them() -
 def test_of_those_that_are_named_only_relays_lose_their_disk() -> None:
     asked = {"chaos_processes": "us-0,relay-us,outer", "chaos_kinds": "disk-lost,delay,kill", "chaos_for": 1000.0}
     plan = read_plan(RANDOM, asked, WITH_RELAYS)
-    whom = {kind: {fault.process for fault in plan.fault if fault.kind == kind} for kind in KINDS}
-    assert (whom["disk-lost"], whom["delay"]) == ({"relay-us"}, {"us-0", "relay-us"})
-    assert whom["kill"] == {"us-0", "relay-us", "outer"}
+    target = {kind: {fault.process for fault in plan.fault if fault.kind == kind} for kind in KINDS}
+    assert (target["disk-lost"], target["delay"]) == ({"relay-us"}, {"us-0", "relay-us"})
+    assert target["kill"] == {"us-0", "relay-us", "outer"}
 
 
 def test_a_random_plan_that_cannot_be_drawn_is_refused() -> None:
     with pytest.raises(ConfigError, match="cut needs a run with regions"):
-        read_plan(RANDOM, {"chaos_kinds": "cut"}, Roster({"broker": Member("broker")}, "a project"))
+        read_plan(RANDOM, {"chaos_kinds": "cut"}, Roster({"broker": Target("broker")}, "a project"))
     with pytest.raises(ConfigError, match="every_seconds: input should be greater than 0"):
         read_plan(RANDOM, {"chaos_every": 0.0}, ROSTER)
-    with pytest.raises(ConfigError, match="make `every` longer"):
+    with pytest.raises(ConfigError, match="Make `every` longer"):
         read_plan(RANDOM, {"chaos_every": 1e-6}, ROSTER)
-    with pytest.raises(ConfigError, match="'explode' is no kind of fault"):
+    with pytest.raises(ConfigError, match="Unknown fault kind 'explode'"):
         parse_kinds("kill,explode")

@@ -1,4 +1,4 @@
-"""Links pass every byte in order, and do to them what they are told."""
+"""Fault proxies preserve byte order and apply the requested traffic shaping."""
 
 from __future__ import annotations
 
@@ -189,7 +189,7 @@ def test_a_broker_that_is_gone_cuts_the_worker_off(network: Network, echo: Echo)
 
 
 def test_a_worker_without_a_link_is_named(network: Network) -> None:
-    with pytest.raises(UsageError, match="asia-0 reaches its broker without a link"):
+    with pytest.raises(UsageError, match="asia-0 does not connect through a fault proxy"):
         network.shape("asia-0", CLEAR)
 
 

@@ -1,4 +1,4 @@
-"""The shell does what the campaign orders, and says what came of it."""
+"""The runner executes the scheduler's instructions and records the results."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_each_fault_is_told_when_it_happens_and_shown_while_it_lasts(world: Worl
         {"at": 1.0, "kind": "freeze", "process": "us-0", "seconds": 2.0},
         {"at": 2.0, "kind": "corrupt"},
         {"at": 4.0, "kind": "kill"},
-        tell=lambda text: told.append((world.clock.now(), text.partition(" on this machine's disk")[0])),
+        tell=lambda text: told.append((world.clock.now(), text.partition(". Pass --run-dir")[0])),
     )
     shown = {}
 
@@ -106,9 +106,9 @@ def test_each_fault_is_told_when_it_happens_and_shown_while_it_lasts(world: Worl
 
     found.run(lambda: True, is_ending)
     assert [text for _, text in told] == [
-        "the time of the plan begins: 3 faults within 4.0 s",
+        "the fault plan starts: 3 faults within 4.0 s",
         "fault 1 of 3: freeze us-0 for 2 s",
-        "fault 2 of 3 is left out: corrupt: the store is not",
+        "fault 2 of 3 is skipped: corrupt: The location of the store is unknown",
         "fault 3 of 3: kill us-0",
         "the faults are over, 3 in all",
     ]
@@ -153,19 +153,22 @@ def test_what_there_are_no_means_for_is_skipped_with_a_sentence(world: World) ->
     found.run(lambda: True)
     network, blob, disk = (record.failure for record in found.records())
     assert "isles up --chaos PLAN" in network
-    assert "name --run-dir" in blob
-    assert "name --run-dir" in disk
+    assert "Pass --run-dir" in blob
+    assert "Pass --run-dir" in disk
 
 
 def test_room_is_taken_and_given_back_and_a_blob_is_damaged(world: World, tmp_path: Path) -> None:
     (tmp_path / "blobs").mkdir()
     (tmp_path / "blobs" / ("c" * 64)).write_bytes(b"abc")
-    room = Room()
+    disk_filler = Room()
     found = world.runner(
-        {"at": 0.0, "kind": "disk-full", "seconds": 1.0}, {"at": 2.0, "kind": "corrupt"}, store=tmp_path, room=room
+        {"at": 0.0, "kind": "disk-full", "seconds": 1.0},
+        {"at": 2.0, "kind": "corrupt"},
+        store=tmp_path,
+        disk_filler=disk_filler,
     )
     found.run(lambda: True)
-    assert room.calls == ["fill", "free"]
+    assert disk_filler.calls == ["fill", "free"]
     assert found.damaged == ["c" * 64]
     assert found.records()[0].detail == "5 bytes were taken"
 
@@ -190,4 +193,4 @@ def test_a_relay_dies_together_with_its_disk(world: World, tmp_path: Path) -> No
     found.run(lambda: True)
     assert [(name, number) for _, name, number in world.sent] == [("relay-us", "SIGKILL")]
     assert list(tmp_path.iterdir()) == []
-    assert found.records()[0].detail == "1 file went with it"
+    assert found.records()[0].detail == "1 file deleted"

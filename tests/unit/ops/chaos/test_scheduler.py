@@ -1,4 +1,4 @@
-"""Faults happen when the plan says, to whom it says, and are undone."""
+"""The scheduler injects faults at the planned times and targets, and undoes them."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from isles.ops.chaos.scheduler import (
     CLEAR,
     GONE,
     Begun,
-    Campaign,
     Corrupt,
     Event,
     Failed,
+    FaultScheduler,
     FillDisk,
     Finish,
     FreeDisk,
@@ -50,12 +50,12 @@ class World:
 
     def __init__(self, *faults: dict[str, Any], seed: int = 0) -> None:
         plan = Plan(fault=tuple(Fault(**fault) for fault in faults))
-        self.campaign = Campaign(plan, random.Random(seed))
+        self.scheduler = FaultScheduler(plan, random.Random(seed))
         self.clock = ManualClock(100.0)
         self.say(Seen(EVERYBODY))
 
     def say(self, event: Event) -> list[Instruction]:
-        return self.campaign.handle(event, self.clock.now())
+        return self.scheduler.handle(event, self.clock.now())
 
     def after(self, seconds: float) -> list[Instruction]:
         self.clock.advance(seconds)
@@ -81,7 +81,7 @@ def test_a_frozen_process_thaws_when_its_time_is_over() -> None:
     assert world.say(Begun()) == [Freeze(1, EU_0)]
     assert world.after(11.9) == []
     assert world.after(0.2) == [Thaw(1, EU_0), Finish()]
-    injection = world.campaign.injections[1]
+    injection = world.scheduler.injections[1]
     assert (injection.began_at, injection.targets) == (100.0, ("eu-0",))
     assert injection.ended_at == pytest.approx(112.1)
 
@@ -139,7 +139,7 @@ def test_of_the_outers_the_one_that_merges_is_meant() -> None:
 def test_a_fault_whose_process_is_not_there_is_skipped_and_recorded() -> None:
     world = World({"at": 0.0, "kind": "freeze", "process": "asia-7", "seconds": 5.0})
     assert world.say(Begun()) == [Finish()]
-    assert world.campaign.injections[1].failure == GONE
+    assert world.scheduler.injections[1].failure == GONE
 
 
 def test_a_fault_that_failed_halfway_is_undone_and_says_why() -> None:
@@ -147,7 +147,7 @@ def test_a_fault_that_failed_halfway_is_undone_and_says_why() -> None:
     world.say(Begun())
     orders = world.say(Failed(1, "no link"))
     assert orders == [Shape(1, "us-0", CLEAR), Shape(1, "us-1", CLEAR), Finish()]
-    assert world.campaign.injections[1].failure == "no link"
+    assert world.scheduler.injections[1].failure == "no link"
 
 
 def test_the_disk_is_freed_when_the_last_fault_that_filled_it_is_over() -> None:
@@ -173,7 +173,7 @@ def test_everything_is_undone_when_the_run_ends_early_and_nothing_more_happens()
     world.clock.advance(1.0)
     assert world.say(Stopped()) == [Thaw(1, US_0), Shape(2, "eu-0", CLEAR), Finish()]
     assert world.after(100.0) == []
-    assert set(world.campaign.injections) == {1, 2}
+    assert set(world.scheduler.injections) == {1, 2}
 
 
 def test_the_same_seed_hits_the_same_processes() -> None:
@@ -183,7 +183,7 @@ def test_the_same_seed_hits_the_same_processes() -> None:
         world = World(*faults, seed=seed)
         world.say(Begun())
         world.after(20.0)
-        hit.append([one.targets for one in world.campaign.injections.values()])
+        hit.append([one.targets for one in world.scheduler.injections.values()])
     assert hit[0] == hit[1] != hit[2]
 
 
@@ -192,7 +192,7 @@ def test_a_region_behind_a_relay_is_cut_off_from_the_broker_and_not_from_its_rel
     world.say(Seen((BROKER, RELAY, BEHIND, EU_0)))
     hole = LinkShape(is_blackhole=True)
     assert world.say(Begun()) == [Shape(1, "relay-us", hole), Shape(1, "us-0", hole)]
-    assert world.campaign.injections[1].targets == ("relay-us",), "its worker goes on"
+    assert world.scheduler.injections[1].targets == ("relay-us",), "its worker goes on"
     assert world.after(3.0) == [Shape(1, "relay-us", CLEAR), Shape(1, "us-0", CLEAR), Finish()]
 
 
@@ -200,7 +200,7 @@ def test_a_region_whose_relay_is_dead_loses_what_its_workers_have_left() -> None
     world = World({"at": 0.0, "kind": "cut", "region": "us", "seconds": 3.0})
     world.say(Seen((BROKER, BEHIND)))
     assert world.say(Begun()) == [Shape(1, "us-0", LinkShape(is_blackhole=True))]
-    assert world.campaign.injections[1].targets == ("us-0",)
+    assert world.scheduler.injections[1].targets == ("us-0",)
 
 
 def test_a_worker_that_is_cut_off_reaches_neither_its_relay_nor_the_broker() -> None:
@@ -218,4 +218,4 @@ def test_only_a_relay_loses_its_disk() -> None:
     assert world.say(Begun()) == [LoseDisk(1, RELAY)]
     world.say(Seen(EVERYBODY))
     world.after(1.0)
-    assert world.campaign.injections[2].failure == GONE
+    assert world.scheduler.injections[2].failure == GONE

@@ -1,4 +1,4 @@
-"""A plan that names whom a run does not have is refused before anything happens, and told who is there."""
+"""Plans with unknown targets are rejected up front, with the valid targets listed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from isles.ops.chaos.plan import NETWORK_KINDS, RANDOM_KINDS_WITH_LINKS, Plan, validate
 from isles.ops.chaos.scheduler import Process
-from isles.ops.chaos.target_list import Member, Roster, roster_of, roster_of_project
+from isles.ops.chaos.target_list import Roster, Target, roster_of, roster_of_project
 from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.cli.options import load_config
 from isles.ops.launcher.launch import commands
@@ -49,9 +49,9 @@ def test_the_roster_of_a_run_is_whom_it_starts(has_them: str, tmp_path: Path) ->
         ({"kind": "delay", "region": "asia"}, "there is no region asia in the run of runs/demo: it has eu, us"),
         (
             {"kind": "delay", "process": "outer"},
-            "on the way of a worker or a relay to the broker: those are us-0, eu-0, eu-1",
+            "must target a worker or a relay: choose from us-0, eu-0, eu-1",
         ),
-        ({"kind": "disk-lost"}, "disk-lost happens to relays, and the run of runs/demo has none"),
+        ({"kind": "disk-lost"}, "disk-lost targets relays, and the run of runs/demo has none"),
     ],
 )
 def test_whom_a_run_does_not_have_is_named_together_with_whom_it_has(fault: dict[str, Any], words: str) -> None:
@@ -97,11 +97,11 @@ def test_nothing_is_drawn_that_could_happen_to_nobody() -> None:
     assert {one.process for one in found.fault if one.kind == "kill"} == {"broker", "us-0"}
     without_workers = read_plan(RANDOM, {**wanted, "chaos_processes": "broker"}, ROSTER, RANDOM_KINDS_WITH_LINKS)
     assert {one.kind for one in without_workers.fault} == {"kill", "freeze", "cut"}
-    with pytest.raises(ConfigError, match="must be among the processes that are named"):
+    with pytest.raises(ConfigError, match="a worker or a relay among the selected processes"):
         read_plan(RANDOM, {"chaos_processes": "broker", "chaos_kinds": "delay,reset"}, ROSTER)
     unnamed = read_plan(RANDOM, {"chaos_for": 2000.0}, ROSTER)
     assert {one.role for one in unnamed.fault} == {"worker", "outer", "broker"}, "this run has no evaluator"
-    with pytest.raises(ConfigError, match="there is nothing to draw"):
+    with pytest.raises(ConfigError, match="No selected fault kind has a target"):
         read_plan(RANDOM, {}, Roster({}, "the compose project empty"))
 
 
@@ -114,6 +114,6 @@ def test_a_project_has_its_containers_and_their_regions() -> None:
 
 
 def test_of_a_large_fleet_some_are_named_and_the_others_counted() -> None:
-    roster = Roster({f"us-{n}": Member("worker", "us") for n in range(100)}, "the run of runs/demo")
+    roster = Roster({f"us-{n}": Target("worker", "us") for n in range(100)}, "the run of runs/demo")
     with pytest.raises(ConfigError, match="us-18, us-19 and 80 more"):
         roster.check_names(["broker"], "a plan")

@@ -1,4 +1,4 @@
-"""Processes are found by name, and a signal reaches the process that was meant or nobody."""
+"""Process discovery, and signals that reach only the intended process."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_a_signal_is_not_sent_to_another_process_of_the_same_number(sleeper: sub
 
 def test_a_machine_that_cannot_tell_processes_apart_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("isles.ops.chaos.targets.PROCESSES", tmp_path / "nothing")
-    with pytest.raises(UsageError, match="need Linux"):
+    with pytest.raises(UsageError, match="needs Linux"):
         FolderTargets(RunFolder(tmp_path), {})
 
 

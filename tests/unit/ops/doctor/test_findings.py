@@ -1,4 +1,4 @@
-"""What the doctor makes of what it measured."""
+"""Findings that `isles doctor` derives from its measurements."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from isles.ops.doctor.findings import (
     judge_store,
     judge_versions,
 )
-from isles.ops.doctor.link import Measured, Meter
-from isles.ops.doctor.ports import PortSeen, Resolved
+from isles.ops.doctor.link import CountingTransport, Measured
+from isles.ops.doctor.ports import PortProbe, Resolved
 from isles.proto.messages import Channel, Head, Limits, Status, StoreInfo, WarningInfo, Welcome
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
@@ -51,8 +51,8 @@ def one(findings: list[Finding]) -> Finding:
     return finding
 
 
-def seen(state: Any = "zeromq", mechanism: str = "NULL", address: str = "10.0.0.1") -> list[PortSeen]:
-    return [PortSeen(channel, address, 7700, state, 0.01, mechanism) for channel in Channel]
+def seen(state: Any = "zeromq", mechanism: str = "NULL", address: str = "10.0.0.1") -> list[PortProbe]:
+    return [PortProbe(channel, address, 7700, state, 0.01, mechanism) for channel in Channel]
 
 
 # --------------------------------------------------------------------------------------------------- names, ports, keys
@@ -89,7 +89,7 @@ def test_a_broker_that_asks_for_keys_and_a_process_that_has_one_belong_together(
 
 def test_ports_that_ask_for_different_things_are_not_one_brokers() -> None:
     mixed = [*seen()[:1], *seen(mechanism="CURVE")[1:]]
-    assert "not one broker's" in judge_ports(mixed, has_key=True)[-1].text
+    assert "do not belong to one broker" in judge_ports(mixed, has_key=True)[-1].text
 
 
 # ----------------------------------------------------------------------------------------------------- what is measured
@@ -170,9 +170,9 @@ def test_a_store_at_its_limit_is_wrong(store: StoreInfo, verdict: str) -> None:
 
 
 def test_this_machine_is_compared_with_what_a_worker_of_the_run_takes() -> None:
-    place = Place("1", memory_free_bytes=10**9, disk_free_bytes=10**12)
-    assert [finding.verdict for finding in judge_place(place, None)] == ["ok", "ok"]
-    findings = judge_place(place, status(num_parameters=10**9))
+    machine = Place("1", memory_free_bytes=10**9, disk_free_bytes=10**12)
+    assert [finding.verdict for finding in judge_place(machine, None)] == ["ok", "ok"]
+    findings = judge_place(machine, status(num_parameters=10**9))
     assert [finding.verdict for finding in findings] == ["warning", "ok"]
     assert judge_place(Place("1", None, None), None) == []
 
@@ -185,7 +185,7 @@ def test_a_refusal_is_all_that_is_wrong_with_a_broker_that_answers() -> None:
 
 def test_what_the_broker_warns_of_is_a_warning_here() -> None:
     warning = WarningInfo(name="round.alone", text="a round held only us-0", since_unix=1.0)
-    troubled = measured(status=status(version="1", warnings=(warning,)), round_trips=[0.1], has_hint=True)
+    troubled = measured(status=status(version="1", warnings=(warning,)), round_trips=[0.1], has_notification=True)
     findings = judge_broker(troubled, Place("1", None, None), 5.0)
     assert "round.alone" in findings[-1].text
     assert findings[-1].verdict == "warning"
@@ -202,7 +202,7 @@ def test_only_what_is_wrong_makes_a_broker_unwell() -> None:
 def test_the_meter_counts_payload_alone() -> None:
     broker = MemoryBroker()
     client = broker.connect()
-    meter = Meter(client)
+    meter = CountingTransport(client)
     client.receive(Arrival(Channel.BULK, b"", b"header", b"12345"))
     client.receive(Arrival(Channel.CONTROL, b"", b"header"))
     assert len(meter.poll(0.0)) == 2
@@ -210,7 +210,7 @@ def test_the_meter_counts_payload_alone() -> None:
 
 
 def test_this_machine_tells_something_of_itself() -> None:
-    place = look_here()
-    assert place.version
-    assert place.disk_free_bytes
+    machine = look_here()
+    assert machine.version
+    assert machine.disk_free_bytes
     assert _number_in(MEMORY_INFO, "NoSuchWord:") is None

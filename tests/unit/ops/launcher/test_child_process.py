@@ -1,4 +1,4 @@
-"""A child's command line names its role, and its settings travel in a file."""
+"""Command lines and environments of child processes."""
 
 from __future__ import annotations
 

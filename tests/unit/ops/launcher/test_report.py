@@ -1,4 +1,4 @@
-"""What a person is told to do next suits the run that has just ended."""
+"""Suggested next commands after a run ends."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_trained_parameters_are_tried_with_the_task_that_trained_them(
 ) -> None:
     folder = RunFolder(tmp_path / "a run")
     steps = dict(next_steps(folder, "finished", task, Budget(tokens=100)))
-    command = shlex.split(steps["try them"])
+    command = shlex.split(steps["sample"])
     assert command[-len(words) :] == words
     assert command[command.index("--run-dir") + 1] == str(folder.path)
     assert steps["train longer"].endswith("--tokens 200")
@@ -32,5 +32,5 @@ def test_trained_parameters_are_tried_with_the_task_that_trained_them(
 
 def test_a_run_that_is_not_finished_is_gone_on_with(tmp_path: Path) -> None:
     steps = dict(next_steps(RunFolder(tmp_path), "interrupted", "gpt", Budget(rounds=3)))
-    assert "try them" not in steps
-    assert steps["go on"].endswith(f"up --run-dir {tmp_path}")
+    assert "sample" not in steps
+    assert steps["resume"].endswith(f"up --run-dir {tmp_path}")

@@ -1,4 +1,4 @@
-"""Children are kept alive, refusals end the run, and the end goes through its stages in order."""
+"""Restart backoff, failure conditions and shutdown order."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from isles.ops.launcher.restart_policy import (
     PAUSE_SECONDS,
     REFUSALS_MAX,
     ChildExited,
-    Conclude,
-    Concluded,
     End,
     Event,
+    Finalize,
+    Finalized,
     Instruction,
     Interrupted,
     Kill,
@@ -103,15 +103,15 @@ def test_what_the_end_waits_for_is_told_at_every_stage(world: World) -> None:
         ChildExited("us-0", 0),
         ChildExited("eu-0", 0),
         ChildExited("evaluator", 0),
-        Concluded(),
+        Finalized(),
         ChildExited("outer", 0),
         ChildExited("broker", 0),
     ):
         world.handle(event)
         told.append(world.supervision.awaited)
     assert told == [
-        "us-0 and eu-0 to hand in what is left",
-        "eu-0 to hand in what is left",
+        "us-0 and eu-0 to submit remaining work",
+        "eu-0 to submit remaining work",
         "the last validation",
         "the parameters to be written to a file",
         "outer to end",
@@ -125,7 +125,7 @@ def test_of_many_that_are_waited_for_some_are_named() -> None:
     supervision = Supervision.of(children, drain_seconds=DRAIN_SECONDS, stall_seconds=0)
     supervision.start(0.0)
     supervision.handle(Interrupted(), 0.0)
-    assert supervision.awaited == "us-0, us-1, us-2 and 6 more to hand in what is left"
+    assert supervision.awaited == "us-0, us-1, us-2 and 6 more to submit remaining work"
 
 
 def test_a_child_that_dies_is_restarted_at_once(world: World) -> None:
@@ -220,8 +220,8 @@ def test_workers_that_ended_do_not_end_the_run_before_the_broker_says_it_is_comp
 
 def test_a_finished_run_ends_in_order(world: World) -> None:
     assert world.finish_training() == [Terminate("evaluator")]
-    assert world.exits("evaluator", 0) == [Conclude()]
-    assert world.handle(Concluded()) == [Terminate("outer")]
+    assert world.exits("evaluator", 0) == [Finalize()]
+    assert world.handle(Finalized()) == [Terminate("outer")]
     assert world.exits("outer", 0) == [Terminate("broker")]
     assert world.exits("broker", 0) == [End("finished", "the budget is reached")]
     assert ends(world.orders)[0].exit_code == 0
@@ -239,7 +239,7 @@ def test_an_interrupt_drains_the_workers_first(world: World) -> None:
     assert world.exits("us-0", 0) == []
     assert world.exits("eu-0", 0) == [Terminate("evaluator")]
     world.exits("evaluator", 0)
-    world.handle(Concluded())
+    world.handle(Finalized())
     world.exits("outer", 0)
     (end,) = ends(world.exits("broker", 0))
     assert end.exit_code == 130
@@ -291,7 +291,7 @@ def test_a_run_that_nobody_begins_is_given_up_sooner_and_names_the_last_warning(
     world.supervision.last_warning = "last warning of us-0: no corpus"
     assert world.wait(99) == []
     world.wait(1)
-    assert world.supervision.text == "nobody began the run in 100 s; last warning of us-0: no corpus"
+    assert world.supervision.text == "no worker started the run in 100 s; last warning of us-0: no corpus"
 
 
 def test_a_new_round_resets_the_stall_time() -> None:
@@ -338,7 +338,7 @@ def test_a_failed_run_does_not_wait_long_for_anybody(world: World) -> None:
 def test_results_that_cannot_be_written_make_the_run_fail(world: World) -> None:
     world.finish_training()
     world.exits("evaluator", 0)
-    world.handle(Concluded(fault="the disk is full"))
+    world.handle(Finalized(fault="the disk is full"))
     world.exits("outer", 0)
     (end,) = ends(world.exits("broker", 0))
     assert (end.status, end.text, end.exit_code) == ("failed", "the disk is full", 1)
@@ -358,8 +358,8 @@ def test_no_way_of_dying_leaves_the_run_waiting_for_ever(world: World) -> None:
         orders = world.wait(DRAIN_SECONDS)
         for name in names(orders, Kill):
             world.exits(name, -9)
-        if Conclude() in world.orders and not ends(world.orders):
-            world.handle(Concluded(fault="nobody answered"))
+        if Finalize() in world.orders and not ends(world.orders):
+            world.handle(Finalized(fault="nobody answered"))
         if ends(world.orders):
             break
     assert ends(world.orders) == [End("interrupted", "stopped as asked; nobody answered")]

@@ -1,4 +1,4 @@
-"""A run folder belongs to one process, and what it keeps survives that process."""
+"""Locking and persistent state of a run folder."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from isles.proto.transport.address import Address
 def test_a_second_process_in_the_same_folder_is_refused(tmp_path: Path) -> None:
     with RunFolder(tmp_path / "run") as folder:
         assert folder.is_locked()
-        with pytest.raises(UsageError, match="another `isles up` is running"):
+        with pytest.raises(UsageError, match="Another `isles up` is running"):
             RunFolder(folder.path).__enter__()
 
 
@@ -30,7 +30,9 @@ def test_a_folder_that_cannot_be_locked_is_not_blamed_on_another_process(
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    with pytest.raises(UsageError, match=r"cannot be locked \(No locks available\): name one on a file system"):
+    with pytest.raises(
+        UsageError, match=r"cannot be locked \(No locks available\)\. Choose a --run-dir on a file system"
+    ):
         RunFolder(tmp_path / "run").__enter__()
 
 
@@ -78,7 +80,7 @@ def test_a_folder_that_cannot_be_made_is_a_mistake_of_the_person(tmp_path: Path)
 @pytest.mark.parametrize("name", ["summary.json", "model.safetensors", "letter.txt"])
 def test_a_folder_of_somebody_elses_is_left_as_it_is(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("precious")
-    with pytest.raises(UsageError, match="is no run folder, and not empty"):
+    with pytest.raises(UsageError, match="is not a run folder and is not empty"):
         RunFolder(tmp_path).__enter__()
     assert [path.name for path in tmp_path.iterdir()] == [name]
 

@@ -1,4 +1,4 @@
-"""The summary says in a few numbers what came of a run."""
+"""Computation of the run summary."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from isles.ops.launcher.summary import (
     chosen_evenly,
     summarise,
 )
-from isles.ops.monitor.loss_curve import Curve
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
 
 KEYS = {
@@ -67,7 +67,7 @@ def test_bits_of_a_run_without_any_contribution_are_zero(status: Status) -> None
 def test_a_summary_has_what_others_read_from_it(status: Status) -> None:
     made = summarise(
         status,
-        Curve.of([report(1, 5.5, 0, 0), report(2, 2.0, 2, 2)]),
+        LossCurve.of([report(1, 5.5, 0, 0), report(2, 2.0, 2, 2)]),
         ended="finished",
         text="done",
         wall_seconds=12.34567,
@@ -86,7 +86,7 @@ def test_a_summary_has_what_others_read_from_it(status: Status) -> None:
 
 def test_without_a_word_from_the_broker_there_is_still_a_summary() -> None:
     made = summarise(
-        None, Curve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={"broker": 7}, **TRAINED
+        None, LossCurve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={"broker": 7}, **TRAINED
     )
     assert (made.status, made.text, made.restarts, made.rounds_committed) == ("failed", "no broker", 7, 0)
 
@@ -97,7 +97,7 @@ def test_the_fragment_of_buffers_is_not_counted_among_those_of_parameters(
 ) -> None:
     made = summarise(
         status,
-        Curve(),
+        LossCurve(),
         ended="finished",
         text="",
         wall_seconds=1.0,
@@ -110,7 +110,7 @@ def test_the_fragment_of_buffers_is_not_counted_among_those_of_parameters(
 
 def test_a_long_curve_is_thinned_but_keeps_its_ends(status: Status) -> None:
     reports = [report(n + 1, 5.0 - n / 1000, n, n) for n in range(1000)]
-    made = summarise(status, Curve.of(reports), ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
+    made = summarise(status, LossCurve.of(reports), ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
     assert len(made.losses) == LOSSES_MAX
     assert (made.losses[0].value, made.losses[-1].value) == (5.0, reports[-1].value)
 

@@ -1,4 +1,4 @@
-"""What the supervisor tells of learners that come and go."""
+"""The supervisor's messages about learners that join and leave."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from isles.ops.launcher.finalize import STATUS_SECONDS, Conclusion
+from isles.ops.launcher.finalize import STATUS_SECONDS, Finalizer
 from isles.ops.launcher.restart_policy import Supervision, Tick
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import Reach
-from isles.ops.monitor.loss_curve import Curve
-from isles.ops.terminal.faults import FaultsShown
+from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.terminal.faults import FaultProgress
 from isles.ops.terminal.live import SilentDisplay, View
 from isles.proto.client.protocol import Refused
 from isles.proto.messages import LearnerInfo, ReportInfo, Status
@@ -31,7 +31,7 @@ class House:
         supervision = Supervision.of([("us-0", "worker")], drain_seconds=1.0, stall_seconds=0.0)
         supervision.start(self.clock.now())
         self.view = View(folder, Budget(rounds=1), supervision.children, {"us-0": "us"}, started_at=100.0)
-        watch: Any = SimpleNamespace(status=None, status_at=None, reports=(), curve=Curve(), refusal=None)
+        watch: Any = SimpleNamespace(status=None, status_at=None, reports=(), curve=LossCurve(), refusal=None)
         self.supervisor = Supervisor(
             supervision,
             {"us-0": []},
@@ -48,12 +48,12 @@ class House:
         )
         self.told = ["fault 1 of 2: kill us-0"]
 
-    def news(self) -> list[str]:
+    def new_messages(self) -> list[str]:
         told, self.told = self.told, []
         return told
 
-    def shown(self) -> FaultsShown:
-        return FaultsShown(2, 1, next_at=200.0)
+    def shown(self) -> FaultProgress:
+        return FaultProgress(2, 1, next_at=200.0)
 
     def sees(self, *, seen_at: float, is_live: bool = True, learner: str = "us-0") -> list[str]:
         """The notes about a learner that the broker last heard at this second."""
@@ -92,7 +92,7 @@ def test_the_lease_of_an_earlier_start_is_no_join(house: House) -> None:
 def test_figures_are_told_when_they_are_reported_but_not_those_of_earlier_starts(house: House) -> None:
     house.clock.advance(5.0)
     began_unix = house.clock.unix() - 5.0
-    house.supervisor._watch.reports = tuple(
+    house.supervisor._poller.reports = tuple(
         ReportInfo(
             seq=seq, name="validation_loss", value=float(seq), versions={}, reporter="e", unix=began_unix + seconds
         )
@@ -104,7 +104,7 @@ def test_figures_are_told_when_they_are_reported_but_not_those_of_earlier_starts
 def test_a_worker_that_ended_by_itself_has_finished(house: House) -> None:
     house.clock.advance(5.0)
     assert house.sees(seen_at=104.0) == ["us-0 joined"]
-    house.supervisor._supervision.children["us-0"].is_done = True
+    house.supervisor._policy.children["us-0"].is_done = True
     assert house.sees(seen_at=104.0, is_live=False) == ["us-0 has finished"]
 
 
@@ -117,26 +117,26 @@ def test_a_worker_that_somebody_else_started_is_told_of_too(house: House) -> Non
 def test_a_worker_that_is_restarted_within_its_lease_has_not_gone(house: House) -> None:
     house.clock.advance(10.0)
     assert house.sees(seen_at=109.0) == ["us-0 joined"]
-    house.supervisor._supervision.children["us-0"].started_at = 110.0
+    house.supervisor._policy.children["us-0"].started_at = 110.0
     assert house.sees(seen_at=109.0) == []
 
 
 def test_a_run_that_the_broker_shows_no_more_ends_with_the_brokers_sentence(house: House) -> None:
-    house.supervisor._supervision.stall_seconds = 60.0
-    house.supervisor._watch.refusal = Refused("denied", "the key of operator operator was revoked")
+    house.supervisor._policy.stall_seconds = 60.0
+    house.supervisor._poller.refusal = Refused("denied", "the key of operator operator was revoked")
     for _ in range(2):
         house.supervisor._show()
     sentence = "the broker refused `isles up` (denied): the key of operator operator was revoked"
     assert [text for _, text in house.view.events if "refused" in text] == [sentence]
     for _ in range(61):
         house.clock.advance(1.0)
-        house.supervisor._supervision.handle(Tick(), house.clock.now())
-    assert house.supervisor._supervision.text.endswith(sentence)
+        house.supervisor._policy.handle(Tick(), house.clock.now())
+    assert house.supervisor._policy.text.endswith(sentence)
 
 
 def test_results_are_waited_for_as_long_as_ever_though_nobody_looked(tmp_path: Path) -> None:
     watch: Any = SimpleNamespace(status=None, status_asked_at=0.0)
-    conclusion = Conclusion(RunFolder(tmp_path), watch, Reach("tcp://there:7700"), {}, 100.0, is_hurried=False)
+    conclusion = Finalizer(RunFolder(tmp_path), watch, Reach("tcp://there:7700"), {}, 100.0, has_failed=False)
     assert conclusion.poll(104.0) is None
     assert conclusion.poll(4000.0) is None
     seconds = [second for second in range(4000, 4100) if conclusion.poll(float(second)) is not None]
@@ -147,7 +147,7 @@ def test_faults_are_noted_once_when_they_happen_and_shown_as_they_stand(house: H
     house.supervisor._show()
     house.supervisor._show()
     assert [text for _, text in house.view.events] == ["fault 1 of 2: kill us-0"]
-    assert house.view.faults == FaultsShown(2, 1, next_at=200.0)
+    assert house.view.faults == FaultProgress(2, 1, next_at=200.0)
 
 
 def test_each_child_is_told_its_place_on_the_machine_by_which_it_takes_a_gpu(

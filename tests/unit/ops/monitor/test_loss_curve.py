@@ -1,4 +1,4 @@
-"""The course of the loss is shown whole and evenly, and costs the same however long the run is."""
+"""The loss curve samples a whole run evenly in bounded memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.monitor.loss_curve import POINTS_MAX, Curve
+from isles.ops.monitor.loss_curve import POINTS_MAX, LossCurve
 from isles.proto.messages import ReportInfo
 
 
@@ -20,24 +20,24 @@ def report(seq: int, value: float, *versions: int, name: str = "validation_loss"
 
 def test_the_first_loss_is_that_of_version_0_only() -> None:
     reports = [report(3, 2.0, 4, 4), report(2, 3.0, 1, 0), report(1, 5.5, 0, 0)]
-    assert Curve.of(reports).first == 5.5
-    assert Curve.of(reports[:2]).first is None
+    assert LossCurve.of(reports).first == 5.5
+    assert LossCurve.of(reports[:2]).first is None
 
 
 def test_the_last_loss_is_that_of_the_newest_versions_even_if_reported_earlier() -> None:
-    assert Curve.of([report(1, 5.5, 0, 0), report(2, 2.0, 9, 9), report(3, 3.0, 4, 4)]).last == 2.0
-    assert Curve.of([report(1, 2.0, 9, 9), report(2, 2.5, 9, 9)]).last == 2.5
-    assert Curve().last is None
+    assert LossCurve.of([report(1, 5.5, 0, 0), report(2, 2.0, 9, 9), report(3, 3.0, 4, 4)]).last == 2.0
+    assert LossCurve.of([report(1, 2.0, 9, 9), report(2, 2.5, 9, 9)]).last == 2.5
+    assert LossCurve().last is None
 
 
 def test_other_figures_are_no_losses() -> None:
-    curve = Curve.of([report(1, 0.5, 1, name="accuracy")])
+    curve = LossCurve.of([report(1, 0.5, 1, name="accuracy")])
     assert (curve.last, curve.points) == (None, [])
 
 
 @given(st.integers(0, 5 * POINTS_MAX))
 def test_few_losses_are_all_kept_and_many_evenly_with_both_ends(num_losses: int) -> None:
-    curve = Curve()
+    curve = LossCurve()
     for number in range(num_losses):
         curve.take([report(number + 1, float(number), number)])
     values = [int(point.value) for point in curve.points]
@@ -53,8 +53,8 @@ def test_few_losses_are_all_kept_and_many_evenly_with_both_ends(num_losses: int)
 @pytest.mark.parametrize("size", [1, 7, 100_000])
 def test_it_does_not_matter_how_many_come_at_once(size: int) -> None:
     reports = [report(number + 1, 5.0 - number / 1e4, number) for number in range(20_000)]
-    curve = Curve()
+    curve = LossCurve()
     for begin in range(0, len(reports), size):
         curve.take(reports[begin : begin + size])
-    assert curve.points == Curve.of(reports).points
+    assert curve.points == LossCurve.of(reports).points
     assert curve.last == reports[-1].value

@@ -1,4 +1,4 @@
-"""A watch asks again and again, keeps every figure once, and does not mind a broker that is away."""
+"""The status poller records each metric once and tolerates broker outages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker warns of, where people look."""
+"""Display of broker alerts."""
 
 from __future__ import annotations
 

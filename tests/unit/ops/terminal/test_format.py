@@ -1,4 +1,4 @@
-"""Numbers are written as a person reads them."""
+"""Human-readable number formats."""
 
 from __future__ import annotations
 

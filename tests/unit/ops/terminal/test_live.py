@@ -1,4 +1,4 @@
-"""What a person sees of a run: on a terminal, in a log, and at the end."""
+"""The live display, progress lines and the final summary."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from rich.console import Console
 
 from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import summarise
-from isles.ops.monitor.logs import Warned
-from isles.ops.monitor.loss_curve import Curve
-from isles.ops.terminal.faults import FaultShown, FaultsShown
+from isles.ops.monitor.logs import LoggedWarning
+from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.live import (
     LINE_SECONDS,
     LineDisplay,
@@ -76,7 +76,7 @@ def view() -> View:
     )
     made = View(Path("runs/x"), Budget(tokens=1_000_000), children, {"us-0": "us"}, started_at=10.0)
     made.status, made.status_at, made.unix, made.phase = status, 50.0, 1001.0, "training"
-    made.curve = Curve.of([report(1, 5.5), report(2, 3.25)])
+    made.curve = LossCurve.of([report(1, 5.5), report(2, 3.25)])
     return made
 
 
@@ -161,9 +161,9 @@ def test_a_line_tells_the_state_of_the_run(view: View) -> None:
     assert line.endswith("1 learner live, 2 restarts")
     view.phase = "draining"
     assert progress_line(view).startswith("draining, 25.0 %")
-    view.awaited = "us-0 to hand in what is left"
-    assert progress_line(view).startswith("draining, waiting for us-0 to hand in what is left, 25.0 %")
-    assert "waiting for us-0 to hand in what is left" in text_of(render(view, 50.0), width=80)
+    view.awaited = "us-0 to submit remaining work"
+    assert progress_line(view).startswith("draining, waiting for us-0 to submit remaining work, 25.0 %")
+    assert "waiting for us-0 to submit remaining work" in text_of(render(view, 50.0), width=80)
 
 
 def test_without_a_terminal_a_line_is_printed_now_and_then_and_events_at_once(view: View) -> None:
@@ -196,16 +196,16 @@ def test_without_a_terminal_no_event_is_lost_however_many_come_at_once(view: Vie
 
 def test_the_last_warning_is_one_line_that_fits_eighty_columns(view: View) -> None:
     assert "warning of" not in text_of(render(view, 50.0))
-    view.warn(40.0, Warned("us-0", "warning", "checkpoint.failed: the disk is full"))
-    view.warn(45.0, Warned("outer", "error", "process.failed: " + "no room " * 20))
+    view.warn(40.0, LoggedWarning("us-0", "warning", "checkpoint.failed: the disk is full"))
+    view.warn(45.0, LoggedWarning("outer", "error", "process.failed: " + "no room " * 20))
     lines = text_of(render(view, 50.0), width=80).splitlines()
     assert [line for line in lines if "error of outer: process.failed: no room" in line]
     assert not [line for line in lines if "checkpoint.failed" in line]
     assert max(map(len, lines)) <= 80
 
 
-FROZEN = FaultShown("fault 3 of 12: freeze us-0", 54.0, frozenset({"us-0"}), "frozen", started_before=39.0)
-FULL = FaultShown("fault 4 of 12: disk-full", 62.0, frozenset({"broker"}), "disk full")
+FROZEN = ActiveFault("fault 3 of 12: freeze us-0", 54.0, frozenset({"us-0"}), "frozen", started_before=39.0)
+FULL = ActiveFault("fault 4 of 12: disk-full", 62.0, frozenset({"broker"}), "disk full")
 
 
 def line_of(text: str, begin: str) -> str:
@@ -213,7 +213,7 @@ def line_of(text: str, begin: str) -> str:
 
 
 def test_a_fault_is_shown_while_it_lasts_beside_its_process_and_below(view: View) -> None:
-    view.faults = FaultsShown(12, 4, next_at=80.0, lasting=(FROZEN, FULL))
+    view.faults = FaultProgress(12, 4, next_at=80.0, lasting=(FROZEN, FULL))
     text = text_of(render(view, 50.0), width=80)
     assert "frozen, 4 s" in line_of(text, "us-0")
     assert "disk full, 12 s" in line_of(text, "broker")
@@ -223,7 +223,7 @@ def test_a_fault_is_shown_while_it_lasts_beside_its_process_and_below(view: View
 
 
 def test_a_process_that_died_meanwhile_is_not_called_frozen(view: View) -> None:
-    view.faults = FaultsShown(12, 3, lasting=(FROZEN,))
+    view.faults = FaultProgress(12, 3, lasting=(FROZEN,))
     child = view.children["us-0"]
     child.is_running, child.restart_at = False, 52.0
     assert "starts again in 2 s" in line_of(text_of(render(view, 50.0)), "us-0")
@@ -234,13 +234,13 @@ def test_a_process_that_died_meanwhile_is_not_called_frozen(view: View) -> None:
 @pytest.mark.parametrize(
     ("faults", "words"),
     [
-        (FaultsShown(12), "12 faults to come, once the first round is committed"),
-        (FaultsShown(12, 0, next_at=53.0), "0 of 12 faults so far, the next in 3 s"),
-        (FaultsShown(12, 5, next_at=49.0), "5 of 12 faults so far, the next in 0 s"),
-        (FaultsShown(1, 1, is_over=True), "1 fault, all over"),
+        (FaultProgress(12), "12 faults to come, once the first round is committed"),
+        (FaultProgress(12, 0, next_at=53.0), "0 of 12 faults so far, the next in 3 s"),
+        (FaultProgress(12, 5, next_at=49.0), "5 of 12 faults so far, the next in 0 s"),
+        (FaultProgress(1, 1, is_over=True), "1 fault, all over"),
     ],
 )
-def test_between_two_faults_it_is_told_how_many_there_are(faults: FaultsShown, words: str, view: View) -> None:
+def test_between_two_faults_it_is_told_how_many_there_are(faults: FaultProgress, words: str, view: View) -> None:
     view.faults = faults
     assert words in text_of(render(view, 50.0))
 
@@ -253,8 +253,8 @@ def test_without_a_terminal_warnings_are_told_with_the_next_line(view: View) -> 
     console = Console(file=io.StringIO(), width=200)
     display = LineDisplay(console)
     display.update(view, 50.0)
-    view.warn(51.0, Warned("us-0", "warning", "round.alone"))
-    view.warn(52.0, Warned("us-0", "warning", "broker.lost: silent"))
+    view.warn(51.0, LoggedWarning("us-0", "warning", "round.alone"))
+    view.warn(52.0, LoggedWarning("us-0", "warning", "broker.lost: silent"))
     display.update(view, 53.0)
     display.update(view, 50.0 + LINE_SECONDS)
     display.update(view, 51.0 + 2 * LINE_SECONDS)
@@ -320,19 +320,19 @@ def test_buffers_that_are_merged_are_named_beside_the_fragments(view: View) -> N
     assert view.status is not None
     both = tuple(VersionInfo(fragment=n, version=3, parameters_digest="0" * 64) for n in range(2))
     status = view.status.model_copy(update={"fragments": both})
-    summary = summarise(status, Curve(), ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
+    summary = summarise(status, LossCurve(), ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
     assert "1,000 parameters in 1 fragment and buffers" in text_of(render_summary(summary))
 
 
 def test_the_time_of_earlier_starts_is_told_as_such() -> None:
     summary = summarise(
-        None, Curve(), ended="failed", text="no broker", wall_seconds=46.0, starts=2, restarts={}, **TRAINED
+        None, LossCurve(), ended="failed", text="no broker", wall_seconds=46.0, starts=2, restarts={}, **TRAINED
     )
     assert "Failed after 46 s in 2 starts: no broker." in text_of(render_summary(summary))
 
 
 def test_a_run_that_never_began_has_a_headline_only() -> None:
-    summary = summarise(None, Curve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={}, **TRAINED)
+    summary = summarise(None, LossCurve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={}, **TRAINED)
     assert text_of(render_summary(summary)).split() == ["Failed", "after", "1.0", "s:", "no", "broker."]
 
 

@@ -1,4 +1,4 @@
-"""Figures of commands: readable files where matplotlib is, and one sentence where it is not."""
+"""Plot output, and the error if matplotlib is missing."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def test_where_matplotlib_is_missing_one_sentence_says_what_to_do(
     assert said.out == ""
     assert said.err.splitlines() == [
         (
-            "isles: --plot needs matplotlib, which is not installed here: install isles with its extra, as in "
-            "`pip install 'isles[plot]'`, or leave --plot out"
+            "isles: --plot needs matplotlib, which is not installed. Run "
+            "`pip install '.[plot]'` in the isles checkout, or omit --plot."
         )
     ]
 
