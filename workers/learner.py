@@ -14,6 +14,7 @@ take it. A broker that is away costs nothing: training goes on, and what was lea
 from __future__ import annotations
 
 import math
+import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,13 +34,20 @@ from isles.proto.messages import Hello, Progress, Workload
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.checkpoint import CheckpointWriter, check_folder, origin_of, read_checkpoint
 from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
 from isles.workers.comm.queues import ReportProgress, RequestShards
-from isles.workers.comm.run_record import SLICE_SECONDS
+from isles.workers.comm.run_record import SLICE_SECONDS, asking_for_id
 from isles.workers.comm.thread import Courier
+from isles.workers.environment import (
+    FROM_ENV,
+    FromEnv,
+    default_budget,
+    default_checkpoint_dir,
+    resolve_route,
+    worker_settings,
+)
 from isles.workers.sync.counters import Counters, check_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import Performer
@@ -47,7 +55,7 @@ from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
 from isles.workers.sync.state_machine import Session
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.training.identity import new_incarnation
+from isles.workers.training.identity import Claim, claim_given, claim_learner, new_incarnation
 
 GOODBYE_SECONDS: Final = 2.0
 """Longest wait for the broker to hear that we leave; it finds out anyway when the lease expires."""
@@ -72,28 +80,84 @@ class _Started:
 
 
 class Learner:
-    """One learner of a run. The constructor starts nothing; `with` joins the run and leaves it."""
+    """Synchronises a PyTorch model with the other learners of a run, in the background.
+
+    The constructor starts nothing. Entering the `with` block joins the run; leaving it submits the remaining work.
+    Arguments that default to `FROM_ENV` are read from the variables of `isles worker`. An explicit argument wins,
+    even if it is None, and an empty variable counts as unset.
+
+    If the broker has no run yet, a learner with a budget starts one, with its own weights as version 0. Otherwise
+    the existing run's weights and settings apply.
+
+    Example:
+        With `ISLES_WORKER__BROKER=tcp://host:7700` and `ISLES_RUN__TOKENS=10M`:
+
+            with Learner(model, optimizer) as learner:
+                while not learner.budget_reached:
+                    batch = next(batches)
+                    loss(model, batch).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    learner.step(tokens=batch.numel())
+
+    Args:
+        model: The model to train, already on its device.
+        optimizer: The inner optimizer. It must train only parameters of `model`.
+        broker: The broker's address, or a `Route` with its own key and optional relay. Defaults to
+            `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
+        key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
+            `Route`.
+        learner: Learner ID, unique in the run and stable across restarts. Defaults to `ISLES_WORKER__ID`. Without an
+            ID, the broker assigns one if there is a key; otherwise a unique one is derived from the host name.
+            Either is reused after a restart if there is a checkpoint folder.
+        rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
+        region: Region name for status output and relays. Defaults to `ISLES_WORKER__REGION`, or else `local`.
+        run: Run name. If empty, the learner joins the broker's run, or names a new one `main`.
+        sync: Sync settings of a new run. Defaults to `SyncSettings()`.
+        budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
+            learner waits for another one to start the run.
+        seed: Seed to record for a new run. The learner does not seed any generator itself.
+        task: Task name to record for a new run, so that workers and evaluators can build the same model.
+        task_settings: Task settings to record for a new run.
+        corpus_digest: Digest of the training data to record for a new run.
+        stated: Values that an existing run must match, by dotted key of the run record, such as
+            `sync.interval_steps`.
+        num_shards: Number of data shards to request on joining. See `shards`.
+        checkpoint_dir: Folder for the checkpoint that a restart resumes from. Defaults to
+            `ISLES_WORKER__CHECKPOINT_DIR`, or else no checkpoints. If both this argument and `learner` are passed,
+            the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
+        checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
+        join_timeout_seconds: Longest wait to join the run and receive its parameters.
+        drain_timeout_seconds: Longest wait for the remaining work to be merged when leaving.
+        should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait.
+        log: Receives log events. By default, warnings and errors go to standard error.
+        connect: Creates a transport to use instead of ZeroMQ, for example in tests.
+        clock: Source of time. Defaults to the system clock.
+
+    Raises:
+        ConfigError: If `learner`, `region` or `run` is not a valid name, or a variable that is read is invalid.
+    """
 
     def __init__(
         self,
         model: nn.Module,
         optimizer: Optimizer,
         *,
-        broker: str | Route = DEFAULT_BROKER,
-        key: Path | None = None,
-        learner: str,
+        broker: str | Route | FromEnv = FROM_ENV,
+        key: Path | FromEnv | None = FROM_ENV,
+        learner: str | FromEnv | None = FROM_ENV,
         rejoin: str = "",
-        region: str = "local",
+        region: str | FromEnv = FROM_ENV,
         run: str = "",
         sync: SyncSettings | None = None,
-        budget: Budget | None = None,
+        budget: Budget | FromEnv | None = FROM_ENV,
         seed: int = 1,
         task: str = "",
         task_settings: Mapping[str, Scalar] | None = None,
         corpus_digest: str = "",
         stated: Mapping[str, Scalar] | None = None,
         num_shards: int = 0,
-        checkpoint_dir: Path | str | None = None,
+        checkpoint_dir: Path | str | FromEnv | None = FROM_ENV,
         checkpoint_seconds: float = 10.0,
         join_timeout_seconds: float = 120.0,
         drain_timeout_seconds: float = 60.0,
@@ -102,25 +166,28 @@ class Learner:
         connect: Callable[[], ClientTransport] | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """`model` is on its device, `optimizer` has its parameters; docs/guides/own-model.md says what it may be.
-
-        With a `budget` this learner may start the run if there is none: with `run` as its name, these `sync` settings,
-        seed, task and corpus, and its own weights as version 0. An existing run replaces all of that; what is in
-        `stated` (dotted keys of the run record) must agree with it. `num_shards` data shards are leased for it.
-        With a `checkpoint_dir` of its own it can be restarted. `should_stop` is looked at wherever it waits.
-        `rejoin` belongs to a name that a broker gave. `broker` may be a Route, which has its own `key`, and perhaps a
-        relay. `connect` makes another transport than ZeroMQ. Raises ConfigError for a name that is none.
-        """
+        self._owns_folder = isinstance(learner, str) and not isinstance(checkpoint_dir, FromEnv)
+        if isinstance(learner, FromEnv):
+            learner = worker_settings("id").id or None
+        if isinstance(region, FromEnv):
+            region = worker_settings("region").region
+        if isinstance(budget, FromEnv):
+            budget = default_budget()
+        if isinstance(checkpoint_dir, FromEnv):
+            checkpoint_dir = default_checkpoint_dir()
         for what, name in {"learner": learner, "region": region, "run": run or DEFAULT_RUN}.items():
-            if not is_name(name):
+            if name is not None and not is_name(name):
                 raise ConfigError(f"{what} = {name!r} is no name: {NAME_RULE}")
         self._model = model
         self._optimizer = optimizer
-        self._route = broker if isinstance(broker, Route) else Route(broker, key)
+        self._route = resolve_route(broker, key)
         self._address = self._route.address
-        self._name = learner
+        self._requested_name = learner or ""
+        self._name = learner or "(unnamed)"
+        self._identity: Claim | None = None
         self._clock = clock or SystemClock()
-        self._log = log or make_logger("worker", learner, level="warning")
+        self._custom_log = log
+        self._log: Logger
         self._connect = connect
         self._new_run = (
             None
@@ -131,18 +198,23 @@ class Learner:
         )
         said = dict(stated or {})
         self._hello = Hello(
-            role="worker", id=learner, rejoin=rejoin, region=region, run=run, incarnation=new_incarnation(), stated=said
+            role="worker",
+            id=self._requested_name,
+            rejoin=rejoin,
+            region=region,
+            run=run,
+            incarnation=new_incarnation(),
+            stated=said,
         )
         self._region = region
         self._num_shards = num_shards
-        self._checkpoint_dir = None if checkpoint_dir is None else Path(checkpoint_dir)
+        self._checkpoint_root = None if checkpoint_dir is None else Path(checkpoint_dir)
+        self._checkpoint_dir: Path | None = None
         self._checkpoint_seconds = checkpoint_seconds
         self._join_timeout_seconds = join_timeout_seconds
         self._drain_timeout_seconds = drain_timeout_seconds
         self._should_stop = should_stop
         self._writer: CheckpointWriter | None = None
-        if self._checkpoint_dir is not None:
-            self._writer = CheckpointWriter(self._checkpoint_dir, learner=learner, clock=self._clock, log=self._log)
         self._started: _Started | None = None
         self._is_left = False
         self.tokens = 0
@@ -181,41 +253,9 @@ class Learner:
         """
         if self._started is not None:
             raise UsageError(f"learner {self._name} was started before: make a new Learner for each time")
-        deadline = self._clock.now() + self._join_timeout_seconds
-        if self._checkpoint_dir is not None:
-            check_folder(self._checkpoint_dir)
-        tensors = describe(self._model)
-        check_optimizer(self._model, self._optimizer)
-        connection = self._open()
         try:
-            joined = Joiner(
-                connection,
-                tensors,
-                new_run=self._new_run,
-                address=self._address,
-                timeout_seconds=self._join_timeout_seconds,
-                should_stop=self._should_stop,
-                clock=self._clock,
-                log=self._log,
-                resumes="" if self._checkpoint_dir is None else origin_of(self._checkpoint_dir)[0],
-            ).join()
-            own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
-            check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
-            self._started = started = self._begin(connection, joined, tensors)
-        except BaseException:
-            connection.close()
-            raise
-        try:
-            started.courier.start()
-            started.performer.start()
-            self._take_heads(started, joined, deadline)
-            self._stepped_at = self._clock.now()
-            self._next_cut = self._stepped_at + self._checkpoint_seconds
-            fields = {"versions": self.versions, "progress": round(self.progress, 4)}
-            self._log.info("learner.joined", learner=self._name, region=self._region, **fields)
-            self._log.info("model.described", learner=self._name, **policy(joined.manifest))
-            if self._num_shards:
-                self.request_shards(self._num_shards)
+            self._acquire_identity()
+            self._join()
         except BaseException:
             self.close()
             raise
@@ -308,6 +348,8 @@ class Learner:
                 self._started.courier.stop()
         if self._writer is not None:
             self._writer.wait()
+        if self._identity is not None:  # after the last write, which the next owner of the folder resumes from
+            self._identity.close()
 
     def request_shards(self, num_wanted: int, returned: Mapping[int, int] | None = None, *, total: int = 0) -> None:
         """Ask the broker for data shards. Returns at once; `shards` changes when the answer arrives.
@@ -329,6 +371,11 @@ class Learner:
         for an evaluation. Raises UnreachableError if a copy under way does not end.
         """
         self._running.performer.copies.finish()
+
+    @property
+    def name(self) -> str:
+        """The learner ID. An automatically chosen one is available only after `start`."""
+        return self._requested_name or self._running.session.learner
 
     @property
     def seconds_blocked(self) -> float:
@@ -430,6 +477,66 @@ class Learner:
         return self._started or self._running  # one call less in every step
 
     # -------------------------------------------------------------------------------------------------------- starting
+
+    def _acquire_identity(self) -> None:
+        """Choose the learner ID and checkpoint folder, and set up the objects that depend on them."""
+        name, root = self._requested_name, self._checkpoint_root
+        if self._owns_folder:
+            identity = Claim(name, root)
+        elif name or self._route.key is None or self._connect is not None:
+            identity = claim_learner(name, root, host=socket.gethostname())
+        else:
+            identity = claim_given(
+                root,
+                lambda incarnation: asking_for_id(
+                    self._route,
+                    self._region,
+                    self._join_timeout_seconds,
+                    incarnation=incarnation,
+                    should_stop=self._should_stop,
+                ),
+            )
+        self._identity, self._name, self._checkpoint_dir = identity, identity.name, identity.folder
+        if not name:
+            self._hello = self._hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
+        self._log = self._custom_log or make_logger("worker", self._name, level="warning")
+        if identity.folder is not None:
+            check_folder(identity.folder)
+            self._writer = CheckpointWriter(identity.folder, learner=self._name, clock=self._clock, log=self._log)
+
+    def _join(self) -> None:
+        deadline = self._clock.now() + self._join_timeout_seconds
+        tensors = describe(self._model)
+        check_optimizer(self._model, self._optimizer)
+        connection = self._open()
+        try:
+            joined = Joiner(
+                connection,
+                tensors,
+                new_run=self._new_run,
+                address=self._address,
+                timeout_seconds=self._join_timeout_seconds,
+                should_stop=self._should_stop,
+                clock=self._clock,
+                log=self._log,
+                resumes="" if self._checkpoint_dir is None else origin_of(self._checkpoint_dir)[0],
+            ).join()
+            own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
+            check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
+            self._started = started = self._begin(connection, joined, tensors)
+        except BaseException:
+            connection.close()
+            raise
+        started.courier.start()
+        started.performer.start()
+        self._take_heads(started, joined, deadline)
+        self._stepped_at = self._clock.now()
+        self._next_cut = self._stepped_at + self._checkpoint_seconds
+        fields = {"versions": self.versions, "progress": round(self.progress, 4)}
+        self._log.info("learner.joined", learner=self._name, region=self._region, **fields)
+        self._log.info("model.described", learner=self._name, **policy(joined.manifest))
+        if self._num_shards:
+            self.request_shards(self._num_shards)
 
     def _open(self) -> Connection:
         hello = with_origin(self._hello, self._checkpoint_dir)

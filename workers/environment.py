@@ -1,0 +1,66 @@
+"""Defaults for the arguments of `Learner`, read from the environment variables of `isles worker`.
+
+A variable is read only if its argument was omitted, so an unrelated or overridden one cannot cause an error.
+"""
+
+from __future__ import annotations
+
+import os
+from enum import Enum
+from pathlib import Path
+from typing import Final, TypeVar
+
+from pydantic import BaseModel
+
+from isles.proto.client.route import Route
+from isles.proto.config.loader import RunSettings, resolve, variable_name
+from isles.proto.run_record import Budget
+from isles.workers.settings import WorkerSettings
+
+_Settings = TypeVar("_Settings", bound=BaseModel)
+
+
+class FromEnv(Enum):
+    """Marks an omitted argument, as opposed to an explicit None."""
+
+    FROM_ENV = "FROM_ENV"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+FROM_ENV: Final = FromEnv.FROM_ENV
+
+
+def worker_settings(*fields: str) -> WorkerSettings:
+    """Return worker settings with only `fields` read from the environment. Raises ConfigError for invalid values."""
+    return _read("worker", WorkerSettings, *fields)
+
+
+def resolve_route(broker: str | Route | FromEnv, key: Path | FromEnv | None) -> Route:
+    """Build the route. An explicit broker also overrides the environment's relay, which may serve another run."""
+    if isinstance(broker, Route):
+        return broker
+    key_file = worker_settings("key").key if isinstance(key, FromEnv) else key
+    if not isinstance(broker, FromEnv):
+        return Route(broker, key_file)
+    route = worker_settings("broker", "relay").route
+    return Route(route.broker, key_file, route.relay)
+
+
+def default_checkpoint_dir() -> Path | None:
+    """Return the environment's checkpoint folder. Unlike a worker, a `Learner` writes no files unless asked to."""
+    settings = worker_settings("checkpoint_dir")
+    return settings.checkpoint_dir if settings.model_fields_set else None
+
+
+def default_budget() -> Budget | None:
+    """Return the environment's budget, or None if it sets neither tokens nor rounds."""
+    settings = _read("run", RunSettings, "tokens", "rounds")
+    return settings.budget if settings.model_fields_set else None
+
+
+def _read(section: str, model: type[_Settings], *fields: str) -> _Settings:
+    names = [variable_name(f"{section}.{field}") for field in fields]
+    variables = {name: os.environ[name] for name in names if os.environ.get(name)}  # Compose passes unset as empty
+    return resolve({section: model}, environment=variables).section(section, model)
