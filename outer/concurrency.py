@@ -1,68 +1,68 @@
-"""Work that takes much memory, a few pieces at a time; the others wait in line. Pure."""
+"""FIFO admission control for memory-intensive tasks. No I/O."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
 
-Leave = Callable[[], None]
-"""Ends a turn; only the first call does anything."""
+Release = Callable[[], None]
+"""Releases a permit. Idempotent."""
 
-Start = Callable[[Leave], None]
+Start = Callable[[Release], None]
 
 
-class Turns:
-    """A line in front of something of which there is a limited amount."""
+class ConcurrencyLimiter:
+    """Limits the number and total size of running tasks and queues the rest."""
 
     def __init__(self, num_max: int, bytes_max: int | None = None) -> None:
-        """At most `num_max` at a time, and at most `bytes_max` together; one alone may be larger than that."""
+        """Allow `num_max` tasks and `bytes_max` bytes at a time. A task that runs alone may exceed `bytes_max`."""
         self._num_max = num_max
         self._bytes_max = bytes_max
-        self._line: deque[tuple[Start, int]] = deque()
-        self._is_calling = False
+        self._queue: deque[tuple[Start, int]] = deque()
+        self._is_admitting = False
         self.num_started = 0
-        """Turns under way."""
+        """Number of running tasks."""
         self.bytes_started = 0
-        """What they said they take, together."""
+        """Total declared size of the running tasks."""
 
     def join(self, start: Start, num_bytes: int = 0) -> None:
-        """Calls `start` when it is this one's turn, perhaps at once, with what ends the turn.
+        """Queue a task and call `start(release)` once it is admitted, possibly before returning.
 
-        Who no longer wants its turn then ends it at once.
+        A task that was cancelled while queued must call `release` immediately.
         """
-        self._line.append((start, num_bytes))
-        self._call()
+        self._queue.append((start, num_bytes))
+        self._admit()
 
-    def _call(self) -> None:
-        """Starts whoever may start; ends of turns during that are noticed by the same loop."""
-        if self._is_calling:
+    def _admit(self) -> None:
+        """Start queued tasks while capacity allows. The running loop also handles re-entrant releases."""
+        if self._is_admitting:
             return
-        self._is_calling = True
+        self._is_admitting = True
         try:
-            while self._line and self._has_room(self._line[0][1]):
-                start, num_bytes = self._line.popleft()
+            while self._queue and self._has_capacity(self._queue[0][1]):
+                start, num_bytes = self._queue.popleft()
                 self.num_started += 1
                 self.bytes_started += num_bytes
-                start(self._make_leave(num_bytes))
+                start(self._make_release(num_bytes))
         finally:
-            self._is_calling = False
+            self._is_admitting = False
 
-    def _has_room(self, num_bytes: int) -> bool:
+    def _has_capacity(self, num_bytes: int) -> bool:
         if self.num_started == 0:
             return True
         has_bytes = self._bytes_max is None or self.bytes_started + num_bytes <= self._bytes_max
         return has_bytes and self.num_started < self._num_max
 
-    def _make_leave(self, num_bytes: int) -> Leave:
-        has_left = False
+    def _make_release(self, num_bytes: int) -> Release:
+        is_released = False
 
-        def leave() -> None:
-            nonlocal has_left
-            if has_left:
+        def release() -> None:
+            nonlocal is_released
+            if is_released:
                 return
-            has_left = True
+            is_released = True
             self.num_started -= 1
             self.bytes_started -= num_bytes
-            self._call()
+            self._admit()
 
-        return leave
+        return release

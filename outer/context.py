@@ -1,4 +1,4 @@
-"""What everybody who works on a fragment is lent by the outer: ways to ask, fetch and compute, and shared memory."""
+"""The I/O interface, caches and concurrency limits that the outer service provides to its fragment drivers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeVar
 
-from isles.outer.concurrency import Turns
+from isles.outer.concurrency import ConcurrencyLimiter
 from isles.outer.merge.interface import Part, State
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.proto.messages import BlobRef, Message
@@ -14,20 +14,20 @@ from isles.proto.messages import BlobRef, Message
 _Result = TypeVar("_Result")
 
 LOST_CODES: Final = frozenset({"not-found", "damaged", "too-large"})
-"""What a broker says of a blob that it will never have, and what is said of one whose size cannot be right."""
+"""Error codes of permanent fetch failures: the broker will never have the blob, or its size is invalid."""
 
 SCREENINGS_MAX: Final = 16
 SCREENED_BYTES_MAX: Final = 256 << 20
-"""Of payloads that are being fetched and screened: enough to keep a fast link and the worker thread busy."""
+"""Limit on payload bytes being fetched and screened. Enough to keep a fast link and the worker thread busy."""
 
 MERGES_MAX: Final = 2
-"""Fragments that are merged at a time: while one computes, the next one is fetched."""
+"""Concurrent merges. One computes while the next fetches its payloads."""
 
 RECOVERIES_MAX: Final = 1
-"""A recovery holds a whole state and uses the worker thread to the full."""
+"""Concurrent recoveries. Each holds a full state and saturates the worker thread."""
 
 CHECKPOINTS_MAX: Final = 1
-"""Rounds go on meanwhile, so nobody waits for more; each holds a payload as large as a fragment."""
+"""Concurrent checkpoints. Each holds a fragment-sized payload, and rounds do not wait for them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,76 +35,78 @@ class Unavailable:
     """A blob that could not be fetched."""
 
     code: str
-    """That of the broker's Error, or as in `isles.proto.client.protocol.FetchFailed`."""
+    """The broker's error code, or a code of `isles.proto.client.protocol.FetchFailed`."""
     text: str
 
     @property
     def is_lost(self) -> bool:
-        """Whether it is gone for good, not only put off."""
+        """Whether the failure is permanent."""
         return self.code in LOST_CODES
 
 
-class Services(Protocol):
-    """The outer, as its desks see it. Everything is called back on the calling thread, perhaps at once."""
+class OuterContext(Protocol):
+    """The I/O interface of fragment drivers. Callbacks run on the calling thread, possibly synchronously."""
 
     def now(self) -> float:
-        """Seconds, monotonic."""
+        """Return the monotonic time in seconds."""
 
     def draw_token(self) -> str:
-        """A random name that nobody else draws."""
+        """Return a unique random token."""
 
     def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | None = None) -> None:
-        """Asks the broker until answered, then calls `then` with the reply."""
+        """Send a request to the broker, retry until it replies, and pass the reply to `then`."""
 
     def fetch(self, blob: BlobRef, then: Callable[[Payload | Unavailable], None], *, bytes_max: int) -> None:
-        """Brings a blob of at most `bytes_max` bytes, then calls `then` with it, or with why it cannot be had."""
+        """Download a blob of at most `bytes_max` bytes and pass it, or the failure, to `then`."""
 
     def work(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
-        """Does what rounds wait for on the worker thread, one thing after the other."""
+        """Run `call` on the worker thread, which executes the critical path of all rounds in order."""
 
-    def work_aside(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
-        """Does what no round waits for on another thread."""
+    def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        """Run `call` on a background thread, so that it does not delay rounds."""
 
 
 @dataclass(eq=False)
 class Slot:
-    """One state in a cache, until its last owner drops it."""
+    """A reference-counted handle to a cached state."""
 
     parts: dict[str, Any]
-    """What the cache has of each; nobody else looks into them."""
+    """Storage for each part of the state. Private to the cache."""
     num_bytes: int
     num_owners: int = 1
 
 
-class States(Protocol):
-    """Where states are kept, as in `isles.outer.state.cache`."""
+class StateStore(Protocol):
+    """Storage for fragment states, implemented by `isles.outer.state.cache`."""
 
     def put(self, state: State) -> Slot:
-        """Keeps a state; the caller owns the slot."""
+        """Store a state and return a slot that the caller owns."""
 
     def read(self, slot: Slot) -> State:
-        """The state of a slot."""
+        """Return the state stored in `slot`."""
 
     def read_part(self, slot: Slot, name: str) -> Part | None:
-        """One part of a state; None for zeros."""
+        """Return one part of a state. None represents zeros."""
 
     def share(self, slot: Slot) -> Slot:
-        """The same slot with one more owner, who drops it, too."""
+        """Add a reference to `slot` and return it. The new owner must call `drop`."""
 
     def drop(self, slot: Slot) -> None:
-        """One owner less."""
+        """Release one reference to `slot`."""
 
     def close(self) -> None:
-        """Ends everything; no slot can be read any more."""
+        """Release the storage and invalidate all slots."""
 
 
 @dataclass
-class Stock:
-    """Memory that all fragments share, and the lines in front of what takes more of it."""
+class SharedResources:
+    """Caches and concurrency limiters shared by all fragments."""
 
-    states: States
+    states: StateStore
     payloads: PayloadCache
-    screenings: Turns = field(default_factory=lambda: Turns(SCREENINGS_MAX, SCREENED_BYTES_MAX))
-    merges: Turns = field(default_factory=lambda: Turns(MERGES_MAX))
-    recoveries: Turns = field(default_factory=lambda: Turns(RECOVERIES_MAX))
-    checkpoints: Turns = field(default_factory=lambda: Turns(CHECKPOINTS_MAX))
+    screenings: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter(SCREENINGS_MAX, SCREENED_BYTES_MAX)
+    )
+    merges: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(MERGES_MAX))
+    recoveries: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(RECOVERIES_MAX))
+    checkpoints: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(CHECKPOINTS_MAX))

@@ -1,7 +1,7 @@
-"""The outer process: one thread with the connection, one that computes, and a desk for every fragment.
+"""The outer process: a network thread, worker threads and one driver per fragment.
 
-Nothing is kept here that is not in the store, so this process may end at any moment and another one go on. While a
-merge is computed the first thread renews the leases and answers hints.
+All durable state is in the store, so another outer can take over at any time. The network thread renews leases and
+handles notifications while a merge is being computed.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
-from isles.outer.context import States, Stock, Unavailable
-from isles.outer.fragment_driver import Desk
-from isles.outer.merge.interface import Arithmetic
+from isles.outer.context import SharedResources, StateStore, Unavailable
+from isles.outer.fragment_driver import FragmentDriver
+from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
@@ -34,30 +34,33 @@ from isles.proto.runtime.clock import Clock, SystemClock
 _Result = TypeVar("_Result")
 
 TOKEN_BYTES: Final = 16
-"""Of an incarnation and of a commit id: two never meet."""
+"""Random bytes in an incarnation or commit ID, enough to rule out collisions."""
 
 POLL_SECONDS: Final = 0.25
-"""Longest wait before a request to stop is heard."""
+"""Maximum delay before a stop request is noticed."""
 
 DROPPED_SECONDS: Final = 10.0
-"""Shortest time between two lines about messages that were dropped."""
+"""Minimum interval between log lines about dropped messages."""
 
 FETCHES_MAX: Final = 16
-"""Blobs that are fetched at the same time; well below what a broker permits one client."""
+"""Concurrent blob downloads. Well below the broker's per-client limit."""
 
 RECORD_SECONDS_MIN: Final = 1.0
-"""First wait for the run's start before asking; doubles up to the setting. Just after joining a hint is most likely to
-be lost, since the events' socket may still be on its way."""
+"""Initial interval for polling whether the run has started.
 
-LEASE_SHARE: Final = 1 / 3
-"""A lease is renewed after this share of it, so that one lost message does not end it."""
+Doubles up to `outer.record_seconds`. Notifications are most likely lost just after joining, when the event socket may
+still be connecting.
+"""
+
+LEASE_RENEWAL_FRACTION: Final = 1 / 3
+"""Fraction of a lease after which it is renewed, so that it survives one lost message."""
 
 LEAVE_SECONDS: Final = 2.0
-"""How long to wait for the answer to LEAVE; without it the leases run out by themselves."""
+"""Timeout for the reply to LEAVE. If the request is lost, the leases expire instead."""
 
 
 class Outer:
-    """One outer; `run` is its whole life."""
+    """The outer service. Holds fragment leases and implements `OuterContext` for the drivers."""
 
     def __init__(
         self,
@@ -67,22 +70,22 @@ class Outer:
         clock: Clock | None = None,
         worker: Executor | None = None,
     ) -> None:
-        """Starts nothing. The connection stays its maker's to close.
+        """Create the service without starting it. The caller remains responsible for closing `connection`.
 
-        `worker` does all heavy work; without it there is one thread for rounds and one for checkpoints.
+        `worker` runs all compute tasks. By default, one thread serves rounds and another serves checkpoints.
         """
         self._settings = settings
         self._connection = connection
         self._logger = logger
         self._clock = clock or SystemClock()
         self._record: RunRecord | None = None
-        self._desks: list[Desk] = []
+        self._desks: list[FragmentDriver] = []
         self._asked: dict[int, tuple[Message, Callable[[Message], None]]] = {}
-        self._stock: Stock | None = None
+        self._stock: SharedResources | None = None
         self._fetching: dict[str, list[Callable[[Payload | Unavailable], None]]] = {}
         self._fetch_queue: deque[tuple[BlobRef, int]] = deque()
         self._worker = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-worker")
-        self._aside = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-aside")
+        self._background = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-aside")
         self._results: queue.SimpleQueue[tuple[Future[Any], Callable[[Any], None]]] = queue.SimpleQueue()
         self._started_at = 0.0
         self._hello_at = 0.0
@@ -96,13 +99,13 @@ class Outer:
         self._is_standing_by = False
         self._is_stopping = False
 
-    # --------------------------------------------------------------------------------------------------- the whole life
+    # -------------------------------------------------------------------------------------------------------- lifecycle
 
     def run(self, should_stop: threading.Event) -> None:
-        """Merges until told to stop, then finishes what is under way and frees its leases.
+        """Merge until `should_stop` is set, then finish in-flight work and release the leases.
 
-        Raises UnreachableError if no broker answers at the beginning, RefusedError or FencedError if it refuses this
-        process, or if the run cannot be merged.
+        Raises UnreachableError if no broker answers at startup, and RefusedError or FencedError if the broker refuses
+        this process or the run cannot be merged.
         """
         self.start()
         try:
@@ -110,34 +113,34 @@ class Outer:
                 self.turn()
             self._finish()
         finally:
-            for executor in (self._worker, self._aside):
+            for executor in (self._worker, self._background):
                 executor.shutdown(wait=True, cancel_futures=True)
             if self._stock is not None:
                 self._stock.states.close()
 
     def start(self) -> None:
-        """Knocks at the broker's door; `run` does it by itself."""
+        """Start the handshake with the broker. `run` calls this automatically."""
         self._started_at = self._clock.now()
-        self._say_hello()
+        self._send_hello()
 
     def turn(self, timeout_seconds: float = POLL_SECONDS) -> None:
-        """One turn: waits for news, not longer than until something is due, takes it, and does what is due."""
-        for news in self._connection.poll(self._wait_seconds(timeout_seconds)):
-            self._take(news)
+        """Run one event loop iteration: poll until the next deadline, then handle events, results and timers."""
+        for event in self._connection.poll(self._wait_seconds(timeout_seconds)):
+            self._dispatch(event)
         while not self._results.empty():
             future, then = self._results.get()
             then(future.result())
-        for desk in self._desks:
-            desk.tick()
+        for driver in self._desks:
+            driver.tick()
         self._keep_leases()
         self._watch_broker()
 
     def _finish(self) -> None:
         self._is_stopping = True
         deadline = self._clock.now() + self._settings.stop_seconds
-        for desk in self._desks:
-            desk.stop()
-        while any(desk.is_busy for desk in self._desks) and self._clock.now() < deadline:
+        for driver in self._desks:
+            driver.stop()
+        while any(driver.is_busy for driver in self._desks) and self._clock.now() < deadline:
             self.turn()
         if self._connection.client.heard_at is None:
             return
@@ -145,74 +148,74 @@ class Outer:
         self.ask(Leave(), is_done.append)
         deadline = self._clock.now() + LEAVE_SECONDS
         while not is_done and self._clock.now() < deadline:
-            for news in self._connection.poll(POLL_SECONDS):
-                self._take(news)
+            for event in self._connection.poll(POLL_SECONDS):
+                self._dispatch(event)
 
     def _wait_seconds(self, longest: float) -> float:
         now = self._clock.now()
-        moments = [now + longest, *(desk.timer_at for desk in self._desks if desk.timer_at is not None)]
+        moments = [now + longest, *(driver.timer_at for driver in self._desks if driver.timer_at is not None)]
         if self._desks and not self._connection.client.is_asking(Lease):
             moments.append(self._lease_at)
         return max(0.0, min(moments) - now) if self._results.empty() else 0.0
 
-    # ------------------------------------------------------------------------------------------------------------- news
+    # ------------------------------------------------------------------------------------------------ connection events
 
-    def _take(self, news: News) -> None:
-        raise_if_refused(news, self._settings.broker)
-        match news:
+    def _dispatch(self, event: News) -> None:
+        raise_if_refused(event, self._settings.broker)
+        match event:
             case Welcomed():
-                self._take_welcome(news.welcome)
+                self._handle_welcome(event.welcome)
             case Answered():
-                _, then = self._asked.pop(id(news.ask))
-                then(news.reply)
+                _, then = self._asked.pop(id(event.ask))
+                then(event.reply)
             case Fetched():
-                self._end_fetch(news.blob, news.data)
+                self._end_fetch(event.blob, event.data)
             case FetchFailed():
-                self._end_fetch(news.blob, Unavailable(news.code, news.text))
+                self._end_fetch(event.blob, Unavailable(event.code, event.text))
             case Hinted():
-                self._take_hint(news)
+                self._handle_notification(event)
 
-    def _take_hint(self, news: Hinted) -> None:
-        hint = news.hint
+    def _handle_notification(self, event: Hinted) -> None:
+        hint = event.hint
         if hint.kind == "initialised" and not self._desks:
-            self._say_hello()
+            self._send_hello()
         if hint.kind in ("contribution", "version", "settled") and hint.fragment < len(self._desks):
             self._desks[hint.fragment].handle(events.Hinted(hint.version if hint.kind == "version" else None))
 
-    def _take_welcome(self, welcome: Welcome) -> None:
+    def _handle_welcome(self, welcome: Welcome) -> None:
         record = welcome.run_record
-        self._say_joined(record.run if record is not None else "", welcome.broker_incarnation)
+        self._log_joined(record.run if record is not None else "", welcome.broker_incarnation)
         self._lease_seconds = welcome.limits.outer_lease_seconds
         if record is None:
             return
         if self._record is not None and (record.run, record.manifest) != (self._record.run, self._record.manifest):
             raise RefusedError(
-                f"the broker at {self._settings.broker} now serves another run ({record.run}) than the one this outer "
-                f"merged ({self._record.run}): start it again if that is meant"
+                f"the broker at {self._settings.broker} now serves another run ({record.run}), but this outer was "
+                f"merging {self._record.run}. Restart the outer if the change is intended"
             )
         if record != self._record:
             settings = times_of("outer", self._settings) | times_of("sync", record.sync)
             check_times(settings | times_told(welcome.limits), self._logger)
-            if doubt := cue_doubt(record.sync):
-                self._logger.warning("timeouts.doubtful", text=doubt)
-            self._open_desks(record)
+            if warning := cue_doubt(record.sync):
+                self._logger.warning("timeouts.doubtful", text=warning)
+            self._open_drivers(record)
         self._lease_at = self._clock.now()
-        for desk in self._desks:
-            desk.handle(events.Rejoined())
+        for driver in self._desks:
+            driver.handle(events.Rejoined())
 
-    def _open_desks(self, record: RunRecord) -> None:
-        """Begins to merge a run, or goes on with one that was given other settings while its broker stood still."""
+    def _open_drivers(self, record: RunRecord) -> None:
+        """Create the fragment drivers for a new run, or for one whose settings changed while the broker was down."""
         manifest = Manifest.from_text(record.manifest)
         if manifest.digest != record.manifest_digest or manifest.num_parameter_fragments != record.sync.num_fragments:
             raise RefusedError(
-                "the run's record contradicts its own manifest: the store was not written by this system"
+                "the run record does not match its manifest. Check that the store was written only by isles"
             )
-        for desk in self._desks:
-            desk.close()
+        for driver in self._desks:
+            driver.close()
         self._record = record
-        self._stock = Stock(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
+        self._stock = SharedResources(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
         self._desks = [
-            Desk(
+            FragmentDriver(
                 fragment,
                 record,
                 manifest,
@@ -225,19 +228,19 @@ class Outer:
             for fragment in range(len(manifest.fragments))
         ]
 
-    def open_states(self) -> States:
-        """Where the states of all fragments are kept; a simulation has something simpler."""
-        from isles.outer.state.cache import StateCache  # loads numpy, which nobody needs before there is a run
+    def open_states(self) -> StateStore:
+        """Create the state cache for all fragments. The simulator overrides this."""
+        from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
 
         return StateCache(self._settings.state_cache_bytes, self._settings.scratch_dir)
 
-    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> Arithmetic:
-        """What a fragment is computed with; a simulation has something simpler."""
-        from isles.outer.merge.numpy_backend import TensorArithmetic
+    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
+        """Create a fragment's numeric backend. The simulator overrides this."""
+        from isles.outer.merge.numpy_backend import NumpyBackend
 
-        return TensorArithmetic(manifest.slices(fragment), record.sync, record.past_sync)
+        return NumpyBackend(manifest.slices(fragment), record.sync, record.past_sync)
 
-    def _say_hello(self) -> None:
+    def _send_hello(self) -> None:
         self._hello_at = self._clock.now()
         self._connection.start()
 
@@ -252,16 +255,16 @@ class Outer:
             self._is_lost = True
             self._logger.warning("broker.lost", address=settings.broker, silent_seconds=round(silent, 1))
         elif self._is_lost and silent <= settings.lost_seconds:
-            self._say_joined(*self._joined)
+            self._log_joined(*self._joined)
         if not self._is_lost and now - self._dropped_at >= DROPPED_SECONDS:
             self._dropped_at = now
             if dropped := self._connection.take_dropped():
                 self._logger.info("messages.dropped", **dropped)
         if not self._desks and client.session and now - self._hello_at >= self._hello_seconds:
             self._hello_seconds = min(2 * self._hello_seconds, settings.record_seconds)
-            self._say_hello()
+            self._send_hello()
 
-    def _say_joined(self, run: str, broker_incarnation: str) -> None:
+    def _log_joined(self, run: str, broker_incarnation: str) -> None:
         if self._is_lost or self._joined != (run, broker_incarnation):
             self._is_lost, self._joined = False, (run, broker_incarnation)
             self._logger.info("broker.joined", address=self._settings.broker, run=run or "not started yet")
@@ -271,25 +274,25 @@ class Outer:
     def _keep_leases(self) -> None:
         if not self._desks or self._clock.now() < self._lease_at or self._connection.client.is_asking(Lease):
             return
-        self._lease_at = self._clock.now() + LEASE_SHARE * self._lease_seconds
+        self._lease_at = self._clock.now() + LEASE_RENEWAL_FRACTION * self._lease_seconds
         fragments, num_required = tuple(range(len(self._desks))), self._settings.require_learners
-        self.ask(Lease(fragments=fragments, num_required=num_required), self._take_lease)
+        self.ask(Lease(fragments=fragments, num_required=num_required), self._handle_lease)
 
-    def _take_lease(self, reply: Message) -> None:
+    def _handle_lease(self, reply: Message) -> None:
         if not isinstance(reply, Leased):
             error = as_error(reply)
             self._logger.warning("message.refused", code=error.code, text=error.text, ask="lease")
             return
         self._lease_seconds = reply.lease_seconds
         lost, won = [], []
-        for fragment, desk in enumerate(self._desks):
+        for fragment, driver in enumerate(self._desks):
             epoch = reply.epochs.get(fragment)
             if epoch is None:
                 lost.append(fragment)
-                desk.handle(events.LeaseLost())
-            elif not desk.is_retired:
-                won += [fragment] if desk.rounds.is_standing_by else []
-                desk.handle(events.LeaseGranted(epoch))
+                driver.handle(events.LeaseLost())
+            elif not driver.is_retired:
+                won += [fragment] if driver.rounds.is_standing_by else []
+                driver.handle(events.LeaseGranted(epoch))
         if won:
             epoch = max(reply.epochs[fragment] for fragment in won)
             self._logger.info("outer.leased", outer=self._connection.client.hello.id, fragments=won, epoch=epoch)
@@ -297,7 +300,7 @@ class Outer:
             self._logger.info("outer.standing_by", fragments=lost)
         self._is_standing_by = bool(lost)
 
-    # ------------------------------------------------------------------------------------------ what the desks are lent
+    # -------------------------------------------------------------------------------------- OuterContext implementation
 
     def now(self) -> float:
         return self._clock.now()
@@ -306,7 +309,7 @@ class Outer:
         return secrets.token_hex(TOKEN_BYTES)
 
     def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | None = None) -> None:
-        self._asked[id(message)] = (message, then)  # the message is kept, so that its id stays its own
+        self._asked[id(message)] = (message, then)  # keep the message alive so that its id() is not reused
         self._connection.ask(message, payload)
 
     def fetch(self, blob: BlobRef, then: Callable[[Payload | Unavailable], None], *, bytes_max: int) -> None:
@@ -319,8 +322,8 @@ class Outer:
     def work(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         self._submit(self._worker, call, then)
 
-    def work_aside(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
-        self._submit(self._aside, call, then)
+    def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        self._submit(self._background, call, then)
 
     def _submit(self, executor: Executor, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         future = executor.submit(call)
@@ -346,9 +349,9 @@ class Outer:
 
 
 def serve(settings: OuterSettings, *, logger: Logger, should_stop: threading.Event) -> int:
-    """Runs an outer until `should_stop`; the exit code.
+    """Run an outer until `should_stop` is set and return the exit code.
 
-    Raises UnreachableError if no broker answers at the beginning, RefusedError or FencedError if it refuses this one.
+    Raises UnreachableError if no broker answers at startup, and RefusedError or FencedError if it refuses this outer.
     """
     from isles.proto.transport.dial import dial
 
@@ -362,7 +365,7 @@ def serve(settings: OuterSettings, *, logger: Logger, should_stop: threading.Eve
 
 
 def make_hello(settings: OuterSettings) -> Hello:
-    """Who this outer is; without a name in the settings, a new one that tells the machine."""
+    """Build the handshake message, generating an ID from the host name if none is configured."""
     incarnation = secrets.token_hex(TOKEN_BYTES)
     name = settings.named(socket.gethostname(), incarnation).id
     return Hello(role="outer", id=name, incarnation=incarnation, region=settings.region, run=settings.run)

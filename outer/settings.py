@@ -1,6 +1,6 @@
-"""What an outer can be told: the section `outer` of every source of settings.
+"""The `outer` settings section.
 
-How it merges is not here: that is agreed for the whole run and stands in the run record.
+Merge and optimizer settings apply to the whole run and are stored in the run record instead.
 """
 
 from __future__ import annotations
@@ -18,106 +18,106 @@ from isles.proto.run_record import NotNegative, Positive, Share
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 CLIPS_MAX: Final = 1000
-"""More in a row is no limit."""
+"""Upper bound on the consecutive clips setting. Larger values are effectively unlimited."""
 FACTOR_MIN: Final = 2.0
-"""Of norms: of two votes, one is at most twice their median, so that nobody is judged by himself alone."""
+"""Minimum norm factor. Neither of two samples exceeds twice their median, so a lone learner is never an outlier."""
 
 CHECKPOINT_VERSIONS_MAX: Final = 2048
-"""Half of the 4096 updates that lead from a checkpoint to the head at most: a broker takes no commit beyond them."""
+"""Half of the 4096 updates that the broker allows between a checkpoint and the head before it refuses commits."""
 
 
 class OuterSettings(BaseModel):
-    """One outer: where its broker is, and how patient it is."""
+    """Connection, timeout, cache and screening settings of one outer process."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     broker: BrokerAddress = Field(
         default=DEFAULT_BROKER,
-        description="address of the broker: tcp://HOST:PORT, which stands for three ports",
+        description="Broker address, tcp://HOST:PORT. The broker uses three ports.",
     )
     key: Path | None = Field(
-        default=None, description="key file of this process, made by `isles keys`; a broker without keys wants none"
+        default=None,
+        description="Key file for this process, created by `isles keys`. Omit it if the broker has no keys.",
     )
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
         default="",
-        description="name of this outer; empty = the host's name with a random ending, so that two never meet. One "
-        "that has a name replaces an earlier one of the same name at once",
+        description="ID of this outer. It immediately replaces an earlier outer with the same ID. If empty, the host "
+        "name with a random suffix is used.",
     )
     run: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
-        default="", description="name of the run to merge; empty = whichever the broker serves"
+        default="", description="Name of the run to merge. If empty, any run is accepted."
     )
-    region: Name = Field(default="local", description="name of the place, for status")
+    region: Name = Field(default="local", description="Region name shown in status output.")
     require_learners: Annotated[int, Field(ge=0, le=LEARNERS_MAX)] = Field(
         default=0,
-        description="with fewer live learners than this nothing is merged, for runs that must not shrink; 0 = "
-        "rounds go on with whoever is there",
+        description="Pause merging while fewer than this many learners are live. 0 disables the check.",
     )
     list_seconds: Positive = Field(
-        default=2.0, description="longest time between two looks at a fragment's contributions, in seconds"
+        default=2.0, description="Maximum interval between polls for a fragment's contributions, in seconds."
     )
     record_seconds: Positive = Field(
         default=30.0,
-        description="longest time between two questions whether the run has been started, in seconds; the broker "
-        "announces it as well, so they matter only when that is lost",
+        description="Maximum interval between polls for the start of the run, in seconds. Matters only if the "
+        "broker's notification is lost.",
     )
     join_timeout_seconds: Positive = Field(
-        default=120.0, description="seconds to wait for the broker at the beginning before giving up"
+        default=120.0, description="Time to wait for the broker at startup, in seconds."
     )
     lost_seconds: Positive = Field(
-        default=10.0, description="a broker that is silent for this long, in seconds, is reported as lost"
+        default=10.0, description="Time without a message after which the broker is reported as lost, in seconds."
     )
     stop_seconds: Positive = Field(
-        default=10.0, description="seconds that merges and checkpoints under way may take once it was told to stop"
+        default=10.0, description="Time allowed for merges and checkpoints to finish at shutdown, in seconds."
     )
     checkpoint_versions: Annotated[int, Field(ge=1, le=CHECKPOINT_VERSIONS_MAX)] = Field(
         default=16,
-        description="versions of a fragment after which its whole state is stored again; until then a new outer "
-        "computes them anew, and the store keeps the payloads that they were made from",
+        description="Number of versions between checkpoints of a fragment. The store keeps the payloads since the "
+        "last checkpoint, and a new outer recomputes those versions.",
     )
     checkpoint_bytes: Annotated[int, Field(ge=0)] = Field(
         default=1 << 30,
-        description="bytes of payloads of a fragment after which its whole state is stored again, where that is sooner "
-        "than checkpoint_versions; never before they are as many as the state itself has",
+        description="Payload bytes per fragment that trigger a checkpoint before checkpoint_versions is reached. The "
+        "effective value is at least the size of the fragment's state.",
     )
     state_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=4 << 30,
-        description="memory for the states of all fragments, 12 bytes a parameter; those beyond it are kept on disk",
+        description="Memory for fragment states, in bytes (12 per parameter). The excess spills to disk.",
     )
     payload_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=512 << 20,
-        description="memory for contributions that wait for their merge; those beyond it are fetched a second time",
+        description="Memory for payloads awaiting a merge, in bytes. Payloads that do not fit are fetched again.",
     )
     clip_factor: NotNegative = Field(
         default=USUAL.clip_factor,
-        description="times the usual norm of a fragment's deltas above which a delta is scaled down to it; 0 = never",
+        description="Clip a delta to this multiple of the fragment's baseline norm. 0 disables clipping.",
     )
     reject_factor: NotNegative = Field(
         default=USUAL.reject_factor,
-        description="times the usual norm of a fragment's deltas above which a contribution is rejected; 0 = never",
+        description="Reject a delta above this multiple of the fragment's baseline norm. 0 disables the check.",
     )
     clips_max: Annotated[int, Field(ge=0, le=CLIPS_MAX)] = Field(
         default=USUAL.clips_max,
-        description="contributions of one learner to a fragment that are scaled down in a row; the next one is "
-        "rejected; 0 = any number",
+        description="Number of consecutive clips allowed per learner and fragment before the next oversized delta is "
+        "rejected. 0 disables the limit.",
     )
     weight_factor: NotNegative = Field(
         default=USUAL.weight_factor,
-        description="times the usual weight, and the usual rate, that any learner counts for at most; 0 = no limit",
+        description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap.",
     )
     claim_factor: NotNegative = Field(
         default=USUAL.claim_factor,
-        description="times the usual rate at which all the tokens that a learner claims must have been possible, else "
-        "its contribution is rejected; 0 = no limit",
+        description="Reject a contribution if the learner's reported token total implies more than this multiple of "
+        "the median throughput. 0 disables the check.",
     )
     opposition_max: Share = Field(
         default=USUAL.opposition_max,
-        description="how far a delta may be opposed to the sum of the others of its round, as a cosine, before its "
-        "contribution is rejected; 1 = no limit",
+        description="Reject a delta if its cosine to the sum of the others in its round is below minus this value. 1 "
+        "disables the check.",
     )
     scratch_dir: Annotated[str, Field(max_length=4096)] = Field(
         default="",
-        description="folder for the states that are not kept in memory; empty = the system's one for temporary files, "
-        "which should not be in memory itself",
+        description="Directory for states that spill to disk; it should not be memory-backed. If empty, the system's "
+        "temporary directory is used.",
     )
 
     @field_validator("id", "run")
@@ -125,8 +125,8 @@ class OuterSettings(BaseModel):
     def _check_name(cls, name: str) -> str:
         if name and not is_name(name):
             raise ValueError(
-                f"{name!r} is no name: up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and "
-                "underscores, beginning and ending without a mark"
+                f"{name!r} is not a valid name. Use up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, "
+                "dashes and underscores, starting and ending with a letter or digit"
             )
         return name
 
@@ -136,14 +136,15 @@ class OuterSettings(BaseModel):
             raise ValueError(wrong[0])
         if 0 < self.clip_factor < FACTOR_MIN or 0 < self.reject_factor < max(FACTOR_MIN, self.clip_factor):
             raise ValueError(
-                f"outer.clip_factor = {self.clip_factor:g} and outer.reject_factor = {self.reject_factor:g}: each is "
-                f"0 or at least {FACTOR_MIN:g}, and what is clipped is not rejected before, so the second is the larger"
+                f"invalid outer.clip_factor = {self.clip_factor:g} and outer.reject_factor = "
+                f"{self.reject_factor:g}. Each must be 0 or at least {FACTOR_MIN:g}, and a non-zero reject_factor "
+                "must be at least clip_factor"
             )
         return self
 
     @property
     def limits(self) -> Limits:
-        """How far a contribution may go beyond what is usual."""
+        """The outlier detection thresholds."""
         return Limits(
             clip_factor=self.clip_factor,
             reject_factor=self.reject_factor,
@@ -154,12 +155,12 @@ class OuterSettings(BaseModel):
         )
 
     def named(self, host: str, token: str) -> Self:
-        """These settings with a name: without one, a new one that tells the machine and ends with a random token."""
+        """Return these settings with an ID, generated from `host` and the random `token` if none is set."""
         return self if self.id else self.model_copy(update={"id": default_name(host, token)})
 
 
 def default_name(host: str, incarnation: str) -> str:
-    """`outer-HOST-abcdef`, whatever marks the host's name has."""
+    """Return `outer-HOST-abcdef`, omitting the host if it would make the name invalid."""
     ending = incarnation[:6]
     short = host.split(".", maxsplit=1)[0].lower()[: NAME_LENGTH_MAX - len("outer--") - len(ending)]
     name = f"outer-{short}-{ending}"

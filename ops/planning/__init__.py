@@ -1,0 +1,1 @@
+"""Capacity and goodput estimates for planned runs."""

@@ -1,0 +1,1 @@
+"""Merge rules, the numeric backend and the pipeline that executes a merge."""

@@ -1,14 +1,14 @@
-"""The heavy work of a fragment, done on the outer's worker threads: read a state, take the step, keep the result.
+"""Compute tasks that run on the outer's worker threads.
 
-Touches nothing shared but the cache of states, which locks itself.
+The only shared object they access is the state cache, which is thread-safe.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from isles.outer.context import Slot, States
-from isles.outer.merge.interface import Arithmetic, Merge, Part
+from isles.outer.context import Slot, StateStore
+from isles.outer.merge.interface import Merge, MergeBackend, Part
 from isles.outer.screening.payload_cache import Payload
 from isles.outer.state.recovery import StatePoint
 from isles.proto.digests import digest_of
@@ -17,62 +17,59 @@ from isles.proto.messages import BlobRef
 
 
 @dataclass(frozen=True)
-class Held:
-    """A state in the cache, and what it is of."""
+class CachedState:
+    """A cached state with its version and digests."""
 
     point: StatePoint
     slot: Slot
 
 
 @dataclass(frozen=True)
-class Product:
-    """A version that was made and is not committed yet."""
-
-    held: Held
-    """Owned by whoever is given it."""
+class UncommittedVersion:
+    held: CachedState
+    """The receiver owns the slot and must drop it."""
     update: bytes
     blob: BlobRef
-    """Of the update."""
+    """Reference to `update`."""
 
 
 @dataclass(frozen=True)
 class Encoded:
-    """Some bytes, and their name."""
+    """A payload and its blob reference."""
 
     payload: bytes
     blob: BlobRef
 
 
-def produce(merge: Merge, start: Held, states: States) -> Product | str:
-    """Makes the version after `start` and keeps its state, or says why there is none.
+def produce(merge: Merge, start: CachedState, states: StateStore) -> UncommittedVersion | str:
+    """Compute the version after `start` and cache its state, or return the failure reason.
 
-    Raises StoreError if the scratch file did not keep a state, UsageError if it cannot take one more.
+    Raises StoreError if the scratch file is unreadable or corrupt, and UsageError if it cannot be written.
     """
     made = merge.finish(states.read(start.slot))
     if isinstance(made, str):
         return made
     point = StatePoint(start.point.version + 1, made.parameters_digest, made.optimizer_digest)
-    encoded = named(made.update)
-    return Product(Held(point, states.put(made.state)), made.update, encoded.blob)
+    encoded = with_blob_ref(made.update)
+    return UncommittedVersion(CachedState(point, states.put(made.state)), made.update, encoded.blob)
 
 
-def read_part(payload: Payload, arithmetic: Arithmetic) -> Part | str:
-    """A part of a checkpoint, or why it is none."""
+def read_part(payload: Payload, backend: MergeBackend) -> Part | str:
+    """Decode one part of a checkpoint, or return the failure reason."""
     try:
-        return arithmetic.decode_part(payload)
+        return backend.decode_part(payload)
     except PayloadError as error:
         return str(error)
 
 
-def encode_part(states: States, slot: Slot, name: str, arithmetic: Arithmetic) -> Encoded | None:
-    """A part of a checkpoint as bytes; None for zeros, which are left out.
+def encode_part(states: StateStore, slot: Slot, name: str, backend: MergeBackend) -> Encoded | None:
+    """Encode one part of a checkpoint. Return None for zeros, which are not stored.
 
-    Raises StoreError if the scratch file did not keep it.
+    Raises StoreError if the scratch file is unreadable or corrupt.
     """
     part = states.read_part(slot, name)
-    return None if part is None else named(arithmetic.encode_part(part))
+    return None if part is None else with_blob_ref(backend.encode_part(part))
 
 
-def named(payload: bytes) -> Encoded:
-    """Some bytes with their name."""
+def with_blob_ref(payload: bytes) -> Encoded:
     return Encoded(payload, BlobRef(digest=digest_of(payload), size_bytes=len(payload)))

@@ -1,7 +1,7 @@
-"""The arithmetic of one fragment, as whoever orders it sees it. Pure.
+"""Interface to the numeric backend of one fragment. No I/O.
 
-Desks, merges and recoveries look into no state and no delta. `isles.outer.merge.numpy_backend` computes with tensors; a simulated
-run computes with whole numbers, so that no unit of them is lost unnoticed.
+Drivers, merges and recoveries treat states and deltas as opaque. `isles.outer.merge.numpy_backend` uses tensors. The
+simulator uses integers, so that it can account for every unit of work.
 """
 
 from __future__ import annotations
@@ -15,103 +15,103 @@ from isles.proto.messages import Contribution, Recipe
 from isles.proto.run_record import SyncSettings
 
 State = Any
-"""What an outer step starts from: it has the attributes in `PARTS`, None standing for zeros."""
+"""The input of an outer step. It has the attributes listed in `PARTS`, where None represents zeros."""
 Part = Any
-"""One of them."""
+"""One attribute of a `State`."""
 
 PARTS: Final = ("parameters", "momentum", "remainder")
 
 
 class Screening(NamedTuple):
-    """What came of decoding a payload: a reason and its kind if it cannot be merged, else what it is judged by."""
+    """The result of screening a payload: a rejection reason and kind, or statistics for outlier detection."""
 
     reason: str = ""
     kind: str = ""
     norm: float | None = None
-    """L2 norm of the delta that it decodes to, counters left out."""
+    """L2 norm of the decoded delta, excluding counters."""
     sketch: bytes = b""
-    """Of its direction; buffers have none."""
+    """Sketch of the delta's direction. Empty for buffers."""
 
 
 @dataclass(frozen=True)
 class Unreadable:
-    """Something that is no delta of its fragment."""
+    """A payload that does not decode to a delta of its fragment."""
 
     index: int
-    """Among those that were to be added at once."""
+    """Position among the payloads passed to the same `add` call."""
     reason: str
 
 
-class Made(Protocol):
-    """A version after its outer step."""
+class StepResult(Protocol):
+    """The result of an outer step."""
 
     @property
     def state(self) -> State: ...
     @property
     def update(self) -> bytes:
-        """What learners are sent."""
+        """The encoded update sent to learners."""
 
     @property
     def parameters_digest(self) -> str: ...
     @property
     def optimizer_digest(self) -> str:
-        """Of momentum and remainder."""
+        """Digest of the momentum and the downlink residual."""
 
 
-class PayloadTaker(Protocol):
-    """Whatever payloads can be handed to, in their order."""
+class PayloadSink(Protocol):
+    """Consumes payloads in order."""
 
     def add(self, *payloads: Payload) -> Unreadable | None:
-        """Takes the next ones at once, or says which is no delta, and why."""
+        """Consume the next payloads, or report the first one that cannot be decoded."""
 
 
-class Merge(PayloadTaker, Protocol):
-    """The merge of one recipe's ingredients."""
+class Merge(PayloadSink, Protocol):
+    """Merges the inputs of one merge record."""
 
-    def finish(self, start: State) -> Made | str:
-        """Takes the outer step from a state, or says why that gives no version. For once all payloads were added."""
+    def finish(self, start: State) -> StepResult | str:
+        """Apply the outer step to `start`, or return the failure reason. Call after adding all payloads."""
 
 
-class Peaks(PayloadTaker, Protocol):
-    """Only looks how large deltas are."""
+class Peaks(PayloadSink, Protocol):
+    """Measures the peak magnitude of deltas without merging them."""
 
     @property
     def found(self) -> Sequence[float]:
-        """The largest magnitude of each."""
+        """The largest absolute value in each delta."""
 
 
-class Arithmetic(Protocol):
-    """Everything may be called on any thread; whatever is begun here belongs to one at a time."""
+class MergeBackend(Protocol):
+    """Numeric operations on one fragment. Thread-safe, but use each returned sink on one thread at a time."""
 
     @property
     def payload_bytes_max(self) -> int:
-        """Of a contribution, whatever its codec."""
+        """Maximum size of a contribution's payload in any codec."""
 
     @property
     def part_bytes_max(self) -> int:
-        """Of a part of a checkpoint."""
+        """Maximum size of one encoded checkpoint part."""
 
     @property
     def state_bytes(self) -> int:
-        """Of a whole state."""
+        """Size of a full state."""
 
     def screen(self, contribution: Contribution, payload: Payload) -> Screening:
-        """Why a payload cannot be merged, after decoding all of it, or what its delta is judged by."""
+        """Decode the whole payload and return a rejection reason or statistics for outlier detection."""
 
     def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
-        """Begins a version by the settings it is made under. Raises ValueError for a recipe of another model."""
+        """Start a merge under that version's settings. Raises ValueError if the record does not fit the model."""
 
     def start_peaks(self) -> Peaks:
-        """Begins to look for the largest delta."""
+        """Start a scan for the largest delta."""
 
     def decode_part(self, payload: Payload) -> Part:
-        """A part of a checkpoint. Raises PayloadError if it is none."""
+        """Decode one checkpoint part. Raises PayloadError if it is invalid."""
 
     def encode_part(self, part: Part) -> bytes:
-        """What `decode_part` reads."""
+        """Encode one checkpoint part for `decode_part`."""
 
     def join(self, parts: Mapping[str, Part]) -> State:
-        """The state with these parts."""
+        """Assemble a state from its parts."""
 
     def digests(self, state: State) -> tuple[str, str]:
-        """The digest of the parameters, and that of momentum and remainder."""
+        """Return the parameter digest and the optimizer digest (momentum and downlink residual)."""

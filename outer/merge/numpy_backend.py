@@ -1,4 +1,4 @@
-"""`isles.outer.merge.interface` with tensors: flat [n] float32 vectors of numpy, one fragment each."""
+"""NumPy implementation of `isles.outer.merge.interface`. Each fragment is a flat [n] float32 vector."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 
 from isles.outer.merge.interface import Screening, Unreadable
-from isles.outer.merge.rules import Peaks, Taker, Vector, l2_norm, start_merge
+from isles.outer.merge.rules import DeltaSink, Peaks, Vector, l2_norm, start_merge
 from isles.outer.optim.nesterov import FragmentState, NewVersion, finish_version, optimizer_digest, parameters_digest
-from isles.outer.screening.metadata import NOT_FINITE, codec_fault
+from isles.outer.screening.metadata import NOT_FINITE, codec_error
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.outer.screening.sketch import sketch
@@ -22,17 +22,17 @@ from isles.proto.messages import Contribution, Recipe
 from isles.proto.run_record import SyncSettings
 
 STATE_CODEC: Final = "fp32"
-"""Of parameters, momentum and remainder: the outer's state is exact."""
+"""Codec for checkpoints of the outer's state, which must be lossless."""
 
 STATE_BYTES_PER_VALUE: Final = 12
-"""Parameters, momentum and remainder, in single precision."""
+"""One float32 each for parameters, momentum and downlink residual."""
 
 
-class TensorArithmetic:
-    """That of one fragment of a run; it has no state of its own."""
+class NumpyBackend:
+    """Stateless `MergeBackend` for one fragment."""
 
     def __init__(self, slices: Sequence[TensorSlice], sync: SyncSettings, past: Sequence[SyncSettings] = ()) -> None:
-        """`slices` are those of the fragment, `sync` and `past` the settings of its run, now and before."""
+        """Bind the fragment's tensor `slices` and the run's current (`sync`) and earlier (`past`) settings."""
         self._slices, self._sync, self._past = slices, sync, past
         self._num_values = slices[-1].stop
         self.payload_bytes_max = bound_bytes(ANY_CODEC, self._num_values)
@@ -62,17 +62,17 @@ class TensorArithmetic:
 
 
 class Adder:
-    """Hands deltas to whatever takes them, in their order.
+    """Decodes payloads and passes the deltas to a sink in order.
 
-    All are decoded to the same memory: a fragment of fresh memory would cost more time than decoding.
+    Buffers are reused because allocating a fragment of fresh memory takes longer than decoding.
     """
 
-    def __init__(self, taker: Taker, num_values: int) -> None:
-        self._taker, self._num_values = taker, num_values
+    def __init__(self, sink: DeltaSink, num_values: int) -> None:
+        self._sink, self._num_values = sink, num_values
         self._memory: list[Vector] = []
 
     def add(self, *payloads: Payload) -> Unreadable | None:
-        """Adds the next deltas at once, or says which is none, and why; it takes memory for as many."""
+        """Decode and add the next payloads, using one buffer each, or report the first invalid one."""
         while len(self._memory) < len(payloads):
             self._memory.append(np.empty(self._num_values, np.float32))
         deltas = self._memory[: len(payloads)]
@@ -81,26 +81,26 @@ class Adder:
                 decode(payload, num_values=self._num_values, out=delta)
             except PayloadError as error:
                 return Unreadable(index, str(error))
-        self._taker.add(*deltas)
+        self._sink.add(*deltas)
         return None
 
     def take_memory(self) -> list[Vector]:
-        """What deltas were decoded to: [n] float32 each, of no meaning, and the caller's now."""
+        """Transfer the [n] float32 decode buffers to the caller. Their contents are undefined."""
         memory, self._memory = self._memory, []
         return memory
 
 
 class TensorMerge(Adder):
-    """`isles.outer.merge.interface.Merge`."""
+    """NumPy implementation of `isles.outer.merge.interface.Merge`."""
 
     def __init__(self, recipe: Recipe, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
-        """Raises ValueError for a recipe of another model."""
+        """Start the merge. Raises ValueError if the merge record does not fit the model."""
         self._recipe, self._sync, self._slices = recipe, sync, slices
         self._merge = start_merge(recipe, slices, sync)
         super().__init__(self._merge, slices[-1].stop)
 
     def finish(self, start: FragmentState) -> NewVersion | str:
-        """Takes the outer step from a state, or says why that gives no version. The version takes over the memory."""
+        """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
         gradient = self._merge.result()
         try:
             return finish_version(start, gradient, self._recipe, self._sync, self._slices, self.take_memory())
@@ -109,7 +109,7 @@ class TensorMerge(Adder):
 
 
 class TensorPeaks(Adder):
-    """`isles.outer.merge.interface.Peaks`."""
+    """NumPy implementation of `isles.outer.merge.interface.Peaks`."""
 
     def __init__(self, num_values: int) -> None:
         self._peaks = Peaks()
@@ -117,7 +117,7 @@ class TensorPeaks(Adder):
 
     @property
     def found(self) -> Sequence[float]:
-        """The largest magnitude of each."""
+        """The largest absolute value in each delta."""
         return self._peaks.found
 
 
@@ -129,14 +129,13 @@ def screen_payload(
     sync: SyncSettings,
     past: Sequence[SyncSettings] = (),
 ) -> Screening:
-    """Why a payload cannot be merged, after decoding all of it, or how long its delta is.
+    """Decode the whole payload and return a rejection reason, or the delta's norm and sketch.
 
-    `slices` are those of its fragment: they say how many values there are, and where each tensor lies. It may be in the
-    codec of any of the `past` settings of the run.
+    `slices` give the fragment's size and tensor layout. Codecs from the run's `past` settings are also accepted.
     """
     num_values = slices[-1].stop
     try:
-        if fault := codec_fault("its payload", inspect(payload).codec, slices, sync, past):
+        if fault := codec_error("its payload", inspect(payload).codec, slices, sync, past):
             return Screening(reason_of(contribution.id, fault), "payload")
         vector = decode(payload, num_values=num_values, allow_nonfinite=True)
     except PayloadError as error:
@@ -148,7 +147,7 @@ def screen_payload(
 
 
 def _first_not_finite(vector: Vector, slices: Sequence[TensorSlice]) -> str:
-    """The name of the first tensor with NaN or infinity; "" if all values are finite."""
+    """Return the name of the first tensor containing NaN or infinity, or an empty string."""
     for part in slices:
         if not np.isfinite(vector[part.start : part.stop]).all():
             return part.name
@@ -156,5 +155,5 @@ def _first_not_finite(vector: Vector, slices: Sequence[TensorSlice]) -> str:
 
 
 def _norm(vector: Vector, slices: Sequence[TensorSlice]) -> float:
-    """Of everything but counters, which grow with every step and are not added up."""
+    """Return the L2 norm without counters, which grow with every step and are not summed in a merge."""
     return math.hypot(*(l2_norm(vector[one.start : one.stop]) for one in slices if one.role != "buffer_maximum"))

@@ -1,4 +1,4 @@
-"""One merge, from its plan to an update that is in the store: feeds the payloads, takes the step, uploads."""
+"""Execution of one merge plan: accumulate the payloads, apply the outer step and upload the update."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from isles.outer.concurrency import Leave
-from isles.outer.context import Services, Stock
-from isles.outer.merge.compute import Held, Product, produce
-from isles.outer.merge.interface import Arithmetic, Merge, PayloadTaker, Peaks
-from isles.outer.merge.prefetch import Feed, FeedFailure
+from isles.outer.concurrency import Release
+from isles.outer.context import OuterContext, SharedResources
+from isles.outer.merge.compute import CachedState, UncommittedVersion, produce
+from isles.outer.merge.interface import Merge, MergeBackend, PayloadSink, Peaks
+from isles.outer.merge.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.rounds.events import Plan
 from isles.outer.screening.metadata import NOT_FINITE
 from isles.outer.screening.outliers import reason_of
@@ -22,119 +22,120 @@ from isles.proto.run_record import SyncSettings
 
 @dataclass(frozen=True)
 class Failure:
-    """A merge that gave no version, and the contribution that spoiled it, if one did."""
+    """A failed merge, with a rejection for the contribution that caused it, if any."""
 
     reason: str
     rejections: tuple[Rejection, ...] = ()
 
 
-class Merging:
-    """A merge under way. It waits for its turn first, as memory for an accumulator is limited."""
+class MergePipeline:
+    """One merge in progress. It first waits for a permit, which bounds accumulator memory."""
 
     def __init__(
         self,
         plan: Plan,
-        start: Held,
+        start: CachedState,
         sync: SyncSettings,
-        services: Services,
-        stock: Stock,
-        arithmetic: Arithmetic,
-        then: Callable[[Product | Failure], None],
+        context: OuterContext,
+        resources: SharedResources,
+        backend: MergeBackend,
+        then: Callable[[UncommittedVersion | Failure], None],
     ) -> None:
-        """`start` is the state of the plan's head and stays its owner's. `then` is called once, on the calling thread,
-        unless `cancel` is called before; it then owns the product's slot.
+        """Prepare a merge from `start`, the state of the plan's head. The caller keeps its reference to `start`.
+
+        Unless the merge is cancelled, `then` is called once on the calling thread and owns the result's slot.
         """
         self.plan = plan
         self._start_state = start
         self._sync = sync
-        self._services = services
-        self._stock = stock
-        self._arithmetic = arithmetic
+        self._context = context
+        self._stock = resources
+        self._backend = backend
         self._then = then
-        self._feed: Feed | None = None
-        self._leave: Leave = lambda: None
-        """Ends the turn, if there is one."""
-        self._product: Product | None = None
+        self._prefetcher: PayloadPrefetcher | None = None
+        self._release: Release = lambda: None
+        """Releases the permit, if one is held."""
+        self._version: UncommittedVersion | None = None
         self._is_over = False
-        stock.states.share(start.slot)
+        resources.states.share(start.slot)
 
     def begin(self) -> None:
-        """Asks for its turn."""
+        """Queue the merge for a permit."""
         self._stock.merges.join(self._start)
 
     def cancel(self) -> None:
-        """Nothing is called back any more, and what was made is let go."""
+        """Suppress the callback and release any computed state."""
         if self._is_over:
             return
         self._end()
-        if self._product is not None:
-            self._stock.states.drop(self._product.held.slot)
+        if self._version is not None:
+            self._stock.states.drop(self._version.held.slot)
 
-    def _start(self, leave: Leave) -> None:
+    def _start(self, release: Release) -> None:
         if self._is_over:
-            leave()
+            release()
             return
-        self._leave = leave
-        merge = self._arithmetic.start_merge(self.plan.recipe, self._sync)
-        self._start_feed(merge, partial(self._take_fed, merge))
+        self._release = release
+        merge = self._backend.start_merge(self.plan.recipe, self._sync)
+        self._start_prefetch(merge, partial(self._handle_accumulated, merge))
 
-    def _start_feed(self, taker: PayloadTaker, then: Callable[[FeedFailure | None], None]) -> None:
+    def _start_prefetch(self, sink: PayloadSink, then: Callable[[PrefetchFailure | None], None]) -> None:
         contributions = self.plan.contributions
-        self._feed = Feed(
-            taker,
+        self._prefetcher = PayloadPrefetcher(
+            sink,
             [contribution.blob for contribution in contributions],
-            self._services,
-            bytes_max=self._arithmetic.payload_bytes_max,
+            self._context,
+            bytes_max=self._backend.payload_bytes_max,
             find=lambda index: self._stock.payloads.get(contributions[index].id),
             then=then,
         )
-        self._feed.start()
+        self._prefetcher.start()
 
-    def _take_fed(self, merge: Merge, failure: FeedFailure | None) -> None:
+    def _handle_accumulated(self, merge: Merge, failure: PrefetchFailure | None) -> None:
         if failure is not None:
             self._fail_without(failure)
             return
         self._stock.states.share(self._start_state.slot)  # until the worker thread has read it
-        self._services.work(partial(produce, merge, self._start_state, self._stock.states), self._take_product)
+        self._context.work(partial(produce, merge, self._start_state, self._stock.states), self._handle_version)
 
-    def _fail_without(self, failure: FeedFailure) -> None:
+    def _fail_without(self, failure: PrefetchFailure) -> None:
         kind = "payload" if failure.is_unreadable else "lost"
         rejection = self._reject(failure.index, kind, failure.reason)
         self._fail(Failure(rejection.reason, (rejection,) if failure.is_lost else ()))
 
-    def _take_product(self, product: Product | str) -> None:
+    def _handle_version(self, version: UncommittedVersion | str) -> None:
         self._stock.states.drop(self._start_state.slot)
         if self._is_over:
-            if isinstance(product, Product):
-                self._stock.states.drop(product.held.slot)
+            if isinstance(version, UncommittedVersion):
+                self._stock.states.drop(version.held.slot)
             return
-        if isinstance(product, str):
-            peaks = self._arithmetic.start_peaks()
-            self._start_feed(peaks, partial(self._take_peaks, product, peaks))
+        if isinstance(version, str):
+            peaks = self._backend.start_peaks()
+            self._start_prefetch(peaks, partial(self._handle_peaks, version, peaks))
             return
-        self._product, self._feed = product, None
-        self._leave()
-        self._services.ask(Upload(blob=product.blob), partial(self._take_stored, product), product.update)
+        self._version, self._prefetcher = version, None
+        self._release()
+        self._context.ask(Upload(blob=version.blob), partial(self._handle_stored, version), version.update)
 
-    def _take_peaks(self, what: str, peaks: Peaks, failure: FeedFailure | None) -> None:
-        """Every delta was read once more, to see which is the largest."""
+    def _handle_peaks(self, what: str, peaks: Peaks, failure: PrefetchFailure | None) -> None:
+        """Reject the largest delta, found by a second pass over the payloads."""
         if failure is not None:
             self._fail_without(failure)
         else:
             self._fail(Failure(what, (self._blame(peaks, what),)))
 
-    def _take_stored(self, product: Product, reply: Message) -> None:
+    def _handle_stored(self, version: UncommittedVersion, reply: Message) -> None:
         if self._is_over:
             return
         if isinstance(reply, Stored):
             self._end()
-            self._then(product)
+            self._then(version)
             return
         error = as_error(reply)
         if error.code == "too-large":
             raise RefusedError(
-                f"the broker does not take the new version of fragment {self.plan.fragment}: {error.text}; raise that "
-                "limit there, or split the model into more fragments"
+                f"the broker refused the new version of fragment {self.plan.fragment}: {error.text}. Raise that "
+                "limit on the broker, or split the model into more fragments"
             )
         self._fail(Failure(f"the broker did not store the new version: {error.text}"))
 
@@ -145,22 +146,21 @@ class Merging:
     def _end(self) -> None:
         self._is_over = True
         self._stock.states.drop(self._start_state.slot)
-        if self._feed is not None:
-            self._feed.cancel()
-            self._feed = None
-        self._leave()
+        if self._prefetcher is not None:
+            self._prefetcher.cancel()
+            self._prefetcher = None
+        self._release()
 
-    # ------------------------------------------------------------------------------------------------------ whose fault
+    # ------------------------------------------------------------------------------------------------------- rejections
 
     def _blame(self, peaks: Peaks, what: str) -> Rejection:
-        """Rejects the largest contribution: each payload is finite, but the step is not.
+        """Reject the largest contribution when every payload is finite but the step is not.
 
-        If the fault were the state's, each round would still settle one contribution, so no round repeats itself for
-        ever.
+        Even if the state is the cause, each round rejects one contribution, so no round repeats forever.
         """
         largest = max(peaks.found)
         text = (
-            f"{what}, and of what was merged this contribution is the largest, reaching {largest:.3g} (the step is "
+            f"{what}; this contribution is the largest in the merge, reaching {largest:.3g} (the step is "
             f"{NOT_FINITE} or out of range)"
         )
         return self._reject(peaks.found.index(largest), "step", text)

@@ -1,4 +1,4 @@
-"""The payloads of a recipe on their way into a merge: in order, fetched a little ahead, few in memory."""
+"""Streams payloads into a merge in order, with bounded prefetching to limit memory."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from isles.outer.context import Services, Unavailable
-from isles.outer.merge.interface import PayloadTaker, Unreadable
+from isles.outer.context import OuterContext, Unavailable
+from isles.outer.merge.interface import PayloadSink, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.messages import BlobRef
 
@@ -16,42 +16,41 @@ AHEAD_MAX: Final = 2
 """Payloads that are fetched while an earlier one is decoded and added."""
 
 AT_ONCE_MAX: Final = 2
-"""Deltas that are added at once, if their payloads are there: a fragment of memory for each, which the version is made
-in afterwards. It has room for two."""
+"""Maximum deltas added in one pass. Each needs a fragment-sized buffer, and the new version can reuse two."""
 
 
 @dataclass(frozen=True, slots=True)
-class FeedFailure:
+class PrefetchFailure:
     """A payload that could not be added, and why."""
 
     index: int
     reason: str
     is_lost: bool
-    """Whether it will never be had; otherwise a later attempt may succeed."""
+    """Whether the failure is permanent. Otherwise a retry may succeed."""
     is_unreadable: bool = False
-    """Whether it was had, and is no delta of this fragment."""
+    """Whether the payload was fetched but is not a valid delta of this fragment."""
 
 
-class Feed:
-    """Adds all payloads of a recipe to a merge, or to whatever else takes them."""
+class PayloadPrefetcher:
+    """Fetches the payloads of a merge record and adds them to a sink."""
 
     def __init__(
         self,
-        taker: PayloadTaker,
+        sink: PayloadSink,
         blobs: Sequence[BlobRef],
-        services: Services,
+        context: OuterContext,
         *,
         bytes_max: int,
         find: Callable[[int], Payload | None],
-        then: Callable[[FeedFailure | None], None],
+        then: Callable[[PrefetchFailure | None], None],
     ) -> None:
-        """`blobs` are in the order of the ingredients; `find` gives the payload of an index if it is at hand.
+        """Prepare to add `blobs`, given in merge order. `find(index)` returns a cached payload or None.
 
-        `then` is called once, on the calling thread, unless `cancel` is called before; with None if all were added.
+        Unless cancelled, `then` is called once on the calling thread, with None on success.
         """
-        self._taker = taker
+        self._sink = sink
         self._blobs = blobs
-        self._services = services
+        self._context = context
         self._bytes_max = bytes_max
         self._find = find
         self._then = then
@@ -59,25 +58,24 @@ class Feed:
         self._num_asked = self._num_added = self._num_adding = 0
         self._is_over = False
         self._is_advancing = False
-        self._has_news = False
+        self._needs_pass = False
 
     def start(self) -> None:
-        """Begins to fetch and to add."""
         self._advance()
 
     def cancel(self) -> None:
-        """Nothing is called back any more."""
+        """Suppress the callback and discard prefetched payloads."""
         self._is_over = True
         self._ready.clear()
 
     def _advance(self) -> None:
-        """Orders whatever can be ordered; answers that come at once are taken by the same loop."""
-        self._has_news = True
+        """Start all possible fetches and additions. The running loop also handles synchronous completions."""
+        self._needs_pass = True
         if self._is_advancing:
             return
         self._is_advancing = True
-        while self._has_news and not self._is_over:
-            self._has_news = False
+        while self._needs_pass and not self._is_over:
+            self._needs_pass = False
             self._fetch_ahead()
             self._add_next()
         self._is_advancing = False
@@ -90,13 +88,13 @@ class Feed:
             if payload is not None:
                 self._ready[index] = payload
             else:
-                self._services.fetch(self._blobs[index], partial(self._take, index), bytes_max=self._bytes_max)
+                self._context.fetch(self._blobs[index], partial(self._handle_payload, index), bytes_max=self._bytes_max)
 
-    def _take(self, index: int, payload: Payload | Unavailable) -> None:
+    def _handle_payload(self, index: int, payload: Payload | Unavailable) -> None:
         if self._is_over:
             return
         if isinstance(payload, Unavailable):
-            self._fail(FeedFailure(index, f"its payload cannot be had: {payload.text}", payload.is_lost))
+            self._fail(PrefetchFailure(index, f"its payload is unavailable: {payload.text}", payload.is_lost))
             return
         self._ready[index] = payload
         self._advance()
@@ -111,19 +109,19 @@ class Feed:
             while len(payloads) < AT_ONCE_MAX and (payload := self._ready.pop(index + len(payloads), None)) is not None:
                 payloads.append(payload)
             self._num_adding = len(payloads)
-            self._services.work(partial(self._taker.add, *payloads), self._take_added)
+            self._context.work(partial(self._sink.add, *payloads), self._handle_added)
 
-    def _take_added(self, fault: Unreadable | None) -> None:
+    def _handle_added(self, fault: Unreadable | None) -> None:
         num_added, self._num_adding = self._num_adding, 0
         if self._is_over:
             return
         if fault is not None:
             index = self._num_added + fault.index
-            self._fail(FeedFailure(index, fault.reason, is_lost=True, is_unreadable=True))
+            self._fail(PrefetchFailure(index, fault.reason, is_lost=True, is_unreadable=True))
             return
         self._num_added += num_added
         self._advance()
 
-    def _fail(self, failure: FeedFailure) -> None:
+    def _fail(self, failure: PrefetchFailure) -> None:
         self.cancel()
         self._then(failure)

@@ -1,16 +1,15 @@
-"""How the deltas of a round become one outer gradient D: in sorted id order, few deltas in memory at a time.
+"""Merge rules that reduce a round's deltas to one outer gradient D, streaming them in sorted ID order.
 
     mean   D = sum of s_m c_m d_m                                           s_m = w_m / sum of w, c_m the clip factor
     rda    D = (sum of s_m c_m |d_m|) u / |u|,   u = sum of s_m d_m / |d_m|   tensor by tensor
 
-`rda`, radial-directional averaging (Decoupled DiLoCo, arXiv 2604.21428), averages lengths and directions apart: the
-mean of deltas that disagree is short, which makes each outer step the smaller the more learners there are. d_m is what
-a payload decodes to: as long as the work that is handed in, while the rest waits in its learner's account. Embeddings
-always take the plain mean: a row is only as long as its token was frequent, so a length common to all rows would say
-nothing.
+`rda`, radial-directional averaging (Decoupled DiLoCo, arXiv 2604.21428), averages norms and directions separately. The
+mean of dissimilar deltas has a small norm, which would shrink the outer step as learners are added. d_m is the decoded
+payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings always
+use the mean: a row's norm depends on its token's frequency, so a norm shared by all rows is meaningless.
 
-Sums are float32, one vector however many deltas there are. Equal orders give equal bits, however many deltas are added
-at a time.
+Sums use one float32 vector for any number of deltas. The same order gives bit-identical results regardless of how the
+deltas are batched.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from typing import Final, Literal, NamedTuple, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from isles.outer.rounds.weights import shares
+from isles.outer.rounds.weights import normalise_weights
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Recipe
 from isles.proto.run_record import SyncSettings
@@ -31,50 +30,54 @@ Vector = npt.NDArray[np.float32]
 Rule = Literal["mean", "rda", "advance"]
 
 CHUNK_VALUES: Final = 1 << 16
-"""Values handled at a time: 256 KiB of singles and their scratch fit a second-level cache."""
+"""Values processed per chunk. 256 KiB of float32 and its scratch space fit in an L2 cache."""
 
-SINGLE_MIN: Final = 2.0**-100
-SINGLE_MAX: Final = 2.0**100
-"""Factors and sums of squares between these are as good in single precision: they lie far enough from the ends of its
-range, 2^-126 and 2^128, that what is lost there is no digit of theirs. Others, as of deltas that are almost zero, are
-computed in double precision."""
+FLOAT32_SAFE_MIN: Final = 2.0**-100
+FLOAT32_SAFE_MAX: Final = 2.0**100
+"""Range in which factors and sums of squares use float32.
+
+It is far enough from the float32 limits, 2^-126 and 2^128, that no significant digit is lost. Values outside it, for
+example from near-zero deltas, are computed in float64.
+"""
 
 SQUARES_AT_ONCE: Final = 256
-"""So few that their sum in single precision keeps six digits even if they are all equal and all round alike."""
+"""Squares per float32 partial sum. Keeps six digits even if all terms are equal and round the same way."""
 
 DIRECTION_NORM_MIN: Final = 1e-6
-"""A |u| below this (it is at most 1) is what rounding leaves of directions that cancel: D is zero then. Directions of a
-thousand learners that have nothing in common still give 0.03."""
+"""Threshold below which |u| (at most 1) is rounding noise from cancelling directions, and D is set to zero.
+
+A thousand uncorrelated directions still give 0.03.
+"""
 
 
-class Taker(Protocol):
-    """Whatever deltas can be handed to, in their order."""
+class DeltaSink(Protocol):
+    """Consumes deltas in order."""
 
     def add(self, *deltas: Vector) -> None:
-        """Takes the deltas ([n] float32 each) of the next ingredients.
+        """Consume the [n] float32 deltas of the next merge inputs.
 
-        Raises ValueError for a delta of another length or type, or more of them than the recipe has ingredients.
+        Raises ValueError for a wrong length or dtype, or for more deltas than the merge record has inputs.
         """
 
 
-class Accumulator(Taker, Protocol):
-    """Deltas that become one outer gradient.
+class Accumulator(DeltaSink, Protocol):
+    """Reduces deltas to one outer gradient in constant memory.
 
-    Memory does not grow with their number. The order of the deltas is the order of the sums, so equal orders give equal
-    bits; two that are added at once spare reading and writing the sum once.
+    Deltas are summed in the order given, so the same order gives bit-identical results. Adding two in one call saves
+    one read and write of the sum.
     """
 
     def result(self) -> Vector:
-        """The outer gradient [n] float32; not finite where the sums went beyond single precision.
+        """Return the [n] float32 outer gradient, which is non-finite where a sum overflowed.
 
         Raises ValueError if deltas are missing.
         """
 
 
 def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> Accumulator:
-    """Begins the merge of a recipe's ingredients by its rule; `slices` are those of the fragment."""
-    parts = shares([ingredient.weight for ingredient in recipe.ingredients])
-    clips = [ingredient.clip for ingredient in recipe.ingredients]
+    """Create the accumulator for a merge record and the fragment's tensor `slices`."""
+    parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
+    clips = [merge_input.clip for merge_input in recipe.ingredients]
     regions: list[_Region] = []
     for one in slices:
         rule = tensor_rule(one, sync)
@@ -86,14 +89,14 @@ def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSetting
 
 
 def tensor_rule(one: TensorSlice, sync: SyncSettings) -> Rule:
-    """How a tensor's deltas are merged; `advance` takes the one that goes farthest up, for counters."""
+    """Return a tensor's merge rule. Counters use `advance`, which selects the largest increase."""
     if one.role == "buffer_maximum":
         return "advance"
     return "rda" if one.role == "parameter" and sync.merge_rule == "rda" else "mean"
 
 
 class _Region(NamedTuple):
-    """Values that are merged together: one tensor by rda, or neighbours by another rule."""
+    """A range merged as a unit: one tensor under `rda`, or adjacent tensors that share another rule."""
 
     start: int
     stop: int
@@ -101,23 +104,22 @@ class _Region(NamedTuple):
 
 
 class _Merge:
-    """Every region by its rule, in one vector that at the end is D.
+    """Accumulates each region under its rule into one vector, which becomes D.
 
-    Roundings to single precision, per value and delta: of the factor, s_m c_m or s_m / |d_m|, of its product with the
-    delta, and of the sum; of rda once more at the end, when u is scaled to its length.
+    Each value is rounded to float32 three times per delta: the factor (s_m c_m or s_m / |d_m|), the product and the
+    sum. `rda` rounds once more when it rescales u.
     """
 
     def __init__(self, parts: Sequence[float], clips: Sequence[float], regions: Sequence[_Region]) -> None:
-        """`parts` and `clips` are those of each ingredient."""
+        """Store each input's normalised weight (`parts`) and clip factor (`clips`)."""
         self._parts, self._clips, self._regions = parts, clips, regions
         self._num_added = 0
         self._is_scaled = False
         self._vector: Vector = np.empty(regions[-1].stop, np.float32)
         self._radii = [0.0] * len(regions)
-        """sum of s_m c_m |d_m| of each region, so far."""
+        """Running sum of s_m c_m |d_m| per region."""
 
     def add(self, *deltas: Vector) -> None:
-        """As `Accumulator` says."""
         for delta in deltas:
             if delta.shape != self._vector.shape or delta.dtype != np.float32:
                 raise ValueError(
@@ -126,9 +128,9 @@ class _Merge:
                 )
         first = self._num_added
         if first + len(deltas) > len(self._parts):
-            raise ValueError(f"the recipe has {len(self._parts)} ingredients, and here is one more delta")
+            raise ValueError(f"too many deltas: the merge record has {len(self._parts)} inputs")
         self._num_added += len(deltas)
-        with np.errstate(over="ignore", invalid="ignore"):  # whoever takes the result looks for what is not finite
+        with np.errstate(over="ignore", invalid="ignore"):  # the caller checks the result for non-finite values
             for index, region in enumerate(self._regions):
                 running = self._vector[region.start : region.stop]
                 parts = [delta[region.start : region.stop] for delta in deltas]
@@ -140,18 +142,17 @@ class _Merge:
                 _add_scaled(running, parts, factors, is_first=first == 0)
 
     def _factor(self, index: int, number: int, part: Vector) -> float:
-        """What a region of the delta of that number counts in its sum; by rda, its length counts from now on."""
-        region, share, clip = self._regions[index], self._parts[number], self._clips[number]
+        """Return the coefficient of delta `number` in region `index`. For `rda`, also accumulate its norm."""
+        region, weight, clip = self._regions[index], self._parts[number], self._clips[number]
         if region.rule == "mean":
-            return share * clip
-        norm = _single_norm(part)
-        self._radii[index] += share * clip * norm
-        return share / norm if norm else 0.0
+            return weight * clip
+        norm = _float32_norm(part)
+        self._radii[index] += weight * clip * norm
+        return weight / norm if norm else 0.0
 
     def result(self) -> Vector:
-        """As `Accumulator` says."""
         if self._num_added != len(self._parts):
-            raise ValueError(f"the recipe has {len(self._parts)} ingredients, but {self._num_added} deltas came")
+            raise ValueError(f"the merge record has {len(self._parts)} inputs, but {self._num_added} deltas were added")
         if not self._is_scaled:
             self._is_scaled = True
             with np.errstate(over="ignore", invalid="ignore"):
@@ -162,38 +163,37 @@ class _Merge:
 
 
 def l2_norm(values: Vector) -> float:
-    """The Euclidean norm of [n] float32 in double precision; the same bits whatever the threads of a linear algebra."""
+    """Return the L2 norm of [n] float32, computed in float64 and independent of the BLAS thread count."""
     wide = np.empty(min(CHUNK_VALUES, values.size), np.float64)
     total = 0.0
     for span in spans(values.size):
         part = values[span]
         squares = wide[: part.size]
-        squares[:] = part  # converted first: a product that converts on the way is several times slower
+        squares[:] = part  # convert first: multiplying with an implicit cast is several times slower
         squares *= squares
         total += float(squares.sum())
     return math.sqrt(total)
 
 
 class Peaks:
-    """A `Taker` that only looks how large deltas are."""
+    """A `DeltaSink` that only records peak magnitudes."""
 
     def __init__(self) -> None:
         self.found: list[float] = []
-        """The largest magnitude of each."""
+        """The largest absolute value in each delta."""
 
     def add(self, *deltas: Vector) -> None:
-        """As `Taker` says."""
         self.found += [float(max(-delta.min(), delta.max())) for delta in deltas]
 
 
 def spans(size: int) -> Iterator[slice]:
-    """`size` values in pieces of at most CHUNK_VALUES, in order."""
+    """Yield consecutive slices of at most CHUNK_VALUES that cover `size` values."""
     for start in range(0, size, CHUNK_VALUES):
         yield slice(start, min(start + CHUNK_VALUES, size))
 
 
 def _add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[float], *, is_first: bool) -> None:
-    """Adds factor * part of each in turn; the first one becomes the sum."""
+    """Add each factor * part to `running` in order. With `is_first`, the first term overwrites it."""
     product = np.empty(min(CHUNK_VALUES, running.size), np.float32)
     for span in spans(running.size):
         total = running[span]
@@ -204,21 +204,21 @@ def _add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[floa
                 total += _scaled(part[span], factor, out=product[: total.size])
 
 
-def _single_norm(values: Vector) -> float:
-    """`l2_norm` to single precision, several times faster; that one where squares are near the ends of singles.
+def _float32_norm(values: Vector) -> float:
+    """Return the L2 norm to float32 accuracy, several times faster than `l2_norm`.
 
-    Single precision sums up SQUARES_AT_ONCE, and double precision those sums. The order within them is that of the
-    build of numpy.
+    Blocks of SQUARES_AT_ONCE are summed in float32, in an order that depends on the NumPy build, and the block sums in
+    float64. Falls back to `l2_norm` near the limits of the float32 range.
     """
     whole = values.size - values.size % SQUARES_AT_ONCE
     rows, rest = values[:whole].reshape(-1, SQUARES_AT_ONCE), values[whole:]
     total = float(np.einsum("ij,ij->i", rows, rows).sum(dtype=np.float64)) + float(np.einsum("i,i->", rest, rest))
-    return math.sqrt(total) if SINGLE_MIN <= total <= SINGLE_MAX else l2_norm(values)
+    return math.sqrt(total) if FLOAT32_SAFE_MIN <= total <= FLOAT32_SAFE_MAX else l2_norm(values)
 
 
 def _set_norm(values: Vector, radius: float) -> None:
-    """Scales u to the length `radius` in place."""
-    norm = _single_norm(values)
+    """Scale u in place to the norm `radius`."""
+    norm = _float32_norm(values)
     if norm < DIRECTION_NORM_MIN:
         values[:] = 0
         return
@@ -227,8 +227,8 @@ def _set_norm(values: Vector, radius: float) -> None:
 
 
 def _scaled(piece: Vector, factor: float, *, out: Vector) -> Vector:
-    """`factor` times a piece, in `out`, which may be the piece itself."""
-    if factor == 0 or SINGLE_MIN <= abs(factor) <= SINGLE_MAX:
+    """Write `factor * piece` to `out`, which may alias `piece`."""
+    if factor == 0 or FLOAT32_SAFE_MIN <= abs(factor) <= FLOAT32_SAFE_MAX:
         return np.multiply(piece, np.float32(factor), out=out)
     out[:] = piece.astype(np.float64) * factor
     return out

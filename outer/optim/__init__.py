@@ -1,0 +1,1 @@
+"""The outer Nesterov optimizer and its learning rate schedule."""

@@ -1,7 +1,7 @@
-"""The outer step and what it publishes: from a version's state and deltas to the next version, float32 throughout.
+"""The outer Nesterov step and the quantised update that it publishes, all in float32.
 
-The merge and `finish_version` are the only arithmetic there is: the outer uses them, and so does whoever recomputes a
-version from its recipe. Equal inputs give equal bytes on one build of numpy and zstd.
+Live merges, recovery and replay all compute versions with the merge rules and `finish_version`. Equal inputs give
+identical bytes on the same build of NumPy and zstd.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ Vector = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class FragmentState:
-    """What the outer step of one fragment starts from: three [n] float32 vectors, None standing for zeros."""
+    """The outer optimizer's state for one fragment: three [n] float32 vectors, where None represents zeros."""
 
     parameters: Vector
     momentum: Vector | None = None
     remainder: Vector | None = None
-    """What the updates so far have left out of the parameters."""
+    """Downlink residual: the quantisation error that published updates have not yet applied."""
 
 
 @dataclass(frozen=True)
 class NewVersion:
-    """The state after one outer step, and the bytes that take a learner there."""
+    """The state after one outer step and the encoded update for learners."""
 
     state: FragmentState
     update: bytes
-    """Payload in the run's downward codec: its decoded values, added to the old parameters, are the new ones."""
+    """Payload in the run's downlink codec. The old parameters plus its decoded values equal the new parameters."""
     parameters_digest: str
     optimizer_digest: str
 
@@ -52,10 +52,10 @@ def make_version(
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
 ) -> NewVersion:
-    """Version v + 1 from the state of version v and the deltas of the recipe's ingredients, in their order.
+    """Compute version v + 1 from the state of version v and the deltas in merge order.
 
-    Deltas are [n] float32 and taken one at a time; `slices` are those of the fragment. Raises what `finish_version`
-    raises, and ValueError for deltas of another length or number.
+    Deltas are [n] float32 and consumed one at a time. `slices` give the fragment's layout. Raises the errors of
+    `finish_version`, and ValueError for a wrong length or number of deltas.
     """
     merge = start_merge(recipe, slices, sync)
     for delta in deltas:
@@ -71,9 +71,10 @@ def finish_version(
     slices: Sequence[TensorSlice],
     spares: Sequence[Vector] = (),
 ) -> NewVersion:
-    """Version v + 1 from the state of version v and the outer gradient D, whose memory becomes the version's.
+    """Compute version v + 1 from the state of version v and the outer gradient D.
 
-    So does that of the `spares` ([n] float32 each), up to two: fresh memory costs as much as several passes over it.
+    The result reuses the memory of `gradient` and of up to two [n] float32 `spares`, because allocating fresh memory
+    costs as much as several passes over it.
 
         buf       <- mu^f buf + f D
         step       = lr f (D + mu buf)
@@ -82,10 +83,10 @@ def finish_version(
         parameters <- parameters + dec(update)
         remainder <- exact - parameters
 
-    lr is the recipe's, or the settings' if it has none. With f = 1 the step is that of Nesterov's method as in
-    `torch.optim.SGD`. Buffers have no momentum, and lr = 1 in their recipes.
+    lr comes from the merge record, falling back to the settings. With f = 1 this is Nesterov momentum as in
+    `torch.optim.SGD`. Buffers use no momentum, and their merge records have lr = 1.
 
-    Raises NonFiniteError if any new value is NaN or infinite, RangeError if the codec cannot carry the update.
+    Raises NonFiniteError if a new value is NaN or infinite, and RangeError if the codec cannot encode the update.
     """
     for_wanted, for_decoded = (*spares, None, None)[:2]
     momentum, wanted = take_step(state, gradient, recipe, sync, slices, for_wanted)
@@ -103,10 +104,10 @@ def take_step(
     slices: Sequence[TensorSlice],
     spare: Vector | None = None,
 ) -> tuple[Vector | None, Vector]:
-    """The new momentum, None without one, and remainder - step: how far the parameters shall move. Both [n] float32.
+    """Return the new momentum (None if disabled) and the target parameter change, remainder - step.
 
-    The gradient's memory is theirs afterwards, and that of `spare`, [n] float32. In pieces that stay in the processor's
-    cache. Raises NonFiniteError.
+    Both are [n] float32, reuse the memory of `gradient` and `spare`, and are computed in cache-sized chunks. Raises
+    NonFiniteError.
     """
     mu = 0.0 if slices[0].is_buffers else sync.outer_momentum
     rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
@@ -125,18 +126,18 @@ def take_step(
             step *= factor
             if state.remainder is not None:
                 step += state.remainder[span]
-            # What is not finite in a gradient or momentum is not finite in the step, whatever the factors.
-            ways = {"merged delta": part, "momentum": momentum} if mu else {}
-            _check_finite(step, span.start, ways | {"step": step})
+            # A non-finite gradient or momentum always makes the step non-finite, regardless of the factors.
+            stages = {"merged delta": part, "momentum": momentum} if mu else {}
+            _check_finite(step, span.start, stages | {"step": step})
             if mu:
                 part[:] = momentum
     return gradient if mu else None, wanted
 
 
 def advance(state: FragmentState, wanted: Vector, decoded: Vector) -> tuple[Vector, Vector]:
-    """The new parameters and remainder, made in the memory of `decoded` and of `wanted`: all [n] float32.
+    """Compute the new parameters and downlink residual in place in `decoded` and `wanted`, all [n] float32.
 
-    `wanted` is how far the parameters shall move, `decoded` how far the update moves them. Raises NonFiniteError.
+    `wanted` is the target parameter change and `decoded` is its quantised value. Raises NonFiniteError.
     """
     spare = np.empty(min(CHUNK_VALUES, wanted.size), np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -150,12 +151,12 @@ def advance(state: FragmentState, wanted: Vector, decoded: Vector) -> tuple[Vect
 
 
 def parameters_digest(parameters: Vector) -> str:
-    """Digest of the little-endian single-precision bytes of a flat vector."""
+    """Hash the little-endian float32 bytes of a flat vector."""
     return digest_of(np.ascontiguousarray(parameters, "<f4").view(np.uint8).data)
 
 
 def optimizer_digest(state: FragmentState) -> str:
-    """Digest of the little-endian single-precision bytes of momentum and remainder, zeros left out."""
+    """Hash the little-endian float32 bytes of the momentum and downlink residual, skipping any that is None."""
     digest = begin_digest()
     for vector in (state.momentum, state.remainder):
         if vector is not None:
@@ -163,14 +164,14 @@ def optimizer_digest(state: FragmentState) -> str:
     return digest.hexdigest()
 
 
-def _check_finite(result: Vector, start: int, ways: Mapping[str, Vector]) -> None:
-    """Raises NonFiniteError, naming the first of the `ways` to a result that is not finite, unless the result is.
+def _check_finite(result: Vector, start: int, stages: Mapping[str, Vector]) -> None:
+    """Raise NonFiniteError if `result` is non-finite, naming the first non-finite entry of `stages`.
 
-    All are pieces of vectors, from their value `start` on.
+    All vectors are chunks that begin at index `start`.
     """
-    if math.isfinite(result.sum()):  # NaN and infinity last in sums; finite values that overflow here are looked at
+    if math.isfinite(result.sum()):  # NaN and infinity propagate; a mere overflow of the sum is ruled out below
         return
-    for what, vector in ways.items():
+    for what, vector in stages.items():
         finite = np.isfinite(vector)
         if not finite.all():
             place = int(np.argmin(finite))

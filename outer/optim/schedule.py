@@ -1,7 +1,7 @@
-"""The outer optimizer's step as a function of the run's progress, and of nothing else. Pure.
+"""The outer learning rate as a pure function of the run's progress.
 
-Progress is that of the fragment's own head, so whoever merges it next, after whatever failure, takes the same step. The
-rate is written into the recipe: a version is recomputed without the budget, which may have been raised since.
+Progress comes from the fragment's own head, so any outer takes the same step after a failover. The rate is stored in
+the merge record, so recomputing a version does not depend on the budget, which may have been raised since.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import Final
 from isles.proto.messages import VersionInfo
 from isles.proto.run_record import Budget, SyncSettings
 
-WARMUP_START_SHARE: Final = 0.1
-"""The first step of a warm-up as a share of the highest: at zero the work of the first rounds would be thrown away."""
+WARMUP_START_FRACTION: Final = 0.1
+"""Initial warm-up rate as a fraction of the peak. Starting at zero would discard the work of the first rounds."""
 
 BUFFER_RATE: Final = 1.0
-"""Buffers are measured, not learned: they become what the merge says, without momentum."""
+"""Learning rate for buffers. They hold statistics, so they take the merged value without momentum."""
 
 
 def fragment_progress(head: VersionInfo, budget: Budget, num_fragments: int) -> float:
-    """How far the run is by one fragment's head, in [0, 1]: its tokens, or its versions as one of `num_fragments`."""
+    """Return the run's progress in [0, 1] from one head's token total, or its version times `num_fragments`."""
     return budget.progress(tokens_merged=head.tokens_total, rounds_committed=head.version * num_fragments)
 
 
 def outer_rate(sync: SyncSettings, progress: float) -> float | None:
-    """The outer learning rate at `progress` in [0, 1]; None where it is the settings' constant one.
+    """Return the outer learning rate at `progress` in [0, 1], or None if the configured constant applies.
 
-    It rises linearly over the warm-up share w, then falls to the final share e of the highest rate: linearly, or along
-    half a cosine (Loshchilov and Hutter, arXiv 1608.03983, equation 5, one period).
+    The rate rises linearly over the warm-up fraction w, then decays to the fraction e of its peak, either linearly or
+    along a half cosine (Loshchilov and Hutter, arXiv 1608.03983, equation 5, one period).
 
         risen  = p / w                        rate = high * (s + (1 - s) * risen)       p < w, s = 0.1
         fallen = (p - w) / (1 - w)            rate = high * (e + (1 - e) * left)        left = 1 - fallen
@@ -36,7 +36,7 @@ def outer_rate(sync: SyncSettings, progress: float) -> float | None:
     """
     high, warmup, final = sync.outer_learning_rate, sync.outer_warmup_share, sync.outer_final_share
     if progress < warmup:
-        return high * (WARMUP_START_SHARE + (1 - WARMUP_START_SHARE) * progress / warmup)
+        return high * (WARMUP_START_FRACTION + (1 - WARMUP_START_FRACTION) * progress / warmup)
     if sync.outer_schedule == "constant":
         return None
     fallen = (progress - warmup) / (1 - warmup)

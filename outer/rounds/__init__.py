@@ -1,0 +1,1 @@
+"""Round logic: the state machine, quorum, grace window, weights and merge records."""

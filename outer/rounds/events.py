@@ -1,4 +1,4 @@
-"""What a round is told and what it orders: the two vocabularies of `isles.outer.rounds.state_machine`. Pure."""
+"""Events (inputs) and instructions (outputs) of `isles.outer.rounds.state_machine`."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ from isles.proto.messages import (
 )
 from isles.proto.runtime.dataclass import value
 
-# ---------------------------------------------------------------------------------------------------- values in both
+# -------------------------------------------------------------------------------------------------------- shared values
 
 
 @value
 class Plan:
-    """Everything that decides a merge but the numbers: which contributions, how heavy, on which version."""
+    """The contributions, weights and base version of a merge. Contains no tensor data."""
 
     fragment: int
     epoch: int
     head: VersionInfo
     """The version that the outer step starts from."""
     contributions: tuple[Contribution, ...]
-    """In sorted id order, the same as the ingredients of the recipe."""
+    """Sorted by ID, like the inputs of the merge record."""
     recipe: Recipe
 
 
 @value
 class NewBlobs:
-    """A new version: its update, stored at the broker and waiting for the commit, and the digests of its state."""
+    """The uploaded update and the state digests of a version that awaits its commit."""
 
     parameters_digest: str
     optimizer_digest: str
@@ -47,7 +47,7 @@ class NewBlobs:
 
 
 def commit_message(plan: Plan, blobs: NewBlobs, commit_id: str) -> messages.Commit:
-    """What an outer says to make a plan's version the head."""
+    """Build the request that makes the plan's version the new head."""
     return messages.Commit(
         commit_id=commit_id,
         fragment=plan.fragment,
@@ -65,60 +65,60 @@ def commit_message(plan: Plan, blobs: NewBlobs, commit_id: str) -> messages.Comm
 
 @value
 class LeaseGranted:
-    """The fragment is ours; the same epoch again renews it."""
+    """This outer holds the fragment's lease. Repeating an epoch renews it."""
 
     epoch: int
 
 
 @value
 class LeaseLost:
-    """The fragment is somebody else's."""
+    """This outer no longer holds the fragment's lease."""
 
 
 @value
 class Rejoined:
-    """There is a new session; what the broker says now may be older than what it said before."""
+    """A new session started. The broker's state may be older than in the previous session."""
 
 
 @value
 class Hinted:
-    """Something may have changed."""
+    """The broker sent a notification that the fragment may have changed."""
 
     version: int | None = None
-    """The head, if that is what has changed."""
+    """The new head version, if the notification announces one."""
 
 
 @value
 class Listed:
-    """The answer to List."""
+    """The reply to List."""
 
     listing: Listing
 
 
 @value
 class PayloadScreened:
-    """The verdict on one contribution: passed if there is no reason."""
+    """The screening result for one contribution. An empty `reason` means that it passed."""
 
     id: ContributionId
     reason: str = ""
     kind: str = ""
-    """The reason in one word, as in a Rejection."""
+    """The rejection category, as in `Rejection.kind`."""
     norm: float | None = None
-    """L2 norm of the delta, counters left out, if it passed; None = not measured, and not judged."""
+    """L2 norm of a delta that passed, excluding counters. None means unmeasured and skips the norm check."""
     sketch: bytes = b""
-    """Of the direction of the delta, as in `isles.outer.screening.sketch`; empty = not judged."""
+    """Direction sketch from `isles.outer.screening.sketch`. Empty skips the direction check."""
 
 
 @value
-class ScreenPutOff:
-    """One contribution could not be screened now; it is asked for again after the next look at the store."""
+class ScreeningDeferred:
+    """Screening of a contribution failed temporarily and is retried after the next listing."""
 
     id: ContributionId
 
 
 @value
 class Merged:
-    """The answer to Merge: the numbers are done and stored."""
+    """The merge succeeded and its update is uploaded."""
 
     plan: Plan
     blobs: NewBlobs
@@ -126,7 +126,7 @@ class Merged:
 
 @value
 class MergeFailed:
-    """The answer to Merge: there is no new version, and whose fault it is, if it is a contribution's."""
+    """The merge produced no version. `rejections` lists any contributions that caused the failure."""
 
     plan: Plan
     reason: str
@@ -134,8 +134,8 @@ class MergeFailed:
 
 
 @value
-class AskFailed:
-    """List, Settle or Commit got an answer that it should not get."""
+class RequestFailed:
+    """A list, settle or commit request received an unexpected reply."""
 
     ask: Literal["list", "settle", "commit"]
     reason: str
@@ -143,40 +143,40 @@ class AskFailed:
 
 @value
 class TimerFired:
-    """Time has passed, perhaps up to the moment of SetTimer."""
+    """Time has advanced, though not necessarily to the SetTimer deadline."""
 
 
 Event = (
-    LeaseGranted | LeaseLost | Rejoined | Hinted | Listed | PayloadScreened | ScreenPutOff | Merged
-    | MergeFailed | AskFailed | TimerFired | Committed | Stale | Fenced | Settled
+    LeaseGranted | LeaseLost | Rejoined | Hinted | Listed | PayloadScreened | ScreeningDeferred | Merged
+    | MergeFailed | RequestFailed | TimerFired | Committed | Stale | Fenced | Settled
 )  # fmt: skip
-"""What a round is told; the last four are the broker's answers as they come."""
+"""Inputs of the state machine. The last four are unmodified broker replies."""
 
 # -------------------------------------------------------------------------------------------------------- instructions
 
 
 @value
 class List:
-    """Ask for the head, the pending rows and the learners."""
+    """Request the head, the pending contributions and the learners."""
 
 
 @value
 class FetchPayloads:
-    """Bring and screen these; a PayloadScreened or ScreenPutOff is due for each."""
+    """Fetch and screen these contributions. Report PayloadScreened or ScreeningDeferred for each."""
 
     contributions: tuple[Contribution, ...]
 
 
 @value
 class ForgetPayloads:
-    """These will not be merged by us; verdicts on them are no longer awaited."""
+    """Discard these payloads. This outer will not merge them and no longer needs their screening results."""
 
     ids: tuple[ContributionId, ...]
 
 
 @value
-class Settle:
-    """Ask for these to be rejected."""
+class RejectContributions:
+    """Ask the broker to reject these contributions."""
 
     epoch: int
     rejections: tuple[Rejection, ...]
@@ -184,14 +184,14 @@ class Settle:
 
 @value
 class Merge:
-    """Do the arithmetic and store the result."""
+    """Compute the new version and upload its update."""
 
     plan: Plan
 
 
 @value
 class Commit:
-    """Ask for the new version, under a commit id of its own that repetitions share."""
+    """Commit the new version under a unique commit ID, which retries reuse."""
 
     plan: Plan
     blobs: NewBlobs
@@ -199,7 +199,7 @@ class Commit:
 
 @value
 class SetTimer:
-    """Say TimerFired at this moment; replaces the earlier one."""
+    """Deliver TimerFired at this time, replacing any earlier timer."""
 
     at: float
 
@@ -213,4 +213,4 @@ class Log:
     fields: Mapping[str, Any]
 
 
-Instruction = List | FetchPayloads | ForgetPayloads | Settle | Merge | Commit | SetTimer | Log
+Instruction = List | FetchPayloads | ForgetPayloads | RejectContributions | Merge | Commit | SetTimer | Log

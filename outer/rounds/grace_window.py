@@ -1,7 +1,7 @@
-"""How long a round waits for more learners once it has its quorum. Pure.
+"""The grace window: how long a round waits for more learners after reaching quorum. No I/O.
 
-The window is what a synchronisation may take without anybody noticing, less what it takes anyway. The three times are
-moving averages and travel in each version's recipe, so an outer that starts anew goes on where the last one stopped.
+The window is the time that a synchronisation can overlap with training, minus the time it already takes. Step, quorum
+and sync times are moving averages stored in each merge record, so they survive an outer restart.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from isles.outer.rounds.weights import median_of_known
 from isles.proto.messages import Averages, LearnerInfo
 from isles.proto.run_record import SyncSettings
 
-AVERAGE_SHARE: Final = 0.2
-"""Weight of the newest value: a lasting change is followed within some ten rounds, noise is evened out."""
+AVERAGE_WEIGHT: Final = 0.2
+"""Weight of the newest sample. Smooths noise and tracks a lasting change within about ten rounds."""
 
 OUTLIER_FACTOR: Final = 4.0
-"""One value counts for at most so many times the average: a broker that was away for a minute says nothing about how
-long the next synchronisation takes."""
+"""Cap on a sample, as a multiple of the average. A one-minute broker outage does not predict the next sync time."""
 
 
 def updated(
@@ -28,27 +27,27 @@ def updated(
     quorum_seconds: float | None = None,
     sync_seconds: float | None = None,
 ) -> Averages:
-    """The averages with one more value of each time that was measured; a step of 0 s is no measurement."""
+    """Return the averages updated with the given samples. A step time of 0 means unmeasured."""
     return Averages(
-        step_seconds=_moved(averages.step_seconds, step_seconds or None),
-        quorum_seconds=_moved(averages.quorum_seconds, quorum_seconds),
-        sync_seconds=_moved(averages.sync_seconds, sync_seconds),
+        step_seconds=_update_average(averages.step_seconds, step_seconds or None),
+        quorum_seconds=_update_average(averages.quorum_seconds, quorum_seconds),
+        sync_seconds=_update_average(averages.sync_seconds, sync_seconds),
     )
 
 
 def grace_seconds(averages: Averages, sync: SyncSettings) -> float:
-    """clamp(gamma * slack, minimum, maximum), slack = tau * step_time - (quorum_time + sync_time)."""
+    """Return clamp(gamma * slack, minimum, maximum), where slack = tau * step_time - (quorum_time + sync_time)."""
     slack = sync.overlap_steps * averages.step_seconds - (averages.quorum_seconds + averages.sync_seconds)
     return min(sync.grace_max_seconds, max(sync.grace_min_seconds, sync.grace_share * slack))
 
 
 def typical_step_seconds(learners: Sequence[LearnerInfo]) -> float:
-    """The median step time of the live learners, in seconds; 0 if none is known. One straggler does not move it."""
+    """Return the live learners' median step time in seconds, or 0 if unknown. The median ignores a straggler."""
     return median_of_known(info.step_seconds for info in learners if info.is_live)
 
 
-def _moved(average: float, value: float | None) -> float:
+def _update_average(average: float, value: float | None) -> float:
     if value is None:
         return average
-    # An average of exactly 0 has seen nothing yet.
-    return value if average == 0 else average + AVERAGE_SHARE * (min(value, OUTLIER_FACTOR * average) - average)
+    # An average of exactly 0 has no samples yet.
+    return value if average == 0 else average + AVERAGE_WEIGHT * (min(value, OUTLIER_FACTOR * average) - average)

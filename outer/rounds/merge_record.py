@@ -1,4 +1,4 @@
-"""The recipe of a version: what it was made from, so that anybody can make it again. Pure."""
+"""Construction and validation of merge records, which hold the inputs and settings of a version. No I/O."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Final
 from isles.outer.rounds.weights import (
     age_discount,
     by_name,
-    discounted_share,
     fraction,
-    num_concerned,
-    share_left,
+    mean_discount,
+    num_live_or_merged,
+    remaining_fraction,
     staleness_discount,
     token_weight,
 )
@@ -21,7 +21,7 @@ from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
 from isles.proto.run_record import SyncSettings
 
-AS_THEY_ARE: Final = Judgement()
+ACCEPT_ALL: Final = Judgement()
 
 
 def make_recipe(
@@ -35,15 +35,15 @@ def make_recipe(
     averages: Averages,
     grace_seconds: float,
     waited_seconds: float,
-    judgement: Judgement = AS_THEY_ARE,
+    judgement: Judgement = ACCEPT_ALL,
 ) -> Recipe:
-    """The recipe of version `head_version` + 1, made from `contributions` of distinct learners, at least one.
+    """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
-    Its ingredients are in sorted id order whatever the order here: sums of singles depend on it. `learning_rate` is
-    that of this outer step, None for the constant one of the settings. Buffers always take a partial step in a partial
-    round, the share of the learners in it: whole ones of several learners in a row would carry a running variance past
-    its value, and below zero. So would whole ones of work whose base is old. `judgement` limits what each counts, and
-    has what the next round is judged by.
+    Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
+    constant. `decision` supplies the weight limits, the clip factors and the next round's screening statistics.
+
+    Buffers always scale the step by the fraction of learners in the round. Consecutive full steps from several
+    learners, or full steps from a stale base, would overshoot a running variance and make it negative.
     """
     known = by_name(learners)
     merged = sorted(contributions, key=lambda contribution: contribution.id)
@@ -53,14 +53,16 @@ def make_recipe(
     ]
     behind = [head_version - contribution.base_version for contribution in merged]
     discounts = [staleness_discount(versions, sync.staleness_exponent) for versions in behind]
-    num_learners = num_concerned(contributions, learners)
+    num_learners = num_live_or_merged(contributions, learners)
     if is_buffers:
-        discounts = [one * share_left(versions, num_learners) for one, versions in zip(discounts, behind, strict=True)]
+        discounts = [
+            one * remaining_fraction(versions, num_learners) for one, versions in zip(discounts, behind, strict=True)
+        ]
     elif sync.has_fractional_steps:
         ages = [head_version - contribution.first_version for contribution in merged]
         discounts = [one * age_discount(versions, num_learners) for one, versions in zip(discounts, ages, strict=True)]
     ingredients = tuple(
-        _ingredient(
+        _merge_input(
             contribution,
             weight * discount,
             clip=judgement.clips.get(contribution.id, 1.0),
@@ -72,7 +74,7 @@ def make_recipe(
         if is_buffers
         else fraction(contributions, learners, rate_factor=judgement.rate_factor)
     )
-    part *= discounted_share(weights, discounts)
+    part *= mean_discount(weights, discounts)
     return Recipe(
         ingredients=ingredients,
         fraction=part if sync.has_fractional_steps or is_buffers else 1.0,
@@ -86,7 +88,7 @@ def make_recipe(
     )
 
 
-def _ingredient(contribution: Contribution, weight: float, *, clip: float) -> Ingredient:
+def _merge_input(contribution: Contribution, weight: float, *, clip: float) -> Ingredient:
     return Ingredient(
         id=contribution.id,
         digest=contribution.blob.digest,
@@ -100,21 +102,21 @@ def _ingredient(contribution: Contribution, weight: float, *, clip: float) -> In
 
 
 def clipped(recipe: Recipe) -> list[tuple[Name, float]]:
-    """The learners whose deltas were scaled down, and by which factors."""
+    """Return the learner and clip factor of each clipped input."""
     return [(one.id.learner, one.clip) for one in recipe.ingredients if one.clip < 1]
 
 
-def recipe_fault(recipe: Recipe, sync: SyncSettings) -> str | None:
-    """Why a version cannot be made from this recipe under these settings, as one sentence; None if it can."""
-    ids = [ingredient.id for ingredient in recipe.ingredients]
+def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
+    """Return an error message if the merge record is invalid under `sync`, otherwise None."""
+    ids = [merge_input.id for merge_input in recipe.ingredients]
     if not ids:
-        return "the recipe has no ingredients"
+        return "the merge record has no inputs"
     if any(first >= second for first, second in pairwise(ids)):
-        return "the ingredients of the recipe are not in strictly rising id order"
+        return "the inputs of the merge record are not in strictly increasing ID order"
     if recipe.merge_rule != sync.merge_rule:
-        return f"the recipe was merged by {recipe.merge_rule!r}, the run merges by {sync.merge_rule!r}"
+        return f"the merge record uses rule {recipe.merge_rule!r}, but the run uses {sync.merge_rule!r}"
     if recipe.settings_digest != sync.digest:
-        return f"the recipe was computed under other settings (digest {recipe.settings_digest[:12]})"
+        return f"the merge record was computed under other settings (digest {recipe.settings_digest[:12]})"
     if recipe.fraction == 0:
-        return "the recipe takes no step at all: its fraction is 0"
+        return "the merge record is invalid: its step fraction is 0"
     return None

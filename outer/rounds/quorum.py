@@ -1,4 +1,4 @@
-"""When enough learners have contributed to a round, and when all have. Pure."""
+"""Quorum rules: whether enough learners, or all of them, have contributed to a round. No I/O."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from isles.proto.messages import LearnerInfo
 
 
 def live_learners(learners: Sequence[LearnerInfo]) -> frozenset[str]:
-    """The names of those that the broker has heard of lately."""
+    """Return the IDs of the learners that recently contacted the broker."""
     return frozenset(info.learner for info in learners if info.is_live)
 
 
 def able_learners(learners: Sequence[LearnerInfo], contributors: Collection[str]) -> frozenset[str]:
-    """Live learners that have contributed or still may.
+    """Return the live learners that have contributed or still can.
 
-    Two draining learners that each wait for the other's contribution would wait for ever, so one that has nothing left
-    does not raise the quorum.
+    A draining learner with nothing left to submit does not raise the quorum. Otherwise two draining learners could wait
+    for each other forever.
     """
     return frozenset(
         info.learner for info in learners if info.is_live and (not info.is_draining or info.learner in contributors)
@@ -24,10 +24,10 @@ def able_learners(learners: Sequence[LearnerInfo], contributors: Collection[str]
 
 
 def num_present(learners: Sequence[LearnerInfo]) -> int:
-    """How many learners are here, for a run that must not go on with fewer.
+    """Count the learners that satisfy `outer.require_learners`.
 
-    Those that are live. Once none of them trains any more, those that have handed in everything and left count as well:
-    the last work of a run that ends in order would wait for them for ever.
+    Live learners always count. Once none is training, learners that drained and left also count. Otherwise the final
+    contributions of a clean shutdown would never be merged.
     """
     num_live = sum(info.is_live for info in learners)
     if any(info.is_live and not info.is_draining for info in learners):
@@ -36,19 +36,19 @@ def num_present(learners: Sequence[LearnerInfo]) -> int:
 
 
 def num_needed(quorum: int, num_able: int) -> int:
-    """K, but never more than could contribute, and at least one."""
+    """Return the quorum K, capped by the number of learners that can contribute, and at least 1."""
     return max(1, min(quorum, num_able))
 
 
 def has_quorum(contributors: Collection[str], able: frozenset[str], quorum: int) -> bool:
-    """Whether enough distinct learners have a mergeable row.
+    """Return whether enough distinct learners have a mergeable contribution.
 
-    A dead owner's row counts: it is durable, and its work is as good as anybody's. Without live learners any row is
-    enough, or what the dead have left would wait for ever.
+    Contributions of dead learners count because they are durable and equally valid. With no live learners, one
+    contribution suffices, so that the remaining work is still merged.
     """
     return len(set(contributors)) >= num_needed(quorum, len(able))
 
 
 def has_everyone(contributors: Collection[str], live: frozenset[str]) -> bool:
-    """Whether nobody is left to wait for."""
+    """Return whether every live learner has contributed."""
     return live <= set(contributors)

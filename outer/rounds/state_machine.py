@@ -1,16 +1,15 @@
-"""The round machine of one fragment: what is merged, when, and with which weight. Pure, and without a single number
-of the model: the arithmetic belongs to whoever performs `Merge`.
+"""Round state machine for one fragment: decides what is merged, when, and with which weights.
+
+It does no I/O and holds no tensors. The driver computes each `Merge` instruction.
 
     standby -> idle -> collecting -> grace -> merging -> committing -> idle
-               no row   rows, but    quorum   Merge      Commit
-               pending  no quorum             ordered    ordered
 
-A round ends committed, or abandoned: nothing passed the screen, the step was not finite, the commit was stale. Either
-way the next one begins with List. Everything here may be thrown away at any moment: the store alone decides, by
-comparing head and rows in its commit. Payloads are fetched and screened as their rows appear, so that a merge need not
-wait for the network.
+A round is idle until a contribution is pending, collects until quorum, and closes after the grace window. It is then
+committed or abandoned (nothing passed screening, the step was non-finite, or the commit was stale). The next round
+always starts with `List`.
 
-What the screen has found out about the pending contributions of one fragment. Pure.
+All state can be discarded at any time, because the store validates the head and the contributions on commit. Payloads
+are fetched and screened as soon as they are listed, so that a merge need not wait for the network.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from typing import Any, Final, Literal
 
 from isles.outer.optim.schedule import BUFFER_RATE, fragment_progress, outer_rate
 from isles.outer.rounds.events import (
-    AskFailed,
     Commit,
     Event,
     FetchPayloads,
@@ -38,17 +36,18 @@ from isles.outer.rounds.events import (
     MergeFailed,
     PayloadScreened,
     Plan,
+    RejectContributions,
     Rejoined,
-    ScreenPutOff,
+    RequestFailed,
+    ScreeningDeferred,
     SetTimer,
-    Settle,
     TimerFired,
 )
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
 from isles.outer.rounds.merge_record import clipped, make_recipe
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
-from isles.outer.screening.outliers import USUAL, Candidate, Judgement, Limits, judge_round
+from isles.outer.screening.outliers import USUAL, Candidate, Judgement, Limits, detect_round_outliers
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,
@@ -65,8 +64,8 @@ from isles.proto.messages import (
 from isles.proto.run_record import Budget, SyncSettings
 
 
-class Verdicts:
-    """Verdicts that are known, and those that are awaited."""
+class ScreeningResults:
+    """Completed and outstanding screening results for one fragment's pending contributions."""
 
     def __init__(self) -> None:
         self._known: dict[ContributionId, PayloadScreened] = {}
@@ -74,37 +73,37 @@ class Verdicts:
 
     @property
     def are_awaited(self) -> bool:
-        """Whether any verdict is still to come."""
+        """Whether any result is outstanding."""
         return bool(self._awaited)
 
     @property
     def ids(self) -> tuple[ContributionId, ...]:
-        """All contributions with a verdict, or with one to come, in order."""
+        """Sorted IDs of all contributions with a completed or outstanding result."""
         return tuple(sorted({*self._known, *self._awaited}))
 
     def await_missing(self, pending: Iterable[Contribution]) -> tuple[Contribution, ...]:
-        """Those that have to be screened; their verdicts are awaited from then on."""
+        """Return the contributions that still need screening and mark them as outstanding."""
         missing = tuple(one for one in pending if one.id not in self._known and one.id not in self._awaited)
         self._awaited.update(one.id for one in missing)
         return missing
 
-    def take(self, verdict: PayloadScreened) -> None:
-        """A verdict came; one that nobody awaits means nothing any more."""
-        if verdict.id in self._awaited:
-            self._awaited.remove(verdict.id)
-            self._known[verdict.id] = verdict
+    def take(self, result: PayloadScreened) -> None:
+        """Record a result, unless it is no longer awaited."""
+        if result.id in self._awaited:
+            self._awaited.remove(result.id)
+            self._known[result.id] = result
 
-    def put_off(self, contribution_id: ContributionId) -> None:
-        """It could not be screened now."""
+    def defer(self, contribution_id: ContributionId) -> None:
+        """Stop waiting for a result, so that the next listing retries the screening."""
         self._awaited.discard(contribution_id)
 
     def reject(self, rejections: Iterable[Rejection]) -> None:
-        """What passed the screen alone turned out not to fit to be merged."""
+        """Reject contributions that passed individual screening but failed a later check."""
         for one in rejections:
             self._known[one.id] = PayloadScreened(one.id, one.reason, one.kind)
 
-    def forget_but(self, needed: Collection[ContributionId]) -> tuple[ContributionId, ...]:
-        """Forgets all others, and says which."""
+    def retain_only(self, needed: Collection[ContributionId]) -> tuple[ContributionId, ...]:
+        """Drop all entries that are not in `needed` and return their IDs."""
         gone = tuple(name for name in self.ids if name not in needed)
         for name in gone:
             self._known.pop(name, None)
@@ -112,18 +111,18 @@ class Verdicts:
         return gone
 
     def passed(self, pending: Mapping[ContributionId, Contribution]) -> list[Contribution]:
-        """The pending ones that may be merged, in sorted id order."""
+        """Return the pending contributions that passed, sorted by ID."""
         return [pending[name] for name in sorted(pending) if name in self._known and not self._known[name].reason]
 
     def rejections(self, pending: Collection[ContributionId]) -> tuple[Rejection, ...]:
-        """Of the pending ones that may not be merged, in sorted id order."""
+        """Return rejections for the pending contributions that failed, sorted by ID."""
         failed = [self._known[name] for name in sorted(pending) if name in self._known and self._known[name].reason]
         return tuple(Rejection(id=one.id, reason=one.reason, kind=one.kind) for one in failed)
 
     def candidates(
         self, contributions: Sequence[Contribution], learners: Sequence[LearnerInfo]
     ) -> tuple[Candidate, ...]:
-        """What is judged of contributions that passed."""
+        """Build the outlier detection inputs for contributions that passed."""
         known = by_name(learners)
         return tuple(
             Candidate(
@@ -137,14 +136,14 @@ class Verdicts:
 
 
 LIST_SECONDS: Final = 2.0
-"""Longest time between two looks at the store, so that a lost hint costs no more than this."""
+"""Maximum polling interval, which bounds the delay caused by a lost notification."""
 
 RETRY_SECONDS: Final = 1.0
-"""Pause after an answer that should not have come, so that a lasting fault does not become a busy loop."""
+"""Backoff after an unexpected reply, so that a persistent failure does not cause a busy loop."""
 
 
 class State(StrEnum):
-    """Where a fragment's round is."""
+    """The phase of a fragment's current round."""
 
     STANDBY = "standby"
     IDLE = "idle"
@@ -155,7 +154,7 @@ class State(StrEnum):
 
 
 class Rounds:
-    """All rounds of one fragment, one after the other."""
+    """Runs the successive rounds of one fragment. Takes events and returns instructions."""
 
     def __init__(
         self,
@@ -168,7 +167,7 @@ class Rounds:
         limits: Limits = USUAL,
         num_required: int = 0,
     ) -> None:
-        """With fewer than `num_required` live learners nothing is merged; the rounds of fragment 0 say so for all."""
+        """Start in standby. Merging pauses below `num_required` live learners, which only fragment 0 logs."""
         self.fragment = fragment
         self.sync = sync
         self.budget = budget
@@ -178,26 +177,26 @@ class Rounds:
         self._list_seconds = list_seconds
         self._limits = limits
         self._sync_seconds: float | None = None
-        """How long the last merge and commit took; known only if it was ours."""
+        """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = num_required
         self._is_short = False
         """Whether too few learners are live."""
         self._reset()
 
     def _reset(self) -> None:
-        """Forgets everything about the store."""
+        """Discard all cached store state."""
         self._head: VersionInfo | None = None
         self._version_min = 0
-        """Heads below this are older than what the store has told us since."""
+        """Newest head version confirmed by the store. Listings with an older head are stale."""
         self._pending: dict[ContributionId, Contribution] = {}
         self._learners: tuple[LearnerInfo, ...] = ()
-        self._verdicts = Verdicts()
-        self._settling: set[ContributionId] = set()
+        self._results = ScreeningResults()
+        self._rejecting: set[ContributionId] = set()
         self._is_listing = False
         self._should_list_again = False
         self._list_at = 0.0
         self._not_before = 0.0
-        """Nothing is merged or settled before this moment."""
+        """Backoff deadline for merges and rejections."""
         self._timer_at: float | None = None
         self._begin_round(None)
 
@@ -211,34 +210,34 @@ class Rounds:
         self._merging_since = 0.0
         self._num_live = 0
         self._dismissed: set[str] = set()
-        """Learners of which a contribution to this round was rejected: nothing else is expected of them in it."""
+        """Learners with a rejected contribution in this round. The round expects nothing more from them."""
         if self.state is not State.STANDBY:
             self.state = State.IDLE
 
     @property
     def is_standing_by(self) -> bool:
-        """Whether the fragment is somebody else's."""
+        """Whether this outer lacks the fragment's lease."""
         return self.state is State.STANDBY
 
-    # ------------------------------------------------------------------------------------------------------- the events
+    # ----------------------------------------------------------------------------------------------------------- events
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Takes one event at time `now` (seconds, monotonic) and returns what is to be done about it, in order."""
+        """Handle one event at monotonic time `now`, in seconds, and return the instructions to execute in order."""
         if isinstance(event, LeaseGranted):
-            return self._take_lease(event.epoch, now)
+            return self._handle_lease(event.epoch, now)
         if self.state is State.STANDBY:
             return []
         if isinstance(event, LeaseLost | Fenced):
             return self._stand_by()
-        out = self._take(event, now)
+        out = self._dispatch(event, now)
         if self.state in (State.IDLE, State.COLLECTING, State.GRACE):
             out += self._advance(now)
         return [*out, *self._set_timer()]
 
-    def _take(self, event: Event, now: float) -> list[Instruction]:
+    def _dispatch(self, event: Event, now: float) -> list[Instruction]:
         match event:
             case Hinted():
-                # Of a version of our own the answer to its commit tells, or has told.
+                # The commit reply already covers versions that this outer committed.
                 version, is_committing = event.version, self.state is State.COMMITTING
                 is_ours = version is not None and (is_committing or version <= self._version_min)
                 return [] if is_ours else self._list(now)
@@ -249,34 +248,34 @@ class Rounds:
                 self._timer_at = None
                 return self._list(now) if now >= self._list_at and not self._is_listing else []
             case Listed():
-                return self._take_listing(event.listing, now)
+                return self._handle_listing(event.listing, now)
             case PayloadScreened():
-                self._verdicts.take(event)
-            case ScreenPutOff():
-                self._verdicts.put_off(event.id)
+                self._results.take(event)
+            case ScreeningDeferred():
+                self._results.defer(event.id)
             case Merged():
-                return self._take_merged(event)
+                return self._handle_merged(event)
             case MergeFailed():
-                return self._take_failure(event, now)
-            case Settled() | Committed() | Stale() | AskFailed():
-                return self._take_answer(event, now)
+                return self._handle_failure(event, now)
+            case Settled() | Committed() | Stale() | RequestFailed():
+                return self._handle_reply(event, now)
         return []
 
-    def _take_answer(self, event: Settled | Committed | Stale | AskFailed, now: float) -> list[Instruction]:
+    def _handle_reply(self, event: Settled | Committed | Stale | RequestFailed, now: float) -> list[Instruction]:
         match event:
             case Settled():
-                self._pending = {key: row for key, row in self._pending.items() if key not in self._settling}
-                self._settling.clear()
+                self._pending = {key: row for key, row in self._pending.items() if key not in self._rejecting}
+                self._rejecting.clear()
                 return self._list(now)
             case Committed():
-                return self._take_committed(event, now)
+                return self._handle_committed(event, now)
             case Stale():
                 self._version_min = max(self._version_min, event.head)
                 return self._abandon(f"stale: {event.reason}", now)
-            case AskFailed():
-                return self._take_ask_failure(event, now)
+            case RequestFailed():
+                return self._handle_request_failure(event, now)
 
-    def _take_lease(self, epoch: int, now: float) -> list[Instruction]:
+    def _handle_lease(self, epoch: int, now: float) -> list[Instruction]:
         if self.state is not State.STANDBY and epoch == self.epoch:
             return []
         out = self._stand_by()
@@ -284,12 +283,12 @@ class Rounds:
         return [*out, *self._list(now), *self._set_timer()]
 
     def _stand_by(self) -> list[Instruction]:
-        known = self._verdicts.ids
+        known = self._results.ids
         self.state = State.STANDBY
         self._reset()
         return [ForgetPayloads(known)] if known else []
 
-    # ---------------------------------------------------------------------------------------------- what the store says
+    # --------------------------------------------------------------------------------------------------------- listings
 
     def _list(self, now: float) -> list[Instruction]:
         if self._is_listing:
@@ -299,23 +298,23 @@ class Rounds:
         self._list_at = now + self._list_seconds
         return [List()]
 
-    def _take_listing(self, listing: Listing, now: float) -> list[Instruction]:
+    def _handle_listing(self, listing: Listing, now: float) -> list[Instruction]:
         self._is_listing = False
         out: list[Instruction] = self._list(now) if self._should_list_again else []
         if listing.head.version < self._version_min:
             return out or self._list(now)
         self._learners = listing.learners
-        out += self._see_learners()
+        out += self._check_required_learners()
         self._pending = {contribution.id: contribution for contribution in listing.pending}
         out += self._forget_settled()
-        if missing := self._verdicts.await_missing(listing.pending):
+        if missing := self._results.await_missing(listing.pending):
             out.append(FetchPayloads(missing))
         if self._plan is None and (self._head is None or self._head.version != listing.head.version):
             self._begin_round(listing.head)
         return out
 
-    def _see_learners(self) -> list[Instruction]:
-        """Notices when learners that are required go missing, and when they are back."""
+    def _check_required_learners(self) -> list[Instruction]:
+        """Detect and log when the learner count falls below the required number or recovers."""
         live, required = num_present(self._learners), self._num_required
         was_short, self._is_short = self._is_short, live < required
         if self.fragment != 0 or was_short == self._is_short:
@@ -323,46 +322,46 @@ class Rounds:
         if not self._is_short:
             return [Log("info", "learners.complete", {"live": live, "required": required})]
         text = (
-            f"{live} of {required} required learners are live (outer.require_learners): nothing is merged until the "
-            "others are here; what learners hand in waits in the store"
+            f"{live} of {required} required learners are live (outer.require_learners). Merging is paused "
+            "until the others join. Submitted contributions remain in the store"
         )
         return [Log("warning", "learners.missing", {"live": live, "required": required, "text": text})]
 
     def _forget_settled(self) -> list[Instruction]:
-        """Rows that are no longer pending; those of the plan and of a settlement under way are still needed."""
-        needed = self._pending.keys() | self._settling
+        """Discard contributions that are no longer pending, unless the plan or an in-flight rejection needs them."""
+        needed = self._pending.keys() | self._rejecting
         if self._plan is not None:
             needed.update(contribution.id for contribution in self._plan.contributions)
-        gone = self._verdicts.forget_but(needed)
+        gone = self._results.retain_only(needed)
         return [ForgetPayloads(gone)] if gone else []
 
     # ------------------------------------------------------------------------------------------------------- collecting
 
     def _advance(self, now: float) -> list[Instruction]:
-        """Goes as far as the rows and the time allow."""
+        """Open, advance or close the round according to the pending contributions and the time."""
         if self._head is None:
             return []
-        out = self._settle(now)
-        if self.state is State.IDLE and self._pending.keys() - self._settling:
+        out = self._reject_failed(now)
+        if self.state is State.IDLE and self._pending.keys() - self._rejecting:
             out += self._open(now)
         if self.state is State.IDLE:
             return out
-        if not self._pending.keys() - self._settling:
+        if not self._pending.keys() - self._rejecting:
             return [*out, *self._close_empty()]
-        contributors = {contribution.id.learner for contribution in self._verdicts.passed(self._pending)}
+        contributors = {contribution.id.learner for contribution in self._results.passed(self._pending)}
         live = live_learners(self._learners)
         if self.state is State.GRACE and (not contributors or self._is_short):
             self.state = State.COLLECTING
         if self._is_short:
-            self._opened_at = now  # how long learners were missing says nothing about how long a quorum takes
+            self._opened_at = now  # exclude the wait for required learners from the quorum time
             return out
         if self.state is State.COLLECTING and self._has_quorum(contributors):
             self._start_grace(now)
         if self.state is not State.GRACE or now < self._not_before:
             return out
-        is_complete = has_everyone(contributors, live) and not self._verdicts.are_awaited
+        is_complete = has_everyone(contributors, live) and not self._results.are_awaited
         if is_complete or now >= self._quorum_at + self._grace_seconds:
-            out += self._judge(now)
+            out += self._close_round(now)
         return out
 
     def _has_quorum(self, contributors: set[str]) -> bool:
@@ -373,31 +372,31 @@ class Rounds:
         gone = self._dismissed - contributors
         return tuple(info for info in self._learners if info.learner not in gone)
 
-    def _settle(self, now: float) -> list[Instruction]:
-        """Orders the rejection of what failed; its answer comes before the next such order."""
-        if self._settling or now < self._not_before:
+    def _reject_failed(self, now: float) -> list[Instruction]:
+        """Reject the contributions that failed screening, with at most one request in flight."""
+        if self._rejecting or now < self._not_before:
             return []
-        rejections = self._verdicts.rejections(self._pending)
+        rejections = self._results.rejections(self._pending)
         if not rejections:
             return []
-        self._settling = {rejection.id for rejection in rejections}
+        self._rejecting = {rejection.id for rejection in rejections}
         self._dismissed.update(rejection.id.learner for rejection in rejections)
-        return [Settle(self.epoch, rejections)]
+        return [RejectContributions(self.epoch, rejections)]
 
     def _open(self, now: float) -> list[Instruction]:
         assert self._head is not None
         self.state, self._opened_at = State.COLLECTING, now
-        first = min(self._pending.keys() - self._settling)
+        first = min(self._pending.keys() - self._rejecting)
         return [self._log("debug", "round.opened", version=self._head.version, learner=first.learner)]
 
     def _close_empty(self) -> list[Instruction]:
         assert self._head is not None
         head = self._head
-        reasons = sorted(one.reason for one in self._verdicts.rejections(self._settling & self._pending.keys()))
+        reasons = sorted(one.reason for one in self._results.rejections(self._rejecting & self._pending.keys()))
         self._begin_round(head)
         if not reasons:
             return []
-        text = f"nothing passed the screen: {reasons[0]}"
+        text = f"no contribution passed screening: {reasons[0]}"
         return [self._log("warning", "round.abandoned", version=head.version, reason=text)]
 
     def _start_grace(self, now: float) -> None:
@@ -414,20 +413,22 @@ class Rounds:
 
     # -------------------------------------------------------------------------------------------- merging, committing
 
-    def _judge(self, now: float) -> list[Instruction]:
-        """Merges what there is, unless some of it is out of proportion: then the rest is looked at anew."""
+    def _close_round(self, now: float) -> list[Instruction]:
+        """Run outlier detection and merge. If it rejects any contribution, re-evaluate the round without it."""
         assert self._head is not None
-        contributions = tuple(self._verdicts.passed(self._pending))
-        candidates = self._verdicts.candidates(contributions, self._learners)
-        judgement = judge_round(candidates, self._head, self._learners, self._limits, is_buffers=self.is_buffers)
-        if not judgement.faults:
-            return self._merge(contributions, judgement, now)
-        self._verdicts.reject(judgement.rejections)
-        if not self._has_quorum({one.id.learner for one in self._verdicts.passed(self._pending)}):
+        contributions = tuple(self._results.passed(self._pending))
+        candidates = self._results.candidates(contributions, self._learners)
+        decision = detect_round_outliers(
+            candidates, self._head, self._learners, self._limits, is_buffers=self.is_buffers
+        )
+        if not decision.faults:
+            return self._merge(contributions, decision, now)
+        self._results.reject(decision.rejections)
+        if not self._has_quorum({one.id.learner for one in self._results.passed(self._pending)}):
             self.state = State.COLLECTING
         return self._advance(now)
 
-    def _merge(self, contributions: tuple[Contribution, ...], judgement: Judgement, now: float) -> list[Instruction]:
+    def _merge(self, contributions: tuple[Contribution, ...], decision: Judgement, now: float) -> list[Instruction]:
         assert self._head is not None
         progress = fragment_progress(self._head, self.budget, self.sync.num_fragments)
         recipe = make_recipe(
@@ -440,28 +441,28 @@ class Rounds:
             averages=self._averages,
             grace_seconds=self._grace_seconds,
             waited_seconds=now - self._opened_at,
-            judgement=judgement,
+            judgement=decision,
         )
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now
         self._num_live = len(live_learners(self._learners))
         return [Merge(self._plan)]
 
-    def _take_merged(self, event: Merged) -> list[Instruction]:
+    def _handle_merged(self, event: Merged) -> list[Instruction]:
         if self.state is not State.MERGING or event.plan is not self._plan:
             return []
         self.state = State.COMMITTING
         return [Commit(event.plan, event.blobs)]
 
-    def _take_failure(self, event: MergeFailed, now: float) -> list[Instruction]:
+    def _handle_failure(self, event: MergeFailed, now: float) -> list[Instruction]:
         if self.state is not State.MERGING or event.plan is not self._plan:
             return []
-        self._verdicts.reject(event.rejections)
+        self._results.reject(event.rejections)
         if not event.rejections:
             self._not_before = now + RETRY_SECONDS
         return self._abandon(event.reason, now)
 
-    def _take_committed(self, event: Committed, now: float) -> list[Instruction]:
+    def _handle_committed(self, event: Committed, now: float) -> list[Instruction]:
         plan = self._plan
         if self.state is not State.COMMITTING or plan is None:
             return []
@@ -488,21 +489,21 @@ class Rounds:
         return [*out, *self._forget_settled(), *self._list(now)]
 
     def _abandon(self, reason: str, now: float) -> list[Instruction]:
-        """Ends the round without a version; the next one starts from what the store says then."""
+        """End the round without a version and request a fresh listing."""
         plan = self._plan
         if plan is None:
             return []
         self._begin_round(None)
-        said = self._log("warning", "round.abandoned", version=plan.head.version, reason=reason)
-        return [said, *self._list(now)]
+        log_entry = self._log("warning", "round.abandoned", version=plan.head.version, reason=reason)
+        return [log_entry, *self._list(now)]
 
-    def _take_ask_failure(self, event: AskFailed, now: float) -> list[Instruction]:
+    def _handle_request_failure(self, event: RequestFailed, now: float) -> list[Instruction]:
         if event.ask == "list":
             self._is_listing = False
             self._list_at = now + self._list_seconds
             return []
         if event.ask == "settle":
-            self._settling.clear()
+            self._rejecting.clear()
             self._not_before = now + RETRY_SECONDS
             return []
         if self.state is not State.COMMITTING:
@@ -510,7 +511,7 @@ class Rounds:
         self._not_before = now + RETRY_SECONDS
         return self._abandon(event.reason, now)
 
-    # ----------------------------------------------------------------------------------------------------- time and log
+    # ------------------------------------------------------------------------------------------------ timer and logging
 
     def _set_timer(self) -> list[Instruction]:
         moments = [] if self._is_listing else [self._list_at]

@@ -1,6 +1,6 @@
-"""How much each contribution counts, and how much of a full outer step a round may take. Pure.
+"""Contribution weights and the fraction of a full outer step that a round takes. No I/O.
 
-A learner's books are its own word; what its measured rate allows bounds the tokens that it can claim.
+Token counts are self-reported, so they are capped using the learner's measured throughput.
 """
 
 from __future__ import annotations
@@ -13,18 +13,20 @@ from typing import Final
 from isles.proto.messages import Contribution, LearnerInfo
 
 RATE_MARGIN: Final = 4.0
-"""A learner may claim tokens up to so many times what its measured rate explains: the measurement is a moving average
-over some ten seconds, and lags behind a start or a pause."""
+"""Cap on reported tokens, as a multiple of what the measured throughput implies.
 
-SHARE_MIN: Final = 2.0**-100
-"""As good as nothing, but not zero: a version that takes no step at all could not be recomputed."""
+The measurement is a moving average over about ten seconds and lags after a start or pause.
+"""
+
+FRACTION_MIN: Final = 2.0**-100
+"""A negligible but non-zero step fraction. A version with a fraction of zero cannot be recomputed."""
 
 
 def credited_tokens(contribution: Contribution, learner: LearnerInfo | None) -> float:
-    """The tokens of a contribution, capped by what the learner's measured rate allows in the time it took.
+    """Return a contribution's tokens, capped using its duration and the learner's measured throughput.
 
-    A rate or a time of zero was not measured yet and caps nothing. The measured rate falls while a learner stands
-    still, and its last work may have to wait for an outer: so the rate at which it works in its steps counts as well.
+    A zero rate or duration means unmeasured and disables the cap. The measured rate decays while a learner is idle, for
+    example while its last contribution waits for an outer, so its in-step rate is used if that is higher.
     """
     if learner is None or learner.tokens_per_second == 0 or contribution.seconds == 0:
         return float(contribution.tokens)
@@ -35,51 +37,52 @@ def credited_tokens(contribution: Contribution, learner: LearnerInfo | None) -> 
 
 
 def token_weight(contribution: Contribution, learner: LearnerInfo | None) -> float:
-    """The weight tokens * (tokens / steps) of Decoupled DiLoCo (arXiv 2604.21428); 0 for work without steps."""
+    """Return the Decoupled DiLoCo weight tokens * (tokens / steps) (arXiv 2604.21428), or 0 for zero steps."""
     tokens = credited_tokens(contribution, learner)
     return tokens * (tokens / contribution.steps) if contribution.steps else 0.0
 
 
 def staleness_discount(versions_behind: int, exponent: float) -> float:
-    """(1 + s)^-a in (0, 1], s = head - base version: the polynomial discount of FedAsync (arXiv 1903.03934).
+    """Return FedAsync's polynomial discount (1 + s)^-a in (0, 1] (arXiv 1903.03934).
 
-    With the exponent 0 everything counts in full.
+    s is the head version minus the base version. An exponent of 0 disables the discount.
     """
     return float((1.0 + max(0, versions_behind)) ** -exponent)
 
 
 def age_discount(versions_behind: int, num_learners: int) -> float:
-    """min(1, 2 n / s): the share that counts of a contribution whose oldest work was done s versions ago.
+    """Return the discount min(1, 2 n / s) for a contribution whose oldest work is s versions old.
 
-    Where n learners take turns, s = n. One that hands in after far more was frozen, or cut off; the others have gone
-    much of its way meanwhile, and taken in full it would go that way twice. One that is half as fast loses nothing.
+    With n alternating learners, s = n, so a learner at half speed is not discounted. A much older contribution comes
+    from a frozen or disconnected learner. The others have since made much of the same progress, which a full step would
+    apply twice.
     """
     return 2 * num_learners / max(2 * num_learners, versions_behind)
 
 
-def share_left(versions_behind: int, num_learners: int) -> float:
-    """What is left of the way to a value that a learner has measured, by versions after its base: (1 - 1/n)^s.
+def remaining_fraction(versions_behind: int, num_learners: int) -> float:
+    """Return (1 - 1/n)^s, the fraction of a buffer delta that still applies s versions after its base.
 
-    All measure about the same, and each of those versions has gone at least one learner's share of the way already.
+    All learners measure similar statistics, and each version has already covered at least 1/n of the distance.
     """
-    return max(SHARE_MIN, max(0.5, 1 - 1 / num_learners) ** max(0, versions_behind))
+    return max(FRACTION_MIN, max(0.5, 1 - 1 / num_learners) ** max(0, versions_behind))
 
 
-def discounted_share(weights: Sequence[float], discounts: Sequence[float]) -> float:
-    """What a round's step shrinks by for being discounted: sum of w_m s_m / sum of w_m, in (0, 1].
+def mean_discount(weights: Sequence[float], discounts: Sequence[float]) -> float:
+    """Return the weighted mean discount, sum of w_m s_m / sum of w_m, in (0, 1], or 1 if all weights are zero.
 
-    A weight alone only moves a delta against the others of its round: two learners of which one is discounted would
-    move the model as far as before, the fresh one further. With the fraction shrunk by this share, each contribution
-    moves it by exactly its discount times what it would have; a round of one included. 1 if no weight is known.
+    Weights are normalised, so discounting one only shifts influence to the others and leaves the step size unchanged.
+    Also scaling the step by this mean reduces each contribution's effect by exactly its discount, even in a round with
+    one contribution.
     """
     if not any(weights):
         return 1.0
-    parts = shares(weights)
+    parts = normalise_weights(weights)
     return math.fsum(part * discount for part, discount in zip(parts, discounts, strict=True)) / math.fsum(parts)
 
 
-def shares(weights: Sequence[float]) -> tuple[float, ...]:
-    """Each weight as a share of all of them; equal shares if every weight is zero. Sums to 1 up to rounding."""
+def normalise_weights(weights: Sequence[float]) -> tuple[float, ...]:
+    """Normalise weights to sum to 1, up to rounding. All-zero weights become uniform."""
     largest = max(weights, default=0.0)
     if largest == 0:
         return (1.0 / len(weights),) * len(weights) if weights else ()
@@ -91,15 +94,14 @@ def shares(weights: Sequence[float]) -> tuple[float, ...]:
 def fraction(
     merged: Sequence[Contribution], learners: Sequence[LearnerInfo], *, rate_factor: float = math.inf
 ) -> float:
-    """The fraction f in (0, 1]: the merged learners' share of the token rate of all that are live or merged.
+    """Return the step fraction f in (0, 1]: the merged learners' throughput over that of all live or merged ones.
 
-    The rate of a merged learner is tokens / seconds of its contribution, that of another one what the broker measured.
-    One that has worked but was not measured yet, because it has just come back, counts as an average one. A full round
-    has f = 1, and M rounds of one equal learner have f = 1/M each. Where no rate is known, learners are counted
-    instead. `merged` must not be empty.
+    A merged learner's rate is tokens / seconds of its contribution. Other learners use the broker's measurement, or the
+    average if they have trained but only just rejoined. A full round has f = 1, and a round with one of M equal
+    learners has f = 1/M. If no rate is known, learners are counted instead. `merged` must not be empty.
 
-    Nobody's rate counts for more than `rate_factor` times the median one: a live learner that claims to be faster than
-    all others together would else make every round without it a step of nothing.
+    Rates are capped at `rate_factor` times the median. Otherwise a live learner that reports a huge rate would reduce
+    the step of every round without it to almost zero.
     """
     known = by_name(learners)
     merged_rates = {c.id.learner: _rate(c, known.get(c.id.learner)) for c in merged}
@@ -118,16 +120,16 @@ def fraction(
     # Rates relative to the fastest: equal learners then count exactly one each, and no sum overflows.
     part = math.fsum(rate / fastest for rate in merged_rates.values())
     rest = math.fsum(rate / fastest for rate in other_rates.values())
-    return min(1.0, part / (part + rest)) or _smallest_share(len(merged_rates), len(other_rates))
+    return min(1.0, part / (part + rest)) or _fraction_by_count(len(merged_rates), len(other_rates))
 
 
-def num_concerned(merged: Sequence[Contribution], learners: Sequence[LearnerInfo]) -> int:
-    """How many learners are live or merged; a slow one counts like a fast one."""
+def num_live_or_merged(merged: Sequence[Contribution], learners: Sequence[LearnerInfo]) -> int:
+    """Count the learners that are live or merged, regardless of speed."""
     return len({contribution.id.learner for contribution in merged} | {one.learner for one in learners if one.is_live})
 
 
 def _rate(contribution: Contribution, learner: LearnerInfo | None) -> float:
-    """Tokens per second of merged work; what was measured where the contribution itself took no time."""
+    """Return a contribution's tokens per second, or the measured rate if its duration is zero."""
     if contribution.seconds > 0:
         rate = credited_tokens(contribution, learner) / contribution.seconds
         if math.isfinite(rate):
@@ -136,21 +138,20 @@ def _rate(contribution: Contribution, learner: LearnerInfo | None) -> float:
 
 
 def _average(rates: Sequence[float]) -> float:
-    """The mean of those that are known, found without overflow."""
+    """Return the mean of the known (positive) rates without overflowing."""
     positive = [rate for rate in rates if rate > 0]
     return math.fsum(rate / len(positive) for rate in positive)
 
 
 def median_of_known(values: Iterable[float]) -> float:
-    """The median, in which 0 stands for a value that is not known; 0 if none is."""
+    """Return the median of the positive values, or 0 if there are none. A value of 0 means unknown."""
     known = [value for value in values if value > 0]
     return float(statistics.median(known)) if known else 0.0
 
 
-def _smallest_share(num_merged: int, num_others: int) -> float:
+def _fraction_by_count(num_merged: int, num_others: int) -> float:
     return num_merged / (num_merged + num_others)
 
 
 def by_name(learners: Sequence[LearnerInfo]) -> Mapping[str, LearnerInfo]:
-    """The learners of a listing, by their names."""
     return {info.learner: info for info in learners}

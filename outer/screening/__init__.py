@@ -1,0 +1,1 @@
+"""Validation and outlier detection for contributions."""

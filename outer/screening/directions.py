@@ -1,4 +1,4 @@
-"""How far the directions of a round's deltas agree, by their sketches (`isles.outer.screening.sketch`). Pure."""
+"""Detection of deltas that oppose the rest of their round, using `isles.outer.screening.sketch`. No I/O."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from operator import add, mul, sub
 from typing import Final, TypeVar
 
 SKETCH_VALUES: Final = 509
-"""L: chance makes cosines of 0.04 then, and learners of one task agree to some tenths. A sketch has 2 KB."""
+"""Sketch length L (2 KB). Random cosines are about 0.04, while learners on the same task reach several tenths."""
 
-COMPANY_MIN: Final = 4
-"""Deltas from which on directions are compared: beside one that is opposed, each of the others has two like itself."""
+PEERS_MIN: Final = 4
+"""Minimum deltas for the direction check. With one opposed delta, each of the others still has two that agree."""
 
-CHANCE_DEVIATIONS: Final = 4.0
-"""A cosine within so many standard deviations of what chance makes says nothing; in small fragments it makes much."""
+NOISE_DEVIATIONS: Final = 4.0
+"""Cosines within this many standard deviations of random noise are ignored. Small fragments are noisy."""
 
 _Key = TypeVar("_Key")
 
 
-def oppositions(sketches: Mapping[_Key, bytes], limit: float) -> dict[_Key, float]:
-    """The deltas whose cosine with the sum of all others, each taken with length 1, is below -`limit`.
+def find_opposed(sketches: Mapping[_Key, bytes], limit: float) -> dict[_Key, float]:
+    """Return the cosine of each delta to the sum of the other unit-norm deltas, where it is below -`limit`.
 
-    A delta without a direction is not compared. Nothing is, if there are too few.
+    Empty sketches are skipped. Nothing is compared if fewer than PEERS_MIN remain.
     """
     vectors = {key: _unpack(sketch) for key, sketch in sketches.items() if sketch}
-    if len(vectors) < COMPANY_MIN:
+    if len(vectors) < PEERS_MIN:
         return {}
     num_values = min(len(vector) for vector in vectors.values())
-    limit = max(limit, CHANCE_DEVIATIONS / math.sqrt(num_values))
+    limit = max(limit, NOISE_DEVIATIONS / math.sqrt(num_values))
     total = [0.0] * num_values
     for vector in vectors.values():
         total = list(map(add, total, vector))

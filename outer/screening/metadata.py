@@ -1,6 +1,6 @@
-"""What a contribution must pass before its payload is fetched, and which codecs it may be in. Pure.
+"""Metadata and codec checks that run before a contribution's payload is fetched. No I/O.
 
-A reason names learner, fragment and, if one is to blame, tensor: it is what the learner and the log are told.
+Rejection reasons go to the learner and the log. They name the learner, the fragment and any offending tensor.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from isles.proto.messages import Contribution
 from isles.proto.run_record import SyncSettings
 
 NOT_FINITE: Final = "not finite"
-"""In a reason these words say that NaN or infinity was found: the learner's optimizer is then suspect, too."""
+"""Marks a rejection reason as caused by NaN or infinity, in which case the learner's optimizer is also suspect."""
 
 
 def screen_books(
@@ -25,20 +25,20 @@ def screen_books(
     sync: SyncSettings,
     past: Sequence[SyncSettings] = (),
 ) -> str:
-    """Why a contribution cannot be merged by what is said of it, before its payload is fetched; "" if it may.
+    """Return a rejection reason based on metadata alone, or an empty string if the contribution passes.
 
-    It may have been made under any of the `past` settings of the run: those of its learner's checkpoint were.
+    The run's `past` settings are accepted because a contribution restored from a learner checkpoint may use them.
     """
-    fault = codec_fault("it", contribution.codec, slices, sync, past)
+    fault = codec_error("it", contribution.codec, slices, sync, past)
     if contribution.base_version > head_version:
         fault = f"its base version {contribution.base_version} is newer than the head {head_version}"
     return reason_of(contribution.id, fault) if fault else ""
 
 
-def codec_fault(
+def codec_error(
     what: str, codec: str, slices: Sequence[TensorSlice], sync: SyncSettings, past: Sequence[SyncSettings]
 ) -> str:
-    """Half a sentence about `what` if it is in no codec that contributions to this fragment may be in; else ""."""
+    """Return an error message about `what` if the fragment does not accept `codec`, otherwise an empty string."""
     codecs = list(dict.fromkeys(codecs_of(slices[0], one).up for one in (sync, *reversed(past))))
-    before = f", and before {' or '.join(codecs[1:])}" if codecs[1:] else ""
-    return "" if codec in codecs else f"{what} is in codec {codec}, the run's is {codecs[0]}{before}"
+    before = f" (previously {' or '.join(codecs[1:])})" if codecs[1:] else ""
+    return "" if codec in codecs else f"{what} uses codec {codec}, but the run uses {codecs[0]}{before}"

@@ -1,26 +1,25 @@
-"""Whether a contribution is in proportion: how far it goes, and what it claims, beside what its fragment is used to.
+"""Outlier detection: clip or reject contributions by norm, direction and reported tokens. No I/O.
 
-    usual norm   U: median over the votes of T_i min(max(1, n / n_i), G)       n: steps of the contribution,
-                 or, if that is more, the same over those of the round alone   n_i, T_i: steps and norm of a vote
-    clip         min(1, F U / norm) among three or more, else min(1, 3 F U / norm)
-    reject       norm > R U, among three or more; or norm > F U after N of this learner that were clipped so, in a row
-    weight       at most W times the median weight over the votes
-    direction    cosine with the sum of all others of the round, each with length 1: not below -D
-    tokens       all that a learner has claimed so far, at most C times what one of the median rate can have done, or
-                 C times what the median live learner has done by its own count, if that is more
+    baseline U   median over the samples of T_i min(max(1, n / n_i), G), or over this round's samples if larger
+                 (n: steps of the contribution; n_i, T_i: steps and norm of sample i)
+    clip         min(1, F U / norm) in rounds of three or more, otherwise min(1, 3 F U / norm)
+    reject       in rounds of three or more: norm > R U, or norm > F U after N consecutive clips of this learner
+    weight       at most W times the median weight of the samples
+    direction    cosine to the sum of the round's other unit-norm deltas is at least -D
+    tokens       a learner's reported total is at most C times the larger of the total possible at the median
+                 throughput and the total reported by the median live learner
 
-A vote is what a learner's last merged contribution was like, or what one of this round is like. So a learner that is in
-the round has two votes and another one has one, however often it contributes. A round without a past is judged by
-itself; and where all norms change alike, as at the beginning of a run, the median goes along. Of fewer than three
-nothing is rejected for its norm, as the past alone may have become wrong for everybody: what is merged clipped then
-moves the median until it is right again.
+The samples are each learner's last merged contribution plus the contributions of this round. A participant thus has two
+samples and any other learner one, however often it contributes. A round without history is its own baseline, and the
+median follows when all norms change together, as they do early in a run. Rounds of fewer than three reject nothing by
+norm, because the history may be outdated for all learners. The clipped deltas then correct the median over time.
 
-Time is that of the broker, whose clock may be set at any moment, by any amount and while nobody looks. So no more than
-a day is counted between two versions, however far it went forward; a whole day where it went back, as nobody knows how
-long that really was; and what is no more than others have done, too, is possible whatever the clock says.
+Time comes from the broker's wall clock, which may jump by any amount unnoticed. The interval between two versions is
+therefore capped at one day, and counts as a full day after a backward jump, when its true length is unknown. Token
+totals in line with those of the other learners are accepted regardless of the clock.
 
-Nothing is remembered here: the past is in the recipe of the head. Whoever merges next, after whatever failure, judges
-the same contributions alike, and what it decided is in the recipe that it commits. Pure.
+This module is stateless. History is read from the head's merge record and decisions are written to the next one, so any
+outer reaches the same decisions after a failover.
 """
 
 from __future__ import annotations
@@ -32,115 +31,116 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from isles.outer.rounds.weights import median_of_known
-from isles.outer.screening.directions import oppositions
+from isles.outer.screening.directions import find_opposed
 from isles.proto.ids import ContributionId, Version
 from isles.proto.messages import COUNT_MAX, Conduct, Contribution, Habit, LearnerInfo, Rejection, VersionInfo
 
 GROWTH_MAX: Final = 4.0
-"""G: four times the steps may go four times as far; those that have nothing in common take sixteen times as many to.
-Whoever claims more gets no larger bound."""
+"""G: cap on scaling the baseline norm by reported steps.
 
-HABITS_MAX: Final = 64
-"""Learners whose habits travel in a recipe, those merged last: one more hardly moves a median of so many."""
+A fourfold norm takes four times as many aligned steps, or sixteen times as many uncorrelated ones.
+"""
 
-HABIT_VERSIONS: Final = 64
-"""A habit that is older than so many versions says little about the model of today."""
+LEARNER_STATS_MAX: Final = 64
+"""Number of most recently merged learners whose statistics a merge record keeps. More barely change the median."""
+
+STATS_AGE_VERSIONS_MAX: Final = 64
+"""Age in versions at which a learner's statistics expire, as they no longer describe the current model."""
 
 SLACK_SECONDS: Final = 60.0
-"""Work may have begun before its time was counted, such as while the run was being initialised."""
+"""Allowance for work done before timing started, for example during run initialisation."""
 
-STRETCH_SECONDS_MAX: Final = 86400.0
-"""Counted between two versions: with the usual C enough for two months of work without an outer, and so little
-that a clock that was years behind does not make room for every claim when it is set right."""
+INTERVAL_SECONDS_MAX: Final = 86400.0
+"""Cap on the time counted between two versions.
 
-COMPANY_MIN: Final = 3
-"""Contributions of one round from which on the odd one out can be told."""
+With the default C it allows two months of work without an outer. It also keeps the token limit effective when a clock
+that was years behind is corrected.
+"""
 
-ALONE_FACTOR: Final = 3.0
-"""How much farther one may go where it cannot be told: norms grow by as much from one version to the next when a short
-run begins."""
+PEERS_MIN: Final = 3
+"""Minimum contributions in a round to identify an outlier."""
+
+SMALL_ROUND_FACTOR: Final = 3.0
+"""Multiplier on the clip threshold in smaller rounds. Norms can grow this much per version early in a short run."""
 
 REASON_CHARACTERS_MAX: Final = 2000
-"""As long as a text of the wire may be."""
+"""Maximum length of a text field on the wire."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How far a contribution may go beyond what is usual. A factor of 0 sets no limit."""
+    """Outlier thresholds. A factor of 0 disables its check."""
 
     clip_factor: float = 3.0
-    """F: times the usual norm above which a delta is scaled down."""
+    """F: clip a delta above this multiple of the baseline norm."""
     reject_factor: float = 30.0
-    """R: times the usual norm above which a delta is rejected."""
+    """R: reject a delta above this multiple of the baseline norm."""
     weight_factor: float = 4.0
-    """W: times the usual weight, and times the usual rate, that a learner counts for at most."""
+    """W: cap a learner's weight and throughput at this multiple of the median."""
     claim_factor: float = 64.0
-    """C: times the usual rate at which what a learner claims to have done must have been possible."""
+    """C: reject reported token totals that imply more than this multiple of the median throughput."""
     opposition_max: float = 0.25
-    """D: how far a delta may be opposed to the others of its round, as a cosine; 1 sets no limit."""
+    """D: reject a delta whose cosine to the others in its round is below -D. 1 disables the check."""
     clips_max: int = 2
-    """N: contributions of a learner to a fragment that are scaled down in a row; the next one is rejected."""
+    """N: consecutive clips allowed per learner and fragment. The next oversized delta is rejected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A contribution that passed the screen of its books and payload, and what is judged of it."""
+    """A contribution that passed metadata and payload screening, with its statistics."""
 
     contribution: Contribution
     weight: float
-    """Without any limit."""
+    """The weight before capping."""
     norm: float | None
-    """L2 norm of the decoded delta, counters left out; None = not measured, and not judged."""
+    """L2 norm of the decoded delta, excluding counters. None means unmeasured and skips the norm check."""
     sketch: bytes = b""
-    """Of its direction; empty = it has none, or is not judged by it."""
+    """Direction sketch. Empty skips the direction check."""
 
     @property
     def rate(self) -> float:
-        """Tokens per second by its own word; 0 if it took no time."""
+        """Self-reported tokens per second, or 0 if the duration is zero."""
         rate = self.contribution.tokens / self.contribution.seconds if self.contribution.seconds > 0 else 0.0
         return rate if math.isfinite(rate) else 0.0
 
 
 USUAL: Final = Limits()
-"""Where nothing else was set."""
 
 
-class Fault(NamedTuple):
-    """Why a contribution may not be merged."""
-
+class RejectionReason(NamedTuple):
     kind: str
-    """In one word, as in a Rejection."""
+    """The rejection category, as in `Rejection.kind`."""
     text: str
-    """Half a sentence."""
+    """The message without its learner and fragment prefix."""
 
 
-NOTHING_KNOWN: Final = Conduct()
-"""Before the first recipe."""
+EMPTY_STATS: Final = Conduct()
+"""Screening statistics before the first merge."""
 
 
 def reason_of(contribution_id: ContributionId, fault: str) -> str:
-    """What a learner and the log are told of a fault, which is half a sentence."""
+    """Format a rejection message for the learner and the log."""
     return f"learner {contribution_id.learner}, fragment {contribution_id.fragment}: {fault}"[:REASON_CHARACTERS_MAX]
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What becomes of the candidates of a round. Without anything said, all are merged as they are."""
+    """The outcome of outlier detection for one round. The default accepts all candidates unchanged."""
 
-    faults: Mapping[ContributionId, Fault] = field(default_factory=dict)
-    """Why some may not be merged."""
+    faults: Mapping[ContributionId, RejectionReason] = field(default_factory=dict)
+    """The reason for each rejected contribution."""
     clips: Mapping[ContributionId, float] = field(default_factory=dict)
-    """Factors below 1 on the deltas of others."""
+    """The scale factor, below 1, for each clipped delta."""
     weight_max: float = math.inf
-    """The most that any contribution counts."""
+    """Cap on a contribution's weight."""
     rate_factor: float = math.inf
-    """Times the median rate that any learner counts for at most in the fraction of the step."""
-    conduct: Conduct = NOTHING_KNOWN
-    """What the next round is judged by, if all are merged."""
+    """Cap on a learner's throughput in the step fraction, as a multiple of the median."""
+    conduct: Conduct = EMPTY_STATS
+    """Screening statistics for the next round, valid if all candidates are merged."""
 
     @property
     def rejections(self) -> tuple[Rejection, ...]:
-        """The faults as they are settled, in sorted id order."""
+        """The rejections to send to the broker, sorted by ID."""
         return tuple(
             Rejection(id=name, reason=reason_of(name, fault.text), kind=fault.kind)
             for name, fault in sorted(self.faults.items())
@@ -156,45 +156,45 @@ def judge(
     usual_count: float = 0.0,
     is_buffers: bool = False,
 ) -> Judgement:
-    """Judges the candidates of one round, of distinct learners.
+    """Decide which of a round's candidates, one per learner, to clip or reject.
 
-    `past` is that of the head, `unix` the broker's time, and `usual_count` the tokens that the median live learner has
-    worked through by its own count, 0 if that is not known.
+    `past` holds the head's screening statistics and `unix` is the broker's time. `usual_count` is the median token
+    total reported by live learners, or 0 if unknown.
 
-    Buffers are measured, not learned, and jump when the data does: they are clipped, never rejected for their norm.
+    Buffers hold statistics that jump when the data changes, so they are clipped but never rejected by norm.
     """
-    company = [(one.norm, one.contribution.steps) for one in candidates if one.norm]
-    has_company = len(company) >= COMPANY_MIN
-    votes = [*((habit.norm, habit.steps) for habit in past.habits), *company]
-    clip_factor = limits.clip_factor if has_company else ALONE_FACTOR * limits.clip_factor
-    weight = median_of_known([*(habit.weight for habit in past.habits), *(one.weight for one in candidates)])
-    rate = _usual_rate(past, candidates)
-    tokens_max = limits.claim_factor * max(_usual_tokens(past, rate, unix) + rate * SLACK_SECONDS, usual_count)
-    habits = {habit.learner: habit for habit in past.habits}
-    opposed = oppositions({one.contribution.id: one.sketch for one in candidates}, limits.opposition_max)
+    peers = [(one.norm, one.contribution.steps) for one in candidates if one.norm]
+    has_peers = len(peers) >= PEERS_MIN
+    samples = [*((stats.norm, stats.steps) for stats in past.habits), *peers]
+    clip_factor = limits.clip_factor if has_peers else SMALL_ROUND_FACTOR * limits.clip_factor
+    weight = median_of_known([*(stats.weight for stats in past.habits), *(one.weight for one in candidates)])
+    rate = _baseline_rate(past, candidates)
+    tokens_max = limits.claim_factor * max(_baseline_tokens(past, rate, unix) + rate * SLACK_SECONDS, usual_count)
+    habits = {stats.learner: stats for stats in past.habits}
+    opposed = find_opposed({one.contribution.id: one.sketch for one in candidates}, limits.opposition_max)
 
     @cache
-    def usual_norm(num_steps: int) -> float:
-        alone = _usual_norm(company, num_steps) if has_company else 0.0
-        return max(alone, _usual_norm(votes, num_steps))
+    def baseline_norm(num_steps: int) -> float:
+        alone = _baseline_norm(peers, num_steps) if has_peers else 0.0
+        return max(alone, _baseline_norm(samples, num_steps))
 
-    # Most go no farther than anybody may in a single step. The others take a median for each number of steps: for all
-    # of some thousand learners that would be minutes, in which the outer loses its leases.
-    norm_min = min((factor for factor in (clip_factor, limits.reject_factor) if factor), default=0.0) * usual_norm(1)
-    faults: dict[ContributionId, Fault] = {}
+    # Most norms are within the single-step bound and need no baseline. Computing a median per step count for thousands
+    # of learners would take minutes, and the outer would lose its leases.
+    norm_min = min((factor for factor in (clip_factor, limits.reject_factor) if factor), default=0.0) * baseline_norm(1)
+    faults: dict[ContributionId, RejectionReason] = {}
     clips: dict[ContributionId, float] = {}
     for one in candidates:
         name = one.contribution.id
-        usual = usual_norm(one.contribution.steps) if one.norm and one.norm > norm_min else 0.0
-        habit = habits.get(name.learner)
-        fault = _claim_fault(one, habit.tokens if habit else 0, tokens_max, limits)
-        fault = fault or _direction_fault(opposed.get(name), limits)
-        if fault is None and has_company and not is_buffers:
-            fault = _norm_fault(one, usual, habit.clips if habit else 0, limits)
+        baseline = baseline_norm(one.contribution.steps) if one.norm and one.norm > norm_min else 0.0
+        stats = habits.get(name.learner)
+        fault = _check_reported_tokens(one, stats.tokens if stats else 0, tokens_max, limits)
+        fault = fault or _check_direction(opposed.get(name), limits)
+        if fault is None and has_peers and not is_buffers:
+            fault = _check_norm(one, baseline, stats.clips if stats else 0, limits)
         if fault is not None:
             faults[name] = fault
-        elif one.norm and usual and clip_factor and one.norm > clip_factor * usual:
-            clips[name] = clip_factor * usual / one.norm
+        elif one.norm and baseline and clip_factor and one.norm > clip_factor * baseline:
+            clips[name] = clip_factor * baseline / one.norm
     return Judgement(
         faults,
         clips,
@@ -203,42 +203,48 @@ def judge(
     )
 
 
-def _claim_fault(one: Candidate, tokens_before: int, tokens_max: float, limits: Limits) -> Fault | None:
-    """Whether its learner would have claimed more in all than there was time for; a `tokens_max` of 0 is unknown."""
+def _check_reported_tokens(
+    one: Candidate, tokens_before: int, tokens_max: float, limits: Limits
+) -> RejectionReason | None:
+    """Check the learner's reported token total against `tokens_max`, where 0 means unknown."""
     tokens = tokens_before + one.contribution.tokens
     if not tokens_max or tokens <= tokens_max:
         return None
     text = (
-        f"with its {one.contribution.tokens} tokens the learner would have {tokens} in this fragment, but "
-        f"{limits.claim_factor:g} times what is usual in the time that there was is only {tokens_max:.4g}"
+        f"its {one.contribution.tokens} reported tokens bring the learner's total for this fragment to "
+        f"{tokens}; the limit is {tokens_max:.4g}, at {limits.claim_factor:g} times the median throughput "
+        "(outer.max_token_rate_ratio)"
     )
-    return Fault("claim", text)
+    return RejectionReason("claim", text)
 
 
-def _direction_fault(cosine: float | None, limits: Limits) -> Fault | None:
-    """Whether it is opposed to the others; None = it is not, or is not compared."""
+def _check_direction(cosine: float | None, limits: Limits) -> RejectionReason | None:
+    """Build the reason for an opposed delta. `cosine` is None if the delta passed or was not compared."""
     if cosine is None:
         return None
-    text = f"its delta is opposed to those of the others, with a cosine of {cosine:.2f}; the limit is "
-    return Fault("direction", text + f"{-limits.opposition_max:g}")
+    text = f"its delta opposes the others in the round, with a cosine of {cosine:.2f}; the limit is "
+    return RejectionReason("direction", text + f"{-limits.opposition_max:g} (outer.max_negative_cosine)")
 
 
-def _norm_fault(one: Candidate, usual: float, num_clips: int, limits: Limits) -> Fault | None:
-    """Whether it goes too far, after so many in a row that went far; a `usual` of 0 is unknown."""
-    if not one.norm or not usual:
+def _check_norm(one: Candidate, baseline: float, num_clips: int, limits: Limits) -> RejectionReason | None:
+    """Check a norm against `baseline` (0 if unknown), given the learner's number of consecutive clips."""
+    if not one.norm or not baseline:
         return None
-    times = one.norm / usual
+    times = one.norm / baseline
     if limits.reject_factor and times > limits.reject_factor:
-        limit = f"the limit is {limits.reject_factor:g} times"
+        limit = f"the limit is {limits.reject_factor:g} times (outer.reject_factor)"
     elif limits.clip_factor and limits.clips_max and times > limits.clip_factor and num_clips >= limits.clips_max:
-        limit = f"{limits.clip_factor:g} times is far, and the last {num_clips} went as far"
+        limit = (
+            f"the limit is {limits.clip_factor:g} times after {num_clips} consecutive clips "
+            "(outer.max_consecutive_clips)"
+        )
     else:
         return None
-    text = f"its delta has the norm {one.norm:.4g}, {times:.4g} times what is usual for {one.contribution.steps} steps"
-    return Fault("norm", f"{text}; {limit}")
+    text = f"its delta has norm {one.norm:.4g}, {times:.4g} times the baseline for {one.contribution.steps} steps"
+    return RejectionReason("norm", f"{text}; {limit}")
 
 
-def judge_round(
+def detect_round_outliers(
     candidates: Sequence[Candidate],
     head: VersionInfo,
     learners: Sequence[LearnerInfo],
@@ -246,68 +252,68 @@ def judge_round(
     *,
     is_buffers: bool = False,
 ) -> Judgement:
-    """Judges the candidates of the round on `head` by what a listing says, and nothing else."""
-    past = head.recipe.conduct if head.recipe is not None else NOTHING_KNOWN
+    """Run outlier detection for the round on `head`, using only data from a listing."""
+    past = head.recipe.conduct if head.recipe is not None else EMPTY_STATS
     if not past.seen_unix:
         past = past.changed(seen_unix=head.committed_unix)
-    # Those that are gone may have been seen last by a clock that was ahead.
+    # Timestamps of departed learners may come from a clock that was ahead.
     present = [info for info in learners if info.is_live] or learners
     unix = max((info.last_seen_unix for info in present), default=past.seen_unix)
     usual_count = median_of_known(info.tokens for info in present)
-    judgement = judge(candidates, past, limits, unix=unix, usual_count=usual_count, is_buffers=is_buffers)
-    if judgement.faults:
-        return judgement
-    return replace(judgement, conduct=next_conduct(past, candidates, judgement, version=head.version + 1, unix=unix))
+    decision = judge(candidates, past, limits, unix=unix, usual_count=usual_count, is_buffers=is_buffers)
+    if decision.faults:
+        return decision
+    return replace(decision, conduct=next_conduct(past, candidates, decision, version=head.version + 1, unix=unix))
 
 
 def next_conduct(
-    past: Conduct, merged: Sequence[Candidate], judgement: Judgement, *, version: Version, unix: float
+    past: Conduct, merged: Sequence[Candidate], decision: Judgement, *, version: Version, unix: float
 ) -> Conduct:
-    """The conduct for the recipe of `version`, made from these by this judgement: what the next round is judged by.
+    """Compute the screening statistics to store in the merge record of `version`.
 
-    Norms and weights enter as they were merged, so that one that went too far moves the median no more than it moved
-    the model. Where nobody can tell the odd one out, nothing is learnt about how often one was it.
+    Norms and weights are recorded after clipping, so an outlier moves the median no more than it moved the model.
+    Rounds too small to identify an outlier leave the consecutive clip counts unchanged.
     """
-    has_company = sum(bool(one.norm) for one in merged) >= COMPANY_MIN
-    before = {habit.learner: habit for habit in past.habits if habit.version > version - HABIT_VERSIONS}
+    has_peers = sum(bool(one.norm) for one in merged) >= PEERS_MIN
+    before = {stats.learner: stats for stats in past.habits if stats.version > version - STATS_AGE_VERSIONS_MAX}
     for one in merged:
         name = one.contribution.id
-        habit = before.get(name.learner)
-        tokens, clips = (habit.tokens, habit.clips) if habit else (0, 0)
-        if has_company:
-            clips = clips + 1 if name in judgement.clips else 0
+        stats = before.get(name.learner)
+        tokens, clips = (stats.tokens, stats.clips) if stats else (0, 0)
+        if has_peers:
+            clips = clips + 1 if name in decision.clips else 0
         before[name.learner] = Habit(
             learner=name.learner,
             version=version,
-            norm=(one.norm or 0.0) * judgement.clips.get(name, 1.0),
+            norm=(one.norm or 0.0) * decision.clips.get(name, 1.0),
             steps=one.contribution.steps,
-            weight=min(one.weight, judgement.weight_max),
+            weight=min(one.weight, decision.weight_max),
             rate=one.rate,
             tokens=min(COUNT_MAX, tokens + one.contribution.tokens),
             clips=clips,
         )
-    newest = sorted(before.values(), key=lambda habit: (-habit.version, habit.learner))[:HABITS_MAX]
-    habits = tuple(sorted(newest, key=lambda habit: habit.learner))
-    usual_tokens = _usual_tokens(past, _usual_rate(past, merged), unix)
+    newest = sorted(before.values(), key=lambda stats: (-stats.version, stats.learner))[:LEARNER_STATS_MAX]
+    habits = tuple(sorted(newest, key=lambda stats: stats.learner))
+    usual_tokens = _baseline_tokens(past, _baseline_rate(past, merged), unix)
     return Conduct(habits=habits, usual_tokens=usual_tokens, seen_unix=unix)
 
 
-def _usual_norm(votes: Iterable[tuple[float, int]], steps: int) -> float:
-    """The median of how far each vote says that so many steps go."""
-    return median_of_known(norm * min(max(1.0, steps / max(1, others)), GROWTH_MAX) for norm, others in votes)
+def _baseline_norm(samples: Iterable[tuple[float, int]], steps: int) -> float:
+    """Return the median of the samples' norms, each scaled to `steps` steps."""
+    return median_of_known(norm * min(max(1.0, steps / max(1, others)), GROWTH_MAX) for norm, others in samples)
 
 
-def _usual_rate(past: Conduct, candidates: Sequence[Candidate]) -> float:
-    return median_of_known([*(habit.rate for habit in past.habits), *(one.rate for one in candidates)])
+def _baseline_rate(past: Conduct, candidates: Sequence[Candidate]) -> float:
+    return median_of_known([*(stats.rate for stats in past.habits), *(one.rate for one in candidates)])
 
 
-def _usual_tokens(past: Conduct, rate: float, unix: float) -> float:
-    """What one of the median rate can have done since version 0, each stretch at the rate of its time."""
-    return min(float(COUNT_MAX), past.usual_tokens + rate * _stretch_seconds(past.seen_unix, unix))
+def _baseline_tokens(past: Conduct, rate: float, unix: float) -> float:
+    """Return the tokens possible since version 0, using each interval's median throughput."""
+    return min(float(COUNT_MAX), past.usual_tokens + rate * _interval_seconds(past.seen_unix, unix))
 
 
-def _stretch_seconds(earlier: float, later: float) -> float:
-    """How long it can have been between two moments of a clock that may have been set; 0 if the first is not known."""
+def _interval_seconds(earlier: float, later: float) -> float:
+    """Estimate the time between two readings of a clock that may have jumped, or 0 if the first is unknown."""
     seconds = later - earlier if earlier else 0.0
-    was_set_back = seconds < -SLACK_SECONDS  # less than that is the difference of when two learners were heard last
-    return STRETCH_SECONDS_MAX if was_set_back else min(max(0.0, seconds), STRETCH_SECONDS_MAX)
+    was_set_back = seconds < -SLACK_SECONDS  # smaller gaps arise from learners' different last-seen times
+    return INTERVAL_SECONDS_MAX if was_set_back else min(max(0.0, seconds), INTERVAL_SECONDS_MAX)

@@ -1,4 +1,4 @@
-"""Payloads that passed the screen, kept for the merge as far as a budget goes; the others are fetched again. Pure."""
+"""Size-limited cache of screened payloads. Payloads that do not fit are fetched again for the merge."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from isles.proto.ids import ContributionId
 Payload = bytes | bytearray
 
 ANY_CODEC: Final = "fp32"
-"""No codec makes longer payloads: bounds those of older settings, too."""
+"""The codec with the largest payloads. Its size bound also covers codecs from earlier settings."""
 
 
 class PayloadCache:
-    """Bytes of contributions that are waiting for their merge, of all fragments together.
+    """Payloads of all fragments that await their merge.
 
-    First come, first kept: each is used exactly once, so none is worth more than another.
+    Nothing is evicted: each payload is used exactly once, so all are equally valuable.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._payloads: dict[ContributionId, Payload] = {}
         self.bytes_held = 0
-        """Of all payloads; never above the budget."""
+        """Total size of the cached payloads. Never exceeds `bytes_max`."""
 
     def put(self, contribution_id: ContributionId, payload: Payload) -> bool:
-        """Keeps a payload if there is room; whether it was kept."""
+        """Cache a payload if it fits, and return whether it did."""
         self.drop(contribution_id)
         if self.bytes_held + len(payload) > self._bytes_max:
             return False
@@ -34,11 +34,10 @@ class PayloadCache:
         return True
 
     def get(self, contribution_id: ContributionId) -> Payload | None:
-        """A payload that was kept."""
         return self._payloads.get(contribution_id)
 
     def drop(self, contribution_id: ContributionId) -> None:
-        """Lets go of a payload, if it was kept."""
+        """Remove a payload if it is cached."""
         payload = self._payloads.pop(contribution_id, None)
         if payload is not None:
             self.bytes_held -= len(payload)

@@ -1,0 +1,1 @@
+"""Caching, checkpointing, recovery and replay of fragment states."""

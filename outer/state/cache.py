@@ -1,7 +1,7 @@
-"""States of fragments: in memory as far as a budget goes, beyond it in a scratch file.
+"""Cache of fragment states that spills to a scratch file beyond its memory budget.
 
-A state is 12 bytes a parameter, so that of a large model is more than the outer may take. The scratch file has no name:
-the system frees it however this process ends. What it gives back is compared with a checksum.
+A state takes 12 bytes per parameter, so a large model can exceed the outer's memory. The scratch file is unlinked, so
+the OS frees it however the process exits. Reads are verified with a checksum.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from isles.outer.optim.nesterov import FragmentState, Vector
 from isles.proto.errors import StoreError, UsageError
 
 IO_BYTES_MAX: Final = 64 << 20
-"""Bytes of one read or write: a system may do fewer than it is asked for, and none does more than 2 GiB at once."""
+"""Maximum bytes per read or write. System calls may transfer less than requested, and never more than 2 GiB."""
 
 FILE_PREFIX: Final = "isles-outer-"
 
@@ -38,34 +38,34 @@ class _Extent:
 
 @dataclass(eq=False)
 class StateCache:
-    """All states of one outer. Every method may be called on any thread; those that may touch the disk say so."""
+    """Thread-safe storage for all states of one outer. `put`, `read` and `read_part` may block on disk I/O."""
 
     bytes_max: int
     scratch_dir: str = ""
-    """Folder of the scratch file; empty = the system's one for temporary files."""
+    """Directory of the scratch file. Empty selects the system's temporary directory."""
     bytes_in_memory: int = 0
     bytes_on_disk: int = 0
-    """Of the states that are on disk now; the file may be as long as they ever were."""
+    """Size of the states currently on disk. The file may remain at its peak size."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _file: int | None = None
-    """Its descriptor."""
+    """Descriptor of the scratch file."""
     _close_file: Callable[[], object] | None = None
     _file_bytes: int = 0
     _free: dict[int, list[int]] = field(default_factory=dict)
-    """Length -> offsets of that many free bytes: the states of a fragment are all equally long."""
+    """Free extent offsets by length. Exact matching suffices because a fragment's states all have the same size."""
 
     def put(self, state: FragmentState) -> Slot:
-        """Keeps a state: in memory if the budget has room for it, else on disk. The caller owns the slot.
+        """Store a state in memory if it fits, otherwise on disk, and return a slot that the caller owns.
 
-        Raises UsageError if the disk cannot take it.
+        Raises UsageError if the disk write fails.
         """
         vectors = {name: vector for name in PARTS if (vector := getattr(state, name)) is not None}
         num_bytes = sum(vector.nbytes for vector in vectors.values())
         with self._lock:
-            is_room = self.bytes_in_memory + num_bytes <= self.bytes_max
-            if is_room:
+            fits = self.bytes_in_memory + num_bytes <= self.bytes_max
+            if fits:
                 self.bytes_in_memory += num_bytes
-        if is_room:
+        if fits:
             return Slot(dict(vectors), num_bytes)
         slot = Slot({}, num_bytes)
         try:
@@ -77,24 +77,24 @@ class StateCache:
         return slot
 
     def read(self, slot: Slot) -> FragmentState:
-        """The state of a slot, perhaps from disk. Raises StoreError if the disk did not keep it."""
+        """Return a slot's state. Raises StoreError if the scratch file is unreadable or corrupt."""
         parameters = self.read_part(slot, "parameters")
         assert parameters is not None, "a state has parameters"
         return FragmentState(parameters, self.read_part(slot, "momentum"), self.read_part(slot, "remainder"))
 
     def read_part(self, slot: Slot, name: str) -> Vector | None:
-        """One vector of a state, perhaps from disk; None for zeros. Raises StoreError if the disk did not keep it."""
+        """Return one vector, or None for zeros. Raises StoreError if the scratch file is unreadable or corrupt."""
         part: Vector | _Extent | None = slot.parts.get(name)
         return self._read(part) if isinstance(part, _Extent) else part
 
     def share(self, slot: Slot) -> Slot:
-        """The same slot with one more owner, who drops it, too."""
+        """Add a reference to `slot` and return it. The new owner must call `drop`."""
         with self._lock:
             slot.num_owners += 1
         return slot
 
     def drop(self, slot: Slot) -> None:
-        """One owner less; the last one frees the bytes."""
+        """Release one reference, and free the storage if it was the last."""
         with self._lock:
             slot.num_owners -= 1
             if slot.num_owners > 0:
@@ -108,7 +108,7 @@ class StateCache:
             slot.parts = {}
 
     def close(self) -> None:
-        """Frees the scratch file; no slot can be read any more."""
+        """Free the scratch file and invalidate all slots."""
         with self._lock:
             if self._close_file is not None:
                 self._close_file()
@@ -152,8 +152,8 @@ class StateCache:
             raise StoreError(f"the outer's scratch file in {self._folder} cannot be read: {error.strerror}") from error
         if done < len(data) or zlib.crc32(data) != extent.checksum:
             raise StoreError(
-                f"the outer's scratch file in {self._folder} gave back other bytes than were written: this disk must "
-                "not be used; the run itself is unharmed, and an outer started with another outer.scratch_dir goes on"
+                f"the outer's scratch file in {self._folder} failed its checksum. The run is unaffected. Restart "
+                "the outer with outer.scratch_dir on another disk"
             )
         return vector
 
@@ -162,7 +162,7 @@ class StateCache:
         return self.scratch_dir or tempfile.gettempdir()
 
     def _open(self) -> int:
-        """The file descriptor of the scratch file. Called with the lock held."""
+        """Return the scratch file's descriptor, creating the file if needed. The caller must hold the lock."""
         if self._file is None:
             if self.scratch_dir:
                 Path(self.scratch_dir).mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""Puts the whole state of a fragment into the store now and then, in the background.
+"""Periodic background checkpoints of a fragment's full state.
 
-A commit stores what a version was made from; a checkpoint spares a new outer the recomputing, and lets the store drop
-the payloads behind it. Rounds go on meanwhile, and nothing is lost with a checkpoint that comes to nothing.
+A commit stores a version's inputs. A checkpoint saves a new outer from recomputing versions and lets the store prune
+older payloads. Rounds continue during a checkpoint, and a failed checkpoint loses no data.
 """
 
 from __future__ import annotations
@@ -9,22 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from isles.outer.concurrency import Leave
-from isles.outer.context import Services, Slot, Stock
-from isles.outer.merge.compute import Encoded, Held, encode_part
-from isles.outer.merge.interface import PARTS, Arithmetic
+from isles.outer.concurrency import Release
+from isles.outer.context import OuterContext, SharedResources, Slot
+from isles.outer.merge.compute import CachedState, Encoded, encode_part
+from isles.outer.merge.interface import PARTS, MergeBackend
 from isles.proto.client.protocol import as_error
 from isles.proto.messages import BlobRef, Checkpoint, Done, Fenced, Message, Stored, Upload
 from isles.proto.observability.logs import Logger
 
 
 class _Attempt:
-    """One checkpoint, from the moment it is wanted."""
+    """A queued or running checkpoint."""
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
-        self.leave: Leave = lambda: None
-        """Ends its turn, if it has one."""
+        self.release: Release = lambda: None
+        """Releases the permit, if one is held."""
         self.version = 0
         self.slot: Slot | None = None
         self.blobs: dict[str, BlobRef] = {}
@@ -32,31 +32,31 @@ class _Attempt:
 
 
 class Checkpointer:
-    """The checkpoints of one fragment, one at a time."""
+    """Writes the checkpoints of one fragment, one at a time."""
 
     def __init__(
         self,
         fragment: int,
-        services: Services,
-        stock: Stock,
-        arithmetic: Arithmetic,
+        context: OuterContext,
+        resources: SharedResources,
+        backend: MergeBackend,
         logger: Logger,
         *,
         versions_max: int,
         bytes_max: int,
-        head: Callable[[], Held | None],
+        head: Callable[[], CachedState | None],
         then: Callable[[], None],
     ) -> None:
-        """`head` gives the newest committed state at hand; `then` is called when a checkpoint is in the store.
+        """Create a checkpointer that reads the newest committed state from `head` and calls `then` on success.
 
-        `bytes_max` is at least the size of a state, so that a checkpoint never costs more than it lets go.
+        `bytes_max` must be at least the state size, so that a checkpoint never takes more space than it frees.
         """
         self.version: int | None = None
-        """The newest version whose checkpoint is in the store; None = not known yet."""
+        """Version of the newest stored checkpoint, or None if not yet known."""
         self._fragment = fragment
-        self._services = services
-        self._stock = stock
-        self._arithmetic = arithmetic
+        self._context = context
+        self._stock = resources
+        self._backend = backend
         self._logger = logger
         self._versions_max = versions_max
         self._bytes_max = bytes_max
@@ -67,21 +67,21 @@ class Checkpointer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a checkpoint is under way or waiting for its turn."""
+        """Whether a checkpoint is queued or running."""
         return self._attempt is not None
 
     def learn(self, version: int) -> None:
-        """The store says that this is the newest checkpoint."""
+        """Record the newest checkpoint version reported by the store."""
         self.version = version
         self._payload_bytes = {number: size for number, size in self._payload_bytes.items() if number > version}
 
     def count(self, payload_bytes: dict[int, int]) -> None:
-        """What versions were made from, in bytes of payloads."""
+        """Record the input payload bytes of each given version."""
         self._payload_bytes.update(payload_bytes)
 
     @property
     def is_due(self) -> bool:
-        """Whether so many versions, or so many bytes of payloads, have come since the last one."""
+        """Whether the versions or payload bytes since the last checkpoint have reached their limit."""
         held = self._head()
         if held is None or self.version is None or held.point.version <= self.version:
             return False
@@ -95,38 +95,38 @@ class Checkpointer:
         return held is not None and self.version is not None and held.point.version > self.version
 
     def begin(self, epoch: int) -> None:
-        """Wants a checkpoint of whatever is the head when its turn comes, under this epoch of the lease."""
+        """Queue a checkpoint under this lease epoch. It captures the head at the time it starts."""
         if self._attempt is None:
             self._attempt = _Attempt(epoch)
             self._stock.checkpoints.join(partial(self._start, self._attempt))
 
     def drop(self) -> None:
-        """Ends the checkpoint under way: the lease is gone, and the next holder makes its own."""
+        """Cancel the current checkpoint after losing the lease. The next lease holder writes its own."""
         if self._attempt is not None:
             self._end(self._attempt)
 
-    def _start(self, attempt: _Attempt, leave: Leave) -> None:
+    def _start(self, attempt: _Attempt, release: Release) -> None:
         held = self._head()
         if attempt is not self._attempt or held is None:
-            leave()
+            release()
             if attempt is self._attempt:
                 self._attempt = None
             return
-        attempt.leave, attempt.version = leave, held.point.version
-        attempt.slot, attempt.began_at = self._stock.states.share(held.slot), self._services.now()
+        attempt.release, attempt.version = release, held.point.version
+        attempt.slot, attempt.began_at = self._stock.states.share(held.slot), self._context.now()
         self._store_next(attempt, list(PARTS))
 
     def _store_next(self, attempt: _Attempt, parts: list[str]) -> None:
-        """Encodes and uploads one part after the other, so that no more than one is in memory."""
+        """Encode and upload the parts sequentially, so that only one is in memory."""
         assert attempt.slot is not None
         if not parts:
             self._confirm(attempt)
             return
         slot = self._stock.states.share(attempt.slot)
-        call = partial(encode_part, self._stock.states, slot, parts[0], self._arithmetic)
-        self._services.work_aside(call, partial(self._take_encoded, attempt, attempt.slot, parts))
+        call = partial(encode_part, self._stock.states, slot, parts[0], self._backend)
+        self._context.work_in_background(call, partial(self._handle_encoded, attempt, attempt.slot, parts))
 
-    def _take_encoded(self, attempt: _Attempt, slot: Slot, parts: list[str], encoded: Encoded | None) -> None:
+    def _handle_encoded(self, attempt: _Attempt, slot: Slot, parts: list[str], encoded: Encoded | None) -> None:
         self._stock.states.drop(slot)
         if attempt is not self._attempt:
             return
@@ -135,9 +135,9 @@ class Checkpointer:
             return
         attempt.blobs[parts[0]] = encoded.blob
         upload = Upload(blob=encoded.blob)
-        self._services.ask(upload, partial(self._take_stored, attempt, parts), encoded.payload)
+        self._context.ask(upload, partial(self._handle_stored, attempt, parts), encoded.payload)
 
-    def _take_stored(self, attempt: _Attempt, parts: list[str], reply: Message) -> None:
+    def _handle_stored(self, attempt: _Attempt, parts: list[str], reply: Message) -> None:
         if attempt is not self._attempt:
             return
         if isinstance(reply, Stored):
@@ -154,9 +154,9 @@ class Checkpointer:
             momentum=attempt.blobs.get("momentum"),
             remainder=attempt.blobs.get("remainder"),
         )
-        self._services.ask(message, partial(self._take_done, attempt))
+        self._context.ask(message, partial(self._handle_done, attempt))
 
-    def _take_done(self, attempt: _Attempt, reply: Message) -> None:
+    def _handle_done(self, attempt: _Attempt, reply: Message) -> None:
         if attempt is not self._attempt:
             return
         if not isinstance(reply, Done):
@@ -168,13 +168,13 @@ class Checkpointer:
             fragment=self._fragment,
             version=attempt.version,
             bytes=sum(blob.size_bytes for blob in attempt.blobs.values()),
-            seconds=round(self._services.now() - attempt.began_at, 6),
+            seconds=round(self._context.now() - attempt.began_at, 6),
         )
         self._end(attempt)
         self._then()
 
     def _fail(self, attempt: _Attempt, reply: Message) -> None:
-        """The next commit tries again; of a lease that is gone its renewal tells."""
+        """End a failed attempt. The next commit retries, and lease renewal reports a lost lease."""
         self._end(attempt)
         if isinstance(reply, Fenced):
             return
@@ -187,4 +187,4 @@ class Checkpointer:
         self._attempt = None
         if attempt.slot is not None:
             self._stock.states.drop(attempt.slot)
-        attempt.leave()
+        attempt.release()

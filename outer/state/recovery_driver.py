@@ -1,6 +1,6 @@
-"""Performs what a recovery orders: reads a checkpoint, reads the tape, makes versions again.
+"""Driver for the recovery state machine: loads a checkpoint, reads the history and recomputes versions.
 
-In memory are one state, one accumulator and a few payloads, however long the tape is.
+Memory use is one state, one accumulator and a few payloads, regardless of the history's length.
 """
 
 from __future__ import annotations
@@ -9,23 +9,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from isles.outer.context import LOST_CODES, Services, Slot, Stock, Unavailable
-from isles.outer.merge.compute import Held, read_part
-from isles.outer.merge.interface import PARTS, Arithmetic, Made, Merge, Part, State
-from isles.outer.merge.prefetch import Feed, FeedFailure
+from isles.outer.context import LOST_CODES, OuterContext, SharedResources, Slot, Unavailable
+from isles.outer.merge.compute import CachedState, read_part
+from isles.outer.merge.interface import PARTS, Merge, MergeBackend, Part, State, StepResult
+from isles.outer.merge.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.screening.payload_cache import Payload
 from isles.outer.state.recovery import (
-    AskTape,
     GiveUp,
+    HistoryRead,
     Instruction,
-    Prevented,
     ReadCheckpoint,
+    ReadHistory,
+    Recompute,
     Recovered,
     Recovery,
-    Remake,
-    StateMade,
+    RecoveryFailed,
+    StateComputed,
     StatePoint,
-    TapeRead,
 )
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError
@@ -33,191 +33,193 @@ from isles.proto.messages import AskHistory, BlobRef, History, Message, VersionI
 
 
 @dataclass(frozen=True)
-class Restored:
-    """What came of it: the state that was come to, if any, and why it is not the head's, if it is not."""
+class RecoveryResult:
+    """The last recovered state, if any, and the failure reason if recovery did not reach the head."""
 
-    held: Held | None
+    held: CachedState | None
     reason: str = ""
     is_lost: bool = False
-    """Whether what it takes is gone, as far as the listing knew it."""
+    """Whether data required by the listing is permanently lost."""
 
 
-class Restoration:
-    """One recovery under way."""
+class RecoveryDriver:
+    """Executes the instructions of one recovery attempt."""
 
     def __init__(
         self,
         recovery: Recovery,
         fragment: int,
-        services: Services,
-        stock: Stock,
-        arithmetic: Arithmetic,
-        then: Callable[[Restored], None],
+        context: OuterContext,
+        resources: SharedResources,
+        backend: MergeBackend,
+        then: Callable[[RecoveryResult], None],
     ) -> None:
-        """`then` is called once, on the calling thread, unless `cancel` is called before; it then owns the slot."""
+        """Prepare the driver. Unless cancelled, `then` runs once on the calling thread and owns the result's slot."""
         self.recovery = recovery
         self._fragment = fragment
-        self._services = services
-        self._stock = stock
-        self._arithmetic = arithmetic
+        self._context = context
+        self._stock = resources
+        self._backend = backend
         self._then = then
         self._state: State | None = None
         self._parts: dict[str, Part] = {}
-        self._feed: Feed | None = None
+        self._prefetcher: PayloadPrefetcher | None = None
         self._is_over = False
 
     def start(self, slot: Slot | None) -> None:
-        """Begins; `slot` is that of the state that the recovery may begin with, and stays its owner's."""
+        """Start recovery, from the state in `slot` if it is usable. The caller keeps its reference."""
         if slot is not None and self.recovery.is_from_held:
             call = partial(self._stock.states.read, self._stock.states.share(slot))
-            self._services.work(call, partial(self._take_held, slot))
+            self._context.work(call, partial(self._handle_held, slot))
         else:
-            self._perform(self.recovery.start())
+            self._execute(self.recovery.start())
 
     def cancel(self) -> None:
-        """Nothing is called back any more, and nothing is kept."""
+        """Suppress the callback and discard partial results."""
         self._is_over = True
         self._state = None
         self._parts.clear()
-        if self._feed is not None:
-            self._feed.cancel()
+        if self._prefetcher is not None:
+            self._prefetcher.cancel()
 
-    def _take_held(self, slot: Slot, state: State) -> None:
+    def _handle_held(self, slot: Slot, state: State) -> None:
         self._stock.states.drop(slot)
         if not self._is_over:
             self._state = state
-            self._perform(self.recovery.start())
+            self._execute(self.recovery.start())
 
-    def _perform(self, instructions: list[Instruction]) -> None:
+    def _execute(self, instructions: list[Instruction]) -> None:
         for instruction in instructions:
             match instruction:
                 case ReadCheckpoint():
                     self._state = None
                     self._read(instruction.info)
-                case AskTape():
+                case ReadHistory():
                     ask = AskHistory(fragment=self._fragment, first=instruction.first, num_max=instruction.num_max)
-                    self._services.ask(ask, self._take_history)
-                case Remake():
-                    self._remake(instruction)
+                    self._context.ask(ask, self._handle_history)
+                case Recompute():
+                    self._recompute(instruction)
                 case Recovered():
                     self._end("")
                 case GiveUp():
                     self._end(instruction.reason, is_lost=instruction.is_lost)
 
-    def _prevent(self, reason: str, *, is_lost: bool) -> None:
-        self._perform(self.recovery.handle(Prevented(reason, is_lost)))
+    def _fail(self, reason: str, *, is_lost: bool) -> None:
+        self._execute(self.recovery.handle(RecoveryFailed(reason, is_lost)))
 
     # ------------------------------------------------------------------------------------------------------- checkpoint
 
     def _read(self, info: VersionInfo) -> None:
-        """Fetches the parts of a checkpoint that are left, one after the other."""
+        """Fetch the remaining checkpoint parts sequentially."""
         where = f"the checkpoint of fragment {self._fragment}, version {info.version}"
         for name in PARTS:
             blob: BlobRef | None = getattr(info, name)
             if blob is not None and name not in self._parts:
-                then = partial(self._take_payload, info, name, where)
-                self._services.fetch(blob, then, bytes_max=self._arithmetic.part_bytes_max)
+                then = partial(self._handle_payload, info, name, where)
+                self._context.fetch(blob, then, bytes_max=self._backend.part_bytes_max)
                 return
         if "parameters" not in self._parts:
-            self._prevent(f"{where} has no parameters in the store", is_lost=True)
+            self._fail(f"{where} has no parameters in the store", is_lost=True)
             return
         parts, self._parts = self._parts, {}
-        self._state = self._arithmetic.join(parts)
-        self._services.work(partial(self._arithmetic.digests, self._state), self._take_digests)
+        self._state = self._backend.join(parts)
+        self._context.work(partial(self._backend.digests, self._state), self._handle_digests)
 
-    def _take_payload(self, info: VersionInfo, name: str, where: str, payload: Payload | Unavailable) -> None:
+    def _handle_payload(self, info: VersionInfo, name: str, where: str, payload: Payload | Unavailable) -> None:
         if self._is_over:
             return
         if isinstance(payload, Unavailable):
-            self._prevent(f"{where} cannot be had: {payload.text}", is_lost=payload.is_lost)
+            self._fail(f"{where} is unavailable: {payload.text}", is_lost=payload.is_lost)
             return
-        then = partial(self._take_part, info, name, where)
-        self._services.work(partial(read_part, payload, self._arithmetic), then)
+        then = partial(self._handle_part, info, name, where)
+        self._context.work(partial(read_part, payload, self._backend), then)
 
-    def _take_part(self, info: VersionInfo, name: str, where: str, part: Part | str) -> None:
+    def _handle_part(self, info: VersionInfo, name: str, where: str, part: Part | str) -> None:
         if self._is_over:
             return
         if isinstance(part, str):
-            raise RefusedError(f"{where} cannot be read: its {name} are no payload of this fragment: {part}")
+            raise RefusedError(f"{where} cannot be read: invalid {name} payload: {part}")
         self._parts[name] = part
         self._read(info)
 
-    def _take_digests(self, found: tuple[str, str]) -> None:
+    def _handle_digests(self, found: tuple[str, str]) -> None:
         if not self._is_over:
-            self._perform(self.recovery.handle(StateMade(*found)))
+            self._execute(self.recovery.handle(StateComputed(*found)))
 
-    # ------------------------------------------------------------------------------------------------------------- tape
+    # ---------------------------------------------------------------------------------------------------------- history
 
-    def _take_history(self, reply: Message) -> None:
+    def _handle_history(self, reply: Message) -> None:
         if self._is_over:
             return
         if isinstance(reply, History):
-            self._perform(self.recovery.handle(TapeRead(reply.versions)))
+            self._execute(self.recovery.handle(HistoryRead(reply.versions)))
         else:
             error = as_error(reply)
             is_lost = error.code in LOST_CODES
-            self._prevent(f"the tape of fragment {self._fragment} cannot be read: {error.text}", is_lost=is_lost)
+            self._fail(f"the history of fragment {self._fragment} cannot be read: {error.text}", is_lost=is_lost)
 
-    def _remake(self, order: Remake) -> None:
-        recipe = order.info.recipe
+    def _recompute(self, instruction: Recompute) -> None:
+        recipe = instruction.info.recipe
         assert recipe is not None
         try:
-            merge = self._arithmetic.start_merge(recipe, order.sync)
+            merge = self._backend.start_merge(recipe, instruction.sync)
         except ValueError as error:
             raise RefusedError(
-                f"fragment {self._fragment}, version {order.info.version} cannot be recomputed: its recipe does not "
-                f"fit the model: {error}"
+                f"fragment {self._fragment}, version {instruction.info.version} cannot be recomputed: its merge record "
+                f"does not fit the model: {error}"
             ) from error
-        self._feed = Feed(
+        self._prefetcher = PayloadPrefetcher(
             merge,
             [BlobRef(digest=part.digest, size_bytes=part.size_bytes) for part in recipe.ingredients],
-            self._services,
-            bytes_max=self._arithmetic.payload_bytes_max,
+            self._context,
+            bytes_max=self._backend.payload_bytes_max,
             find=lambda _: None,
-            then=partial(self._take_fed, order, merge),
+            then=partial(self._handle_accumulated, instruction, merge),
         )
-        self._feed.start()
+        self._prefetcher.start()
 
-    def _take_fed(self, order: Remake, merge: Merge, failure: FeedFailure | None) -> None:
+    def _handle_accumulated(self, instruction: Recompute, merge: Merge, failure: PrefetchFailure | None) -> None:
         if failure is not None:
-            where = self._where(order, failure.index)
+            where = self._where(instruction, failure.index)
             if failure.is_unreadable:
-                raise RefusedError(f"{where} is no delta of this fragment, yet it was merged: {failure.reason}")
-            self._prevent(f"{where}: {failure.reason}", is_lost=failure.is_lost)
+                raise RefusedError(f"{where} was merged but is not a valid delta: {failure.reason}")
+            self._fail(f"{where}: {failure.reason}", is_lost=failure.is_lost)
             return
-        self._services.work(partial(merge.finish, self._state), partial(self._take_made, order))
+        self._context.work(partial(merge.finish, self._state), partial(self._handle_recomputed, instruction))
 
-    def _take_made(self, order: Remake, made: Made | str) -> None:
+    def _handle_recomputed(self, instruction: Recompute, made: StepResult | str) -> None:
         if self._is_over:
             return
         if isinstance(made, str):
             raise RefusedError(
-                f"fragment {self._fragment}, version {order.info.version} was committed and cannot be made again: "
-                f"{made}; start the outer with the build that made it"
+                f"fragment {self._fragment}, version {instruction.info.version} was committed but cannot be "
+                f"recomputed: {made}. Start the outer with the build that created this version"
             )
         self._state = made.state
-        self._perform(self.recovery.handle(StateMade(made.parameters_digest, made.optimizer_digest)))
+        self._execute(self.recovery.handle(StateComputed(made.parameters_digest, made.optimizer_digest)))
 
-    def _where(self, order: Remake, index: int) -> str:
-        assert order.info.recipe is not None
-        learner = order.info.recipe.ingredients[index].id.learner
-        return f"what learner {learner} gave for version {order.info.version} of fragment {self._fragment}"
+    def _where(self, instruction: Recompute, index: int) -> str:
+        assert instruction.info.recipe is not None
+        learner = instruction.info.recipe.ingredients[index].id.learner
+        return (
+            f"the contribution of learner {learner} to version {instruction.info.version} of fragment {self._fragment}"
+        )
 
     # -------------------------------------------------------------------------------------------------------------- end
 
     def _end(self, reason: str, *, is_lost: bool = False) -> None:
-        """Hands over how far it came, so that a later attempt need not begin anew."""
+        """Cache and report the last recovered state, so that a later attempt can resume from it."""
         point, state = self.recovery.point, self._state
         if point is None or state is None:
             self._is_over = True
-            self._then(Restored(None, reason, is_lost))
+            self._then(RecoveryResult(None, reason, is_lost))
             return
-        then = partial(self._take_slot, point, reason, is_lost)
-        self._services.work(partial(self._stock.states.put, state), then)
+        then = partial(self._handle_slot, point, reason, is_lost)
+        self._context.work(partial(self._stock.states.put, state), then)
 
-    def _take_slot(self, point: StatePoint, reason: str, is_lost: bool, slot: Slot) -> None:
+    def _handle_slot(self, point: StatePoint, reason: str, is_lost: bool, slot: Slot) -> None:
         if self._is_over:
             self._stock.states.drop(slot)
             return
         self.cancel()
-        self._then(Restored(Held(point, slot), reason, is_lost))
+        self._then(RecoveryResult(CachedState(point, slot), reason, is_lost))

@@ -1,7 +1,7 @@
-"""Recomputing what a run has done, version by version, from its tape: recipes, payloads and the oldest checkpoint.
+"""Replay of a run's version history from its oldest checkpoint, merge records and payloads.
 
-Whatever the tape says of a version is compared with what comes out: the update, the parameters, the momentum and the
-remainder. Memory is that of one fragment's state and of one payload, however long the tape is.
+The update, parameters, momentum and downlink residual of each recomputed version are verified against the history.
+Memory use is one fragment state and one payload, regardless of the history's length.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from isles.outer.optim.nesterov import (
     optimizer_digest,
     parameters_digest,
 )
-from isles.outer.rounds.merge_record import recipe_fault
+from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.proto.codec import bound_bytes, decode
 from isles.proto.digests import digest_of
@@ -28,37 +28,38 @@ from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
 from isles.proto.run_record import RunRecord, SyncSettings
 
 PAGE_VERSIONS: Final = 64
-"""Versions that are read at a time: with their recipes a few hundred kilobytes."""
+"""Versions per history page, which is a few hundred kilobytes including merge records."""
 VERSIONS_MAX: Final = 1 << 40
-"""No fragment has more: a tape on which every entry is damaged must not be searched for ever."""
-MOVES_MAX: Final = 4
-"""How often a tape may let go of what is being recomputed before that is given up: it is then too short to follow."""
+"""Upper bound on a fragment's versions, so that searching a fully damaged history terminates."""
+ATTEMPTS_MAX: Final = 4
+"""Replay attempts that pruning may interrupt before the retained history is considered too short to follow."""
 
 
 Kind = Literal["differs", "unreadable", "outrun"]
-"""Why a version did not come out: what was computed, or what is on tape, is not what was committed; something that it
-takes is missing or damaged; or a running broker let go of it before it was reached."""
+"""Why a version failed verification: recomputed or stored data differs from the commit (`differs`), required data is
+missing or damaged (`unreadable`), or a running broker pruned the version first (`outrun`).
+"""
 
 
-class Tape(Protocol):
-    """Where versions and blobs are read from: a stopped store, or a running broker."""
+class HistorySource(Protocol):
+    """A source of versions and blobs: a stopped store or a running broker."""
 
     def versions(self, fragment: int, first: int, num_max: int) -> Sequence[VersionInfo]:
-        """Contiguous versions from `first` on; empty behind the head. Raises RemoteDataError for damaged entries."""
+        """Return contiguous versions from `first`, or none past the head. Raises RemoteDataError if damaged."""
 
     def read(self, blob: BlobRef, *, bytes_max: int) -> Payload:
-        """A blob that has its digest. Raises PayloadError if it is missing or damaged; size 0 = not known."""
+        """Return a verified blob; a size of 0 means unknown. Raises PayloadError if it is missing or damaged."""
 
 
 @dataclass(frozen=True)
 class Stretch:
-    """What can be recomputed of a fragment: from the state of version `start` on, up to version `last`."""
+    """The replayable versions of a fragment, from the state at `start` through version `last`."""
 
     fragment: int
     start: VersionInfo
     last: int
     to_version: int | None = None
-    """Where whoever asked wants it to end; None = at the head."""
+    """The requested end version. None means the head."""
 
     @property
     def num_versions(self) -> int:
@@ -68,23 +69,23 @@ class Stretch:
 
 @dataclass(frozen=True)
 class Difference:
-    """The first version that did not come out bit-equal, and why."""
+    """The first version that could not be reproduced bit for bit, and the reason."""
 
     version: int
-    """Where the tape was too fast: the one that should have been reached."""
+    """The failing version or, for `outrun`, the target version."""
     kind: Kind
     text: str
 
 
 @dataclass(frozen=True)
 class Replayed:
-    """What came of one fragment: versions `first`..`last` were recomputed, and perhaps one more did not come out."""
+    """The replay result for one fragment: the verified versions `first`..`last` and any failure after them."""
 
     fragment: int
     checkpoint: int
-    """The version whose state was the beginning."""
+    """The version that replay started from."""
     last: int
-    """The last version that came out bit-equal; the checkpoint itself if none did."""
+    """The last version reproduced bit for bit, or the checkpoint if there is none."""
     difference: Difference | None = None
 
     @property
@@ -97,45 +98,45 @@ class Replayed:
 
 
 class _DiffersError(IslesError):
-    """What was recomputed, or what is needed for it, is not what was committed."""
+    """A recomputed version or one of its inputs differs from the commit."""
 
 
-class _MovedError(IslesError):
-    """The tape has let go of a version meanwhile."""
+class _PrunedError(IslesError):
+    """A version was pruned during replay."""
 
 
-def find_stretch(tape: Tape, fragment: int, *, to_version: int | None = None) -> Stretch:
-    """The longest stretch of a fragment that can be recomputed up to the head, or up to `to_version` if that is less.
+def find_stretch(history: HistorySource, fragment: int, *, to_version: int | None = None) -> Stretch:
+    """Return a fragment's longest replayable range that ends at the head, or at `to_version` if that is earlier.
 
-    Raises UsageError if there is none, or if `to_version` is older than all of it.
+    Raises UsageError if there is no such range or `to_version` precedes it.
     """
     start: VersionInfo | None = None
     last = -1
-    for info in _entries(tape, fragment, _oldest_kept(tape, fragment) - 1):
+    for info in _entries(history, fragment, _oldest_kept(history, fragment) - 1):
         last = info.version
         if info.version and info.update is None:
             start = None
         if start is None and info.parameters is not None:
             start = info
     if start is None:
-        raise UsageError(f"fragment {fragment} has nothing on tape that could be recomputed")
+        raise UsageError(f"fragment {fragment} has no replayable history")
     if to_version is not None and to_version < start.version:
         raise UsageError(
-            f"version {to_version} of fragment {fragment} is not on tape any more: what can be recomputed are versions "
-            f"{start.version}..{last}; a run that is to be replayed as a whole needs a larger broker.versions_kept"
+            f"version {to_version} of fragment {fragment} has been pruned. Only versions "
+            f"{start.version}..{last} can be replayed. To replay a whole run, raise broker.versions_kept"
         )
     return Stretch(fragment, start, last if to_version is None else min(last, to_version), to_version)
 
 
-def _oldest_kept(tape: Tape, fragment: int) -> int:
-    """The oldest version after which all have their updates, found in a few looks: 1 where the whole tape is kept.
+def _oldest_kept(history: HistorySource, fragment: int) -> int:
+    """Binary-search for the oldest version from which all updates are retained. Return 1 for a full history.
 
-    A store lets go of the oldest first. A damaged entry counts as let go of, so that whoever reads on comes across it.
+    The store prunes oldest first. A damaged entry counts as pruned, so that the subsequent scan encounters it.
     """
 
     def is_kept(version: int) -> bool:
         try:
-            page = tape.versions(fragment, version, 1)
+            page = history.versions(fragment, version, 1)
         except RemoteDataError:
             return False
         return not page or page[0].update is not None
@@ -151,78 +152,84 @@ def _oldest_kept(tape: Tape, fragment: int) -> int:
 
 @dataclass
 class Replay:
-    """Recomputes stretches of one run."""
+    """Recomputes and verifies version ranges of one run."""
 
-    tape: Tape
+    history: HistorySource
     record: RunRecord
     on_version: Callable[[int, int], None] = lambda _fragment, _version: None
-    """Called with fragment and version when one came out bit-equal."""
+    """Called with the fragment and version after each successful verification."""
     _manifest: Manifest = field(init=False)
 
     def __post_init__(self) -> None:
         self._manifest = Manifest.from_text(self.record.manifest)
 
-    def run(self, stretch: Stretch) -> Replayed:
-        """Recomputes a stretch up to its end or the first difference.
+    def run(self, version_range: Stretch) -> Replayed:
+        """Recompute a range until its end or the first difference.
 
-        Where the tape of a running broker lets go of versions meanwhile, it goes on from the checkpoint they let go
-        for. Raises UnreachableError if the broker stops answering.
+        If a running broker prunes the versions, replay restarts from the checkpoint that replaced them. Raises
+        UnreachableError if the broker stops answering.
         """
-        for _ in range(MOVES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             try:
-                return self._run(stretch)
-            except _MovedError:
+                return self._run(version_range)
+            except _PrunedError:
                 try:
-                    stretch = find_stretch(self.tape, stretch.fragment, to_version=stretch.to_version)
+                    version_range = find_stretch(
+                        self.history, version_range.fragment, to_version=version_range.to_version
+                    )
                 except UsageError as error:
-                    return self._outrun(stretch, str(error))
-        text = "the run moves on faster than this machine recomputes: stop it first, or raise broker.versions_kept"
-        return self._outrun(stretch, text)
+                    return self._outrun(version_range, str(error))
+        text = (
+            "the run prunes versions faster than this machine replays them. Stop the run or raise broker.versions_kept"
+        )
+        return self._outrun(version_range, text)
 
     @staticmethod
-    def _outrun(stretch: Stretch, text: str) -> Replayed:
-        start = stretch.start.version
-        return Replayed(stretch.fragment, start, start, Difference(stretch.last, "outrun", text))
+    def _outrun(version_range: Stretch, text: str) -> Replayed:
+        start = version_range.start.version
+        return Replayed(version_range.fragment, start, start, Difference(version_range.last, "outrun", text))
 
-    def _run(self, stretch: Stretch) -> Replayed:
-        fragment, before = stretch.fragment, stretch.start
+    def _run(self, version_range: Stretch) -> Replayed:
+        fragment, before = version_range.fragment, version_range.start
         version = before.version
         try:
             state = self._state_of(before)
-            entries = _entries(self.tape, fragment, before.version + 1)
-            while before.version < stretch.last:
+            entries = _entries(self.history, fragment, before.version + 1)
+            while before.version < version_range.last:
                 version = before.version + 1
                 info = next(entries, None)
                 if info is None:
-                    raise PayloadError("it is not on tape")
+                    raise PayloadError("it is missing from the history")
                 state = self._step(before, info, state)
                 before = info
                 self.on_version(fragment, version)
         except (_DiffersError, RemoteDataError) as error:
             self._check_kept(fragment, version)
             kind: Kind = "differs" if isinstance(error, _DiffersError) else "unreadable"
-            return Replayed(fragment, stretch.start.version, before.version, Difference(version, kind, str(error)))
-        return Replayed(fragment, stretch.start.version, before.version)
+            return Replayed(
+                fragment, version_range.start.version, before.version, Difference(version, kind, str(error))
+            )
+        return Replayed(fragment, version_range.start.version, before.version)
 
     def _check_kept(self, fragment: int, version: int) -> None:
-        """Raises _MovedError if the tape no longer has what a version is recomputed from."""
+        """Raise _PrunedError if the inputs of `version` have been pruned."""
         try:
-            found = next(iter(self.tape.versions(fragment, version, 1)), None) if version else None
+            found = next(iter(self.history.versions(fragment, version, 1)), None) if version else None
         except RemoteDataError:
-            return  # its entry is what is damaged
+            return  # the entry itself is damaged
         if found is not None and found.update is None:
-            raise _MovedError(f"version {version} of fragment {fragment} is not on tape any more")
+            raise _PrunedError(f"version {version} of fragment {fragment} has been pruned")
 
     # ------------------------------------------------------------------------------------------------- one version
 
     def _step(self, before: VersionInfo, info: VersionInfo, state: FragmentState) -> FragmentState:
-        """The state of a version from that of the one before it. Raises _DiffersError, RemoteDataError."""
+        """Recompute and verify a version from the previous state. Raises _DiffersError or RemoteDataError."""
         if info.recipe is None or info.update is None:
-            raise PayloadError("it has no recipe or no update on tape")
+            raise PayloadError("its merge record or update is missing from the history")
         if info.recipe_digest not in (None, info.recipe.digest()):
-            raise _DiffersError("its recipe is not the one that was committed: its entry was changed or damaged")
+            raise _DiffersError("its merge record differs from the committed one: its entry was changed or damaged")
         sync = self._settings_of(info.recipe)
-        if fault := recipe_fault(info.recipe, sync) or _book_fault(before, info, info.recipe):
+        if fault := merge_record_error(info.recipe, sync) or _metadata_error(before, info, info.recipe):
             raise _DiffersError(fault)
         try:
             deltas = self._deltas(info.fragment, info.recipe)
@@ -239,7 +246,7 @@ class Replay:
         sync = self.record.sync_of(recipe.settings_digest)
         if sync is None:
             raise _DiffersError(
-                f"its recipe names settings (digest {recipe.settings_digest[:12]}) that this run never had"
+                f"its merge record names settings (digest {recipe.settings_digest[:12]}) that this run never had"
             )
         return sync
 
@@ -251,15 +258,15 @@ class Replay:
             yield decode(self._read(blob, fragment, what), num_values=num_values)
 
     def _state_of(self, info: VersionInfo) -> FragmentState:
-        """The stored state of a checkpoint. Raises _DiffersError if it is not that of its version, PayloadError."""
+        """Load a checkpoint. Raises _DiffersError on a digest mismatch and PayloadError if it is unreadable."""
         parameters = self._read_vector(info.parameters, info.fragment, "the parameters of its checkpoint")
         if parameters is None or parameters_digest(parameters) != info.parameters_digest:
-            raise _DiffersError("the parameters of its checkpoint are not those that were committed")
+            raise _DiffersError("the parameters of its checkpoint differ from the committed values")
         momentum = self._read_vector(info.momentum, info.fragment, "the momentum of its checkpoint")
-        remainder = self._read_vector(info.remainder, info.fragment, "the remainder of its checkpoint")
+        remainder = self._read_vector(info.remainder, info.fragment, "the downlink residual of its checkpoint")
         state = FragmentState(parameters, momentum, remainder)
         if info.optimizer_digest is not None and optimizer_digest(state) != info.optimizer_digest:
-            raise _DiffersError("the momentum or the remainder of its checkpoint is not the one that was committed")
+            raise _DiffersError("the momentum or downlink residual of its checkpoint differ from the committed values")
         return state
 
     def _read_vector(self, blob: BlobRef | None, fragment: int, what: str) -> Vector | None:
@@ -270,54 +277,54 @@ class Replay:
     def _read(self, blob: BlobRef, fragment: int, what: str) -> Payload:
         bytes_max = bound_bytes(ANY_CODEC, self._manifest.fragments[fragment].num_values)
         try:
-            return self.tape.read(blob, bytes_max=bytes_max)
+            return self.history.read(blob, bytes_max=bytes_max)
         except PayloadError as error:
             raise PayloadError(f"{what} cannot be read: {error}") from error
 
 
-def _entries(tape: Tape, fragment: int, first: int) -> Iterator[VersionInfo]:
-    """All versions from `first` on, page by page. Raises RemoteDataError for a gap."""
-    while page := tape.versions(fragment, first, PAGE_VERSIONS):
+def _entries(history: HistorySource, fragment: int, first: int) -> Iterator[VersionInfo]:
+    """Yield all versions from `first`, reading one page at a time. Raises RemoteDataError on a gap."""
+    while page := history.versions(fragment, first, PAGE_VERSIONS):
         for info in page:
             if info.fragment != fragment or info.version != first:
                 raise PayloadError(
-                    f"the tape has version {info.version} of fragment {info.fragment} where version {first} of "
-                    f"fragment {fragment} belongs"
+                    f"the history returned version {info.version} of fragment {info.fragment} instead of version "
+                    f"{first} of fragment {fragment}"
                 )
             yield info
             first += 1
 
 
-def _book_fault(before: VersionInfo, info: VersionInfo, recipe: Recipe) -> str | None:
-    """What contradicts itself in the books of a version; None if nothing does."""
+def _metadata_error(before: VersionInfo, info: VersionInfo, recipe: Recipe) -> str | None:
+    """Return an error message if a version's metadata is inconsistent, otherwise None."""
     ingredients = recipe.ingredients
     if len(ingredients) != info.num_participants:
-        return f"it counts {info.num_participants} participants, its recipe has {len(ingredients)}"
+        return f"it counts {info.num_participants} participants, its merge record has {len(ingredients)}"
     tokens = sum(one.tokens for one in ingredients)
     if before.tokens_total + tokens != info.tokens_total:
-        return f"its recipe adds {tokens} tokens, its total grows by {info.tokens_total - before.tokens_total}"
-    return next((fault for one in ingredients if (fault := _ingredient_fault(info, one))), None)
+        return f"its merge record adds {tokens} tokens, its total grows by {info.tokens_total - before.tokens_total}"
+    return next((fault for one in ingredients if (fault := _merge_input_error(info, one))), None)
 
 
-def _ingredient_fault(info: VersionInfo, one: Ingredient) -> str | None:
+def _merge_input_error(info: VersionInfo, one: Ingredient) -> str | None:
     if one.id.fragment != info.fragment:
-        return f"its recipe has a contribution of {one.id.learner} to fragment {one.id.fragment}"
+        return f"its merge record has a contribution of {one.id.learner} to fragment {one.id.fragment}"
     if one.base_version >= info.version:
-        return f"its recipe has a contribution of {one.id.learner} with the later base version {one.base_version}"
+        return f"its merge record has a contribution of {one.id.learner} with the later base version {one.base_version}"
     return None
 
 
 def _compare(info: VersionInfo, made: NewVersion) -> None:
-    """Raises _DiffersError if what was recomputed is not what was committed."""
+    """Raise _DiffersError if the recomputed version differs from the committed one."""
     differing = []
     if made.parameters_digest != info.parameters_digest:
         differing.append("parameters")
     if info.update is not None and digest_of(made.update) != info.update.digest:
         differing.append("update")
     if info.optimizer_digest is not None and made.optimizer_digest != info.optimizer_digest:
-        differing.append("momentum and remainder")
+        differing.append("momentum and downlink residual")
     if differing:
         raise _DiffersError(
-            f"recomputed, its {', '.join(differing)} differ from those committed: something in its recipe was changed, "
-            "or this build of numpy or zstd is not the one that made it"
+            f"the recomputed {', '.join(differing)} differ from the committed values. Either the merge record "
+            "was changed, or the version was created with another build of numpy or zstd"
         )

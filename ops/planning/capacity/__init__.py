@@ -1,0 +1,1 @@
+"""Bandwidth, memory, disk and cost estimates for `isles plan`."""

@@ -1,17 +1,17 @@
-"""From a model, sites and links to bandwidth, memory, disk and money. Pure arithmetic.
+"""Analytical model of a run's bandwidth, memory, disk use and cost. No I/O.
 
-A learner sends every fragment once in H inner steps and receives every version of it, so that each way
+A learner sends each fragment once every H inner steps and receives every version, so in each direction
 
     bits per second = parameters * bits per value / (H * step time)
 
-and the broker's machine has that for every learner. Data parallel training sums up all gradients in each step: around a
-ring of n sites each link carries 2 (n - 1) / n times the gradients, in the share of the step in which they can travel.
+The broker's host carries this for every learner. Data-parallel training all-reduces the gradients in each step: in a
+ring of n sites, each link carries 2 (n - 1) / n times the gradient size within the fraction of the step that is
+available for communication.
 
-How many bits a value takes on the wire, codec by codec, as measured. Pure.
-
-Gaussian values of one scale through each codec and zstd, headers and scales included. Deltas are like that: a demo with
-`int4` sent 3.53 bits a value up and 3.54 down. Values whose scale varies within a block take fewer; `--bits-up` and
-`--bits-down` of `isles plan` take what `isles status` shows of a run.
+Bits per value were measured by passing Gaussian values of one scale through each codec and zstd, including headers and
+scales. Real deltas are similar: a demo with `int4` used 3.53 bits per value up and 3.54 down. Values whose scale varies
+within a block need fewer. To use a run's own figures from `isles status`, pass `--bits-up` and `--bits-down` to `isles
+plan`.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ MEASURED_BITS: Final[dict[str, float]] = {"fp32": 27.1, "bf16": 11.0, "int8": 7.
 STEP_BITS: Final[tuple[tuple[int, float], ...]] = (
     (50, 3.07), (75, 2.46), (100, 2.04), (125, 1.65), (150, 1.35), (175, 1.11), (200, 0.86), (225, 0.60), (250, 0.42),
 )  # fmt: skip
-"""100 S -> bits per value of `step<S>`; between two of them it is a line."""
+"""Pairs of 100 S and the bits per value of `step<S>`, interpolated linearly."""
 
 
 def bits_of(codec: str) -> float:
-    """Bits per value of a codec that exists."""
+    """Return the bits per value of a valid codec."""
     hundredths = step_hundredths(codec)
     if hundredths is None:
         return MEASURED_BITS[codec]
@@ -47,51 +47,51 @@ def bits_of(codec: str) -> float:
 GIGA = 1e9
 DAY_SECONDS = 86_400.0
 STATE_BYTES_PER_VALUE = 12
-"""Parameters, momentum and remainder, 4 bytes each (docs/guides/scale.md)."""
+"""Parameters, momentum and downlink residual, 4 bytes each."""
 VALUE_BYTES = 4
 FETCH_BYTES_MAX = 256 << 20
-"""What a learner holds of what it fetches, and an outer of what it screens."""
+"""Memory for a learner's downloads, or for the payloads that an outer is screening."""
 MERGE_BYTES_PER_VALUE = 30
-"""Of the largest fragment, while the outer merges it (docs/guides/scale.md)."""
+"""The outer's working memory during a merge, per value of the largest fragment."""
 BROKER_BYTES = 100 << 20
-"""Of a broker, whatever the model."""
+"""Broker memory, which does not depend on the model."""
 CHECKPOINTS = 2
-"""Of a fragment that may lie in the store at a time: the last one, and the one being written."""
-RECIPE_BYTES = 1800
-RECIPE_BYTES_PER_SITE = 300
-"""Of a version in the broker's index, for ever, and of each contribution in it (docs/concepts/broker.md)."""
+"""Checkpoints stored per fragment at a time: the latest and the one being written."""
+MERGE_RECORD_BYTES = 1800
+MERGE_RECORD_BYTES_PER_SITE = 300
+"""Permanent size in the broker's index per version, and per contribution to it."""
 CPU_SECONDS_PER_VALUE_MERGED = 0.14 / 41.7e6
 CPU_SECONDS_PER_VALUE_STEPPED = 4.4 / 41.7e6
-"""Of the outer, for each value of a contribution and of a version, on two slow cores (docs/guides/scale.md)."""
+"""Outer CPU time per value of a contribution and of a version, measured on two slow cores."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one link carries one way."""
+    """The traffic on one link in one direction."""
 
     link: str
     direction: Direction
     gbit: float
-    """On average, in Gbit/s."""
+    """Mean rate in Gbit/s."""
     capacity_gbit: float
     num_links: int
-    """How many such links there are."""
+    """Number of identical links."""
     is_paid: bool
-    """Whether it leaves a site, and so costs egress."""
+    """Whether the traffic leaves a site and incurs egress fees."""
 
     @property
     def utilisation(self) -> float:
-        """Share of the link, above 1 if it cannot carry it."""
+        """Fraction of the link's capacity in use. Above 1 means overloaded."""
         return self.gbit / self.capacity_gbit
 
     def gigabytes(self, days: float) -> float:
-        """Over all such links in this time, in units of 10^9 bytes."""
+        """Return the total traffic on all these links over `days`, in units of 10^9 bytes."""
         return self.gbit / 8 * DAY_SECONDS * days * self.num_links
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """What one process needs beside the model and its inner optimizer."""
+    """The resources that one process needs in addition to the model and inner optimizer."""
 
     name: str
     count: int
@@ -101,28 +101,28 @@ class Process:
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
-    """What it would take."""
+class Requirements:
+    """The sync settings and CPU capacity that a planned run requires."""
 
     interval_steps: int
-    """The smallest H at which no link is fuller than wanted."""
+    """The smallest H that keeps every link within the target utilisation."""
     num_fragments: int | None
-    """The smallest P at which a fragment is up and down again within tau steps; None = the round trip takes longer."""
+    """The smallest P at which a fragment syncs within tau steps. None if the round trip alone takes longer."""
     fragment_seconds: float
-    """How long one fragment takes up and down, with the round trip, in seconds."""
+    """Upload, download and round-trip time of one fragment, in seconds."""
     budget_seconds: float
     """tau steps, in seconds."""
     outer_cores: float
-    """CPU seconds that the outer needs in a second, on the slow machine on which it was measured."""
+    """Outer CPU seconds per second, on the slow machine used for the measurement."""
 
 
 def decoupled_gbit(parameters: float, bits: float, interval_steps: int, step_seconds: float) -> float:
-    """What one learner sends, or receives, on average, in Gbit/s."""
+    """Return one learner's mean traffic in one direction, in Gbit/s."""
     return parameters * bits / (interval_steps * step_seconds) / GIGA
 
 
 def data_parallel_gbit(settings: PlanSettings) -> float:
-    """What each link of a ring of all sites carries while gradients are summed up, in Gbit/s; 0 for one site."""
+    """Return the per-link rate during a ring all-reduce over all sites, in Gbit/s, or 0 for one site."""
     rounds = 2 * (settings.sites - 1) / settings.sites
     return (
         settings.parameters * settings.gradient_bits * rounds / (settings.reduce_share * settings.step_seconds) / GIGA
@@ -130,19 +130,19 @@ def data_parallel_gbit(settings: PlanSettings) -> float:
 
 
 def published_gbit(settings: PlanSettings) -> float:
-    """What the published method has with this model, H and step: about 4 bits each way, in Gbit/s."""
+    """Return the published method's rate (about 4 bits per value) for this model, H and step time, in Gbit/s."""
     return decoupled_gbit(settings.parameters, PUBLISHED_BITS, settings.interval_steps, settings.step_seconds)
 
 
 def value_bits(settings: PlanSettings) -> tuple[float, float]:
-    """Bits per value up and down: as stated, else as measured."""
+    """Return the uplink and downlink bits per value, preferring overrides to measured values."""
     up = settings.bits_up or bits_of(settings.codec_up)
     down = settings.bits_down or bits_of(settings.codec_down)
     return up, down
 
 
 def loads(settings: PlanSettings) -> list[Load]:
-    """Every link and direction of a run of ours: sites first, then the broker's machine."""
+    """Return the load of an isles run per link and direction: sites first, then the broker's host."""
     up, down = (
         decoupled_gbit(settings.parameters, bits, settings.interval_steps, settings.step_seconds)
         for bits in value_bits(settings)
@@ -156,8 +156,8 @@ def loads(settings: PlanSettings) -> list[Load]:
     ]
 
 
-def others(settings: PlanSettings) -> list[Load]:
-    """The same model trained otherwise, on each site's link."""
+def baseline_loads(settings: PlanSettings) -> list[Load]:
+    """Return the per-site loads of the baseline methods for the same model."""
     capacity = min(settings.up_gbit, settings.down_gbit)
     reduced = settings.reduce_share * data_parallel_gbit(settings)  # on average over the step
     return [
@@ -168,13 +168,13 @@ def others(settings: PlanSettings) -> list[Load]:
 
 
 def egress_dollars(found: list[Load], settings: PlanSettings) -> float:
-    """Price of everything that leaves a site over the whole run."""
+    """Return the egress cost of the whole run."""
     paid = sum(load.gigabytes(settings.days) for load in found if load.is_paid)
     return paid * settings.egress_dollars_per_gb
 
 
-def needs(settings: PlanSettings) -> Needs:
-    """H and P that reach the target, and whether links and outer keep up."""
+def needs(settings: PlanSettings) -> Requirements:
+    """Compute the H and P that meet the targets, the fragment sync time and the outer's CPU load."""
     fullest = max(load.utilisation for load in loads(settings))
     interval = math.ceil(settings.interval_steps * fullest / settings.utilisation_max - 1e-9)
     budget = settings.overlap_steps * settings.step_seconds
@@ -182,7 +182,7 @@ def needs(settings: PlanSettings) -> Needs:
     free = budget - settings.round_trip_seconds
     values = settings.parameters / settings.num_fragments
     merging = values * (settings.sites * CPU_SECONDS_PER_VALUE_MERGED + CPU_SECONDS_PER_VALUE_STEPPED)
-    return Needs(
+    return Requirements(
         interval_steps=max(1, interval),
         num_fragments=max(1, math.ceil(whole / free - 1e-9)) if free > 0 else None,
         fragment_seconds=fragment_seconds(settings, settings.num_fragments),
@@ -192,9 +192,9 @@ def needs(settings: PlanSettings) -> Needs:
 
 
 def fragment_seconds(settings: PlanSettings, num_fragments: int) -> float:
-    """From the moment a fragment is handed in by everybody until its version is there: transfer and round trip.
+    """Return the time from submitting a fragment to receiving its new version, excluding the merge.
 
-    All sites send and receive at once, so that the broker's link may be the slower one. Merging comes on top.
+    All sites transfer at the same time, so the broker's link may be the bottleneck.
     """
     up, down = value_bits(settings)
     values = settings.parameters / num_fragments / GIGA
@@ -203,14 +203,14 @@ def fragment_seconds(settings: PlanSettings, num_fragments: int) -> float:
     return sent + received + settings.round_trip_seconds
 
 
-def recipe_bytes(settings: PlanSettings) -> float:
-    """What the versions of the whole run leave in the broker's index, if each site is in each of them."""
+def merge_record_bytes(settings: PlanSettings) -> float:
+    """Return the index size of the run's merge records, assuming that every site joins every round."""
     versions = settings.num_fragments * settings.days * DAY_SECONDS / (settings.interval_steps * settings.step_seconds)
-    return versions * (RECIPE_BYTES + settings.sites * RECIPE_BYTES_PER_SITE)
+    return versions * (MERGE_RECORD_BYTES + settings.sites * MERGE_RECORD_BYTES_PER_SITE)
 
 
 def processes(settings: PlanSettings) -> list[Process]:
-    """Memory and disk of each kind of process, at most."""
+    """Return upper bounds on memory and disk use for each process type."""
     parameters, fragment = settings.parameters, settings.parameters / settings.num_fragments
     up, down = value_bits(settings)
     state = STATE_BYTES_PER_VALUE * parameters
@@ -220,17 +220,17 @@ def processes(settings: PlanSettings) -> list[Process]:
     kept = per_version * settings.checkpoint_versions
     since = min(kept, max(settings.checkpoint_bytes, STATE_BYTES_PER_VALUE * fragment) + per_version)
     payloads = VALUE_BYTES * parameters + CHECKPOINTS * state + settings.num_fragments * since
-    store = payloads + recipe_bytes(settings)
-    books = VALUE_BYTES * parameters * (1 if settings.apply_rule == "rebase" else 2)
+    store = payloads + merge_record_bytes(settings)
+    anchors = VALUE_BYTES * parameters * (1 if settings.apply_rule == "rebase" else 2)
     payload = up / 8 * parameters
     return [
-        Process("broker", 1, BROKER_BYTES, store, "version 0, checkpoints, the payloads since, all recipes"),
+        Process("broker", 1, BROKER_BYTES, store, "version 0, checkpoints, later payloads, all merge records"),
         Process(
             "outer", 1, cached + settings.payload_cache_bytes + FETCH_BYTES_MAX + merging, state - cached,
-            "states, payloads that wait, and 30 bytes for each value of a fragment; on disk the other states",
+            "states, pending payloads, 30 bytes per value of a fragment; on disk: spilled states",
         ),
         Process(
-            "learner", settings.sites, books + payload + FETCH_BYTES_MAX, state,
-            "beside model and optimizer: anchors, encoded payloads, what is fetched; on disk its checkpoint",
+            "learner", settings.sites, anchors + payload + FETCH_BYTES_MAX, state,
+            "anchors, encoded payloads, downloads (excluding model and optimizer); on disk: checkpoint",
         ),
     ]  # fmt: skip

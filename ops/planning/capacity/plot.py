@@ -1,11 +1,11 @@
-"""What links carry, as a figure: every way to train beside what the links can, and what H changes."""
+"""Plots of bandwidth against link capacity per training method, and of link utilisation against H."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from isles.ops.planning.capacity.model import Load, loads, needs, others
+from isles.ops.planning.capacity.model import Load, baseline_loads, loads, needs
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 FACTORS = (0.25, 0.5, 0.75, 1, 1.5, 2, 3, 4, 6, 8)
-"""Times the H that is planned: what the right half shows."""
+"""Multiples of the planned H shown in the right panel."""
 
 
 def draw(path: Path, settings: PlanSettings) -> None:
-    """Writes the figure. Raises UsageError if the file cannot be written."""
+    """Save the plot. Raises UsageError if the file cannot be written."""
     figure, (left, right) = new_figure(2, width=10.5, height=4.2)
     _draw_loads(left, settings)
     _draw_intervals(right, settings)
@@ -25,7 +25,7 @@ def draw(path: Path, settings: PlanSettings) -> None:
 
 
 def _draw_loads(axes: Axes, settings: PlanSettings) -> None:
-    wanted, _, published = others(settings)
+    wanted, _, published = baseline_loads(settings)
     bars = [wanted, published, *loads(settings)]
     colours = ["#999999", "#999999", *[COLOURS[0]] * 2, *[COLOURS[1]] * 2]
     places = range(len(bars))[::-1]
@@ -39,7 +39,7 @@ def _draw_loads(axes: Axes, settings: PlanSettings) -> None:
     axes.set_xlim(min(load.gbit for load in bars) / 3, 4 * max(max(load.gbit, load.capacity_gbit) for load in bars))
     axes.set_yticks(places, [_name(load) for load in bars])
     axes.grid(visible=False, axis="y")
-    axes.set_xlabel("Gbit/s; the stroke is what the link carries")
+    axes.set_xlabel("Gbit/s (vertical marks show link capacity)")
     axes.set_title("Bandwidth", loc="left", fontweight="bold")
 
 
@@ -56,7 +56,7 @@ def _draw_intervals(axes: Axes, settings: PlanSettings) -> None:
     axes.plot(intervals, [100 * share for share in broker], color=COLOURS[1], marker="o", ms=4, label="the broker")
     axes.axhline(100 * settings.utilisation_max, color=GREY, lw=1, ls="--")
     axes.annotate(
-        f"wanted: at most {100 * settings.utilisation_max:.0f} %", (1.0, 100 * settings.utilisation_max),
+        f"target: at most {100 * settings.utilisation_max:.0f} %", (1.0, 100 * settings.utilisation_max),
         xycoords=("axes fraction", "data"), xytext=(0, 3), textcoords="offset points", ha="right", color=GREY,
     )  # fmt: skip
     enough = needs(settings).interval_steps
@@ -68,6 +68,6 @@ def _draw_intervals(axes: Axes, settings: PlanSettings) -> None:
         )  # fmt: skip
     axes.set_ylim(0, None)
     axes.set_xlabel("H, inner steps between two contributions to a fragment")
-    axes.set_ylabel("fuller way of the link, %")
-    axes.set_title("What H changes", loc="left", fontweight="bold")
+    axes.set_ylabel("utilisation of the busier direction, %")
+    axes.set_title("Link utilisation by H", loc="left", fontweight="bold")
     axes.legend(frameon=False, loc="upper right", bbox_to_anchor=(1.0, 0.9))

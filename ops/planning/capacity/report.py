@@ -1,4 +1,4 @@
-"""What a run takes, as tables and as JSON."""
+"""Table and JSON output of `isles plan`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from isles.ops.planning.capacity.model import (
     Load,
-    Needs,
+    Requirements,
+    baseline_loads,
     egress_dollars,
     loads,
+    merge_record_bytes,
     needs,
-    others,
     processes,
-    recipe_bytes,
     value_bits,
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def as_json(settings: PlanSettings) -> str:
-    """Everything as one object."""
+    """Format the plan as one JSON object."""
     ours, needed = loads(settings), needs(settings)
     up, down = value_bits(settings)
     plain = {
@@ -33,7 +33,7 @@ def as_json(settings: PlanSettings) -> str:
         "bits_up": up,
         "bits_down": down,
         "links": [_load(load, settings) for load in ours],
-        "others": [_load(load, settings) for load in others(settings)],
+        "others": [_load(load, settings) for load in baseline_loads(settings)],
         "needs": {
             "interval_steps": needed.interval_steps,
             "num_fragments": needed.num_fragments,
@@ -50,7 +50,7 @@ def as_json(settings: PlanSettings) -> str:
             }
             for one in processes(settings)
         ],
-        "recipe_bytes": round(recipe_bytes(settings)),
+        "recipe_bytes": round(merge_record_bytes(settings)),
         "egress_dollars": round(egress_dollars(ours, settings), 2),
     }
     return json.dumps(plain, indent=2)
@@ -69,7 +69,7 @@ def _load(load: Load, settings: PlanSettings) -> dict[str, Any]:
 
 
 def render(settings: PlanSettings) -> list[RenderableType]:
-    """Everything as a person reads it."""
+    """Format the plan for a terminal."""
     from rich.text import Text
 
     up, down = value_bits(settings)
@@ -81,15 +81,15 @@ def render(settings: PlanSettings) -> list[RenderableType]:
     return [
         Text(head),
         _bandwidth_table(settings),
-        *[Text(line) for line in sentences(settings, needs(settings))],
+        *[Text(line) for line in summary_lines(settings, needs(settings))],
         _process_table(settings),
     ]
 
 
 def _bandwidth_table(settings: PlanSettings) -> Table:
-    table = make_table(("link", ""), ("Gbit/s", "it carries", "filled", f"in {settings.days:g} days", "egress"))
-    table.columns[0].no_wrap = False  # in a narrow terminal rather than the figures
-    wanted, mean, published = others(settings)
+    table = make_table(("link", ""), ("Gbit/s", "capacity", "used", f"in {settings.days:g} days", "egress"))
+    table.columns[0].no_wrap = False  # wrap the label, not the numbers, in a narrow terminal
+    wanted, mean, published = baseline_loads(settings)
     for load, paid in ((wanted, mean), (published, published)):
         _add(table, load, paid, settings)
     table.add_section()
@@ -114,8 +114,8 @@ def _add(table: Table, load: Load, paid: Load, settings: PlanSettings) -> None:
     )
 
 
-def sentences(settings: PlanSettings, found: Needs) -> list[str]:
-    """What it would take, and what was published."""
+def summary_lines(settings: PlanSettings, found: Requirements) -> list[str]:
+    """Describe the requirements and, where applicable, the published figures."""
     lines = []
     if found.interval_steps <= settings.interval_steps:
         lines.append(
@@ -128,21 +128,20 @@ def sentences(settings: PlanSettings, found: Needs) -> list[str]:
             f"below {100 * settings.utilisation_max:.0f} %."
         )
     trip = (
-        f"A fragment is up and down again after {seconds_text(found.fragment_seconds)}; "
-        f"tau = {settings.overlap_steps:g} steps are {seconds_text(found.budget_seconds)}"
+        f"Uploading and downloading a fragment takes {seconds_text(found.fragment_seconds)}; tau = "
+        f"{settings.overlap_steps:g} steps allow {seconds_text(found.budget_seconds)}"
     )
     if found.num_fragments is None:
         lines.append(f"{trip}, less than the round trip: no P is enough, raise tau.")
     elif found.num_fragments <= settings.num_fragments:
         lines.append(f"{trip}, for which P = {found.num_fragments} is enough.")
     else:
-        lines.append(f"{trip}, for which it takes P = {found.num_fragments}.")
+        lines.append(f"{trip}, which requires P = {found.num_fragments}.")
     lines.append(
-        f"The outer needs {found.outer_cores:.2g} of the slow cores on which it was measured; a longer H needs less."
+        f"The outer needs {found.outer_cores:.2g} CPU cores (measured on a slow machine); a larger H needs fewer."
     )
     lines.append(
-        f"What versions were made of stays in the broker's index: {bytes_text(recipe_bytes(settings))} after "
-        f"{settings.days:g} days."
+        f"Merge records stay in the broker's index: {bytes_text(merge_record_bytes(settings))} after {settings.days:g} days."
     )
     if settings.parameters == PUBLISHED_PARAMETERS and settings.sites == 8:
         lines.append(
@@ -152,8 +151,8 @@ def sentences(settings: PlanSettings, found: Needs) -> list[str]:
 
 
 def _process_table(settings: PlanSettings) -> Table:
-    table = make_table(("process",), ("how many", "memory", "disk"))
-    table.add_column("of it", overflow="fold")
+    table = make_table(("process",), ("count", "memory", "disk"))
+    table.add_column("contents", overflow="fold")
     for one in processes(settings):
         table.add_row(one.name, str(one.count), bytes_text(one.memory_bytes), bytes_text(one.disk_bytes), one.reason)
     return table

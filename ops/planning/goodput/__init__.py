@@ -1,0 +1,1 @@
+"""Simulators of training goodput under hardware failures."""

@@ -1,7 +1,7 @@
-"""The discrete-event goodput world: every failure, pause, contribution and round of a small fleet, one after another.
+"""Event-driven goodput simulator, which models every failure, pause, contribution and round of a small fleet.
 
-It is what the fast path (`isles.ops.planning.goodput.vectorised`) is checked against, and what predicts a run whose faults are given
-one by one. What it costs grows with the rounds: a month of many fragments is for the fast path.
+It is the reference for `isles.ops.planning.goodput.vectorised` and predicts runs with an explicit fault list. Its cost
+grows with the number of rounds, so use the vectorised simulator for a month with many fragments.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from isles.ops.planning.goodput.learner import Learner, Uptime
 from isles.ops.planning.goodput.outer import Merged, Outer
 from isles.ops.planning.goodput.results import Outcome, Rounds
 from isles.ops.planning.goodput.scenario import Scenario, System
-from isles.ops.planning.goodput.trace import Stop, Trace, lock_step_share, step_seconds
+from isles.ops.planning.goodput.trace import Stop, Trace, lock_step_efficiency, step_seconds
 from isles.ops.simulation.event_queue import Timeline
 
 
 @dataclass
 class World:
-    """One system under one trace; `run` ends at the trace's end."""
+    """Simulates one training system under one failure trace."""
 
     scenario: Scenario
     trace: Trace
@@ -39,9 +39,9 @@ class World:
                 self.timeline,
                 step_seconds=steps[number],
                 is_elastic=self.system != "data-parallel",
-                hand_in=self._hand_in,
+                submit=self._submit,
                 lease_ends=self._lease_ends,
-                tell=self._count_uptime,
+                on_change=self._count_uptime,
             )
             for number in range(count)
         ]
@@ -52,14 +52,14 @@ class World:
             self._plan_the_rest()
 
     def run(self) -> Outcome:
-        """Everything happens; what it came to."""
+        """Simulate to the end of the trace and return the outcome."""
         end = self.trace.seconds
         self.timeline.plan(end, self._finish)
         while self.timeline.now < end:
             self.timeline.advance()
         return self._outcome()
 
-    # ------------------------------------------------------------------------------------------------------ beginning
+    # ------------------------------------------------------------------------------------------------------------ setup
 
     def _plan_chips(self, count: int) -> None:
         num_chips = self.scenario.chips
@@ -74,8 +74,8 @@ class World:
             self.timeline.plan(stop.start, self._stop, stop)
         for outages, is_broker in ((self.trace.broker_outages, True), (self.trace.outer_outages, False)):
             for start, end in outages.tolist():
-                self.timeline.plan(start, partial(self._outer.go_away, is_broker=is_broker))
-                self.timeline.plan(end, partial(self._outer.come_back, is_broker=is_broker))
+                self.timeline.plan(start, partial(self._outer.start_outage, is_broker=is_broker))
+                self.timeline.plan(end, partial(self._outer.end_outage, is_broker=is_broker))
         if self.trace.stops:
             self.timeline.plan(self.scenario.checkpoint_seconds, self._take_checkpoints)
         for learner in self.learners:
@@ -83,20 +83,20 @@ class World:
 
     # --------------------------------------------------------------------------------------------------------- events
 
-    def _hand_in(self, learner: Learner, fragment: int, incarnation: int) -> None:
+    def _submit(self, learner: Learner, fragment: int, incarnation: int) -> None:
         self._outer.expect(learner, fragment, incarnation)
 
     def _lease_ends(self, learner: Learner) -> None:
-        self._outer.look_again(learner)
+        self._outer.advance_all(learner)
 
     def _stop(self, stop: Stop) -> None:
         learner = self.learners[stop.learner]
         if stop.loses_memory:
             learner.die()
         else:
-            learner.stand_still("frozen")
+            learner.pause("frozen")
         reason = "dead" if stop.loses_memory else "frozen"
-        self.timeline.plan(self.timeline.now + stop.seconds, learner.go_on, reason)
+        self.timeline.plan(self.timeline.now + stop.seconds, learner.resume, reason)
 
     def _take_checkpoints(self) -> None:
         for learner in self.learners:
@@ -104,30 +104,30 @@ class World:
         self.timeline.plan(self.timeline.now + self.scenario.checkpoint_seconds, self._take_checkpoints)
 
     def _count_uptime(self) -> None:
-        self._uptime.count(self.timeline.now, sum(learner.is_still for learner in self.learners))
+        self._uptime.count(self.timeline.now, sum(learner.is_paused for learner in self.learners))
 
-    # --------------------------------------------------------------------------------------------------------- ending
+    # ---------------------------------------------------------------------------------------------------------- results
 
     def _finish(self) -> None:
         self._count_uptime()
         for learner in self.learners:
-            learner.settle()
+            learner.update_totals()
 
     def _outcome(self) -> Outcome:
         seconds, count = self.trace.seconds, len(self.learners)
         own_chips = self.scenario.chips / count
         useful = lost = 0.0
         for learner in self.learners:
-            sums = learner.sums
-            useful += max(0.0, sums.trained - self.scenario.slice_chips * sums.missing / own_chips) - sums.lost
-            lost += sums.lost
-        share = 1.0 if self.system == "decoupled" else lock_step_share(self.scenario)
+            totals = learner.totals
+            useful += max(0.0, totals.trained - self.scenario.slice_chips * totals.missing / own_chips) - totals.lost
+            lost += totals.lost
+        share = 1.0 if self.system == "decoupled" else lock_step_efficiency(self.scenario)
         return Outcome(
             system=self.system,
             learners=count,
             chips=self.scenario.chips,
             goodput=share * max(0.0, useful) / (seconds * count),
-            uptime=1 - self._uptime.still_seconds / seconds,
+            uptime=1 - self._uptime.paused_seconds / seconds,
             num_failures=self.trace.times.size,
             lost=lost / (seconds * count),
             rounds=self._rounds() if self.merged else None,
@@ -136,7 +136,7 @@ class World:
     def _rounds(self) -> Rounds:
         count = len(self.merged)
         num_contributions = sum(one.num_participants for one in self.merged)
-        span = self.scenario.num_fragments * sum(learner.sums.trained for learner in self.learners)
+        span = self.scenario.num_fragments * sum(learner.totals.trained for learner in self.learners)
         return Rounds(
             participation=num_contributions / (count * len(self.learners)),
             per_hour=3600 * count / self.trace.seconds,

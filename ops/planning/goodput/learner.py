@@ -1,7 +1,7 @@
-"""A learner of the discrete-event goodput world: it trains, stands still, hands in and takes versions. Pure.
+"""Learner model of the event-driven goodput simulator. No I/O.
 
-Only the moments are simulated at which something happens between two inner steps; what a step computes is not. The
-rules of when to hand in are those of `isles.workers.sync.state_machine`.
+It models the timing of pauses, submissions and new versions at step boundaries, but no computation. Submission rules
+follow `isles.workers.sync.state_machine`.
 """
 
 from __future__ import annotations
@@ -16,47 +16,47 @@ from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.simulation.event_queue import Timeline
 from isles.workers.sync.fragment_state import first_clock
 
-BOUNDARY_SHARE: Final = 1e-6
-"""Of a step, by which a boundary may seem to be missed because sums of seconds are rounded."""
+BOUNDARY_TOLERANCE: Final = 1e-6
+"""Tolerance for rounding errors at step boundaries, as a fraction of a step."""
 
 
 @dataclass
-class Books:
-    """One fragment, counted in the learner's own step boundaries."""
+class FragmentSyncState:
+    """The sync state of one fragment, counted in the learner's step boundaries."""
 
     fragment: int
     last: int
     """Boundary of the last contribution."""
     ready: int = 0
-    """From which boundary on the next one is possible."""
+    """Earliest boundary for the next contribution."""
     version: int = 0
-    cue: int | None = None
-    """Version of the round that is open, if the learner was cued for it."""
-    cue_boundary: int = 0
+    requested_version: int | None = None
+    """Version of the open round, if the learner received a sync request for it."""
+    request_boundary: int = 0
     is_open: bool = False
-    """Whether the fate of a contribution is not known yet."""
+    """Whether a contribution is awaiting its outcome."""
     is_accepted: bool = False
-    """Whether that contribution is in the store, so that a death does not take it."""
+    """Whether that contribution is stored and would survive a learner crash."""
     taken: float = 0.0
     """Trained seconds at the last contribution."""
     accepted: float = 0.0
-    """Trained seconds that the store has."""
+    """Trained seconds covered by stored contributions."""
     num_planned: int = 0
 
 
 @dataclass
-class Sums:
-    """What a learner's time was spent on, in seconds."""
+class TimeTotals:
+    """A learner's cumulative times, in seconds."""
 
     trained: float = 0.0
     missing: float = 0.0
-    """Of the trained ones, times the chips it did without."""
+    """Training time multiplied by the number of missing chips."""
     lost: float = 0.0
-    settled_at: float = 0.0
+    updated_at: float = 0.0
 
 
 class Learner:
-    """One learner; `hand_in` is given each contribution: learner, fragment, and the incarnation that made it."""
+    """A simulated learner, which calls `submit(learner, fragment, incarnation)` for each contribution."""
 
     def __init__(
         self,
@@ -66,174 +66,171 @@ class Learner:
         *,
         step_seconds: float,
         is_elastic: bool,
-        hand_in: Callable[[Learner, int, int], None],
+        submit: Callable[[Learner, int, int], None],
         lease_ends: Callable[[Learner], None],
-        tell: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
         self.number = number
-        self.sums = Sums()
+        self.totals = TimeTotals()
         self.group = Group(
             scenario,
             timeline,
             is_elastic=is_elastic,
-            stand_still=lambda: self.stand_still("forms"),
-            go_on=lambda: self.go_on("forms"),
+            pause=lambda: self.pause("forms"),
+            resume=lambda: self.resume("forms"),
         )
         self.is_live = True
-        """Whether rounds count on it."""
+        """Whether the learner's lease is valid, so that rounds expect it."""
         self.incarnation = 0
         self._scenario = scenario
         self._timeline = timeline
         self._step = step_seconds
         self._is_elastic = is_elastic
-        self._hand_in = hand_in
+        self._submit = submit
         self._lease_ends = lease_ends
-        self._tell = tell
+        self._on_change = on_change
         self._reasons: list[str] = []
-        self._num_still = 0
+        self._num_pauses = 0
         self._checkpoint = 0.0
         self._is_synchronised = False
         interval, count = scenario.interval_steps, scenario.num_fragments
-        self.books = [Books(n, last=-first_clock(n, count, interval)) for n in range(count)]
+        self.fragments = [FragmentSyncState(n, last=-first_clock(n, count, interval)) for n in range(count)]
 
     # -------------------------------------------------------------------------------------------------------- time
 
     @property
-    def is_still(self) -> bool:
-        """Whether it stands still, for whatever reason."""
+    def is_paused(self) -> bool:
         return bool(self._reasons)
 
-    def settle(self) -> None:
-        """Counts the time up to now."""
-        seconds = self._timeline.now - self.sums.settled_at
-        self.sums.settled_at = self._timeline.now
+    def update_totals(self) -> None:
+        """Update the time totals to the current time."""
+        seconds = self._timeline.now - self.totals.updated_at
+        self.totals.updated_at = self._timeline.now
         if not self._reasons:
-            self.sums.trained += seconds
+            self.totals.trained += seconds
             if self._is_elastic:
-                self.sums.missing += seconds * self.group.num_away
+                self.totals.missing += seconds * self.group.num_away
 
     def fail_chip(self) -> None:
-        """One of its chips fails."""
-        self.settle()
+        self.update_totals()
         self.group.fail()
 
     def take_back_chip(self) -> None:
-        """One of its chips is back."""
-        self.settle()
+        self.update_totals()
         self.group.take_back()
 
-    def stand_still(self, reason: str) -> None:
-        """It trains no more until this reason, and any other, is over."""
-        self.settle()
+    def pause(self, reason: str) -> None:
+        """Pause training until this reason and all others are cleared."""
+        self.update_totals()
         self._reasons.append(reason)
         if len(self._reasons) == 1:
-            self._num_still += 1
+            self._num_pauses += 1
             lease = self._scenario.learner_lease_seconds
-            self._timeline.plan(self._timeline.now + lease, self._expire, self._num_still)
-            self._tell()
+            self._timeline.plan(self._timeline.now + lease, self._expire, self._num_pauses)
+            self._on_change()
 
-    def go_on(self, reason: str) -> None:
-        """This reason is over."""
-        self.settle()
+    def resume(self, reason: str) -> None:
+        """Clear one pause reason and resume training if none remains."""
+        self.update_totals()
         self._reasons.remove(reason)
         if self._reasons:
             return
         self.is_live = True
-        self._tell()
-        for books in self.books:
-            self._plan(books)
+        self._on_change()
+        for state in self.fragments:
+            self._plan(state)
 
-    def _expire(self, num_still: int) -> None:
-        if self._reasons and num_still == self._num_still:
+    def _expire(self, num_paused: int) -> None:
+        if self._reasons and num_paused == self._num_pauses:
             self.is_live = False
             self._lease_ends(self)
 
-    # ---------------------------------------------------------------------------------------------- death and memory
+    # ------------------------------------------------------------------------------------------ crashes and checkpoints
 
     def die(self) -> None:
-        """Its memory is gone: what neither the store nor a checkpoint has is lost, in the mean over fragments."""
-        self.stand_still("dead")
+        """Crash and lose the work that is neither stored nor checkpointed, averaged over fragments."""
+        self.pause("dead")
         self.incarnation += 1
-        trained = self.sums.trained
-        held = [max(books.accepted, self._checkpoint) for books in self.books]
-        self.sums.lost += sum(trained - one for one in held) / len(held)
-        for books in self.books:
-            books.is_open = books.is_open and books.is_accepted
+        trained = self.totals.trained
+        held = [max(state.accepted, self._checkpoint) for state in self.fragments]
+        self.totals.lost += sum(trained - one for one in held) / len(held)
+        for state in self.fragments:
+            state.is_open = state.is_open and state.is_accepted
 
     def take_checkpoint(self) -> None:
-        """What it would come back with."""
-        self.settle()
-        self._checkpoint = self.sums.trained
+        """Record the progress that a restart would restore."""
+        self.update_totals()
+        self._checkpoint = self.totals.trained
 
-    # ----------------------------------------------------------------------------------------------------- handing in
+    # ------------------------------------------------------------------------------------------------------- submission
 
     def begin(self) -> None:
-        """The first contributions are planned; a group that has nobody to synchronise with never begins."""
+        """Schedule the first contributions. Not called for a group that trains without synchronising."""
         self._is_synchronised = True
-        for books in self.books:
-            self._plan(books)
+        for state in self.fragments:
+            self._plan(state)
 
-    def take_cue(self, fragment: int, version: int) -> None:
-        """A round is open: the next boundary hands in, if there is anything new."""
-        books = self.books[fragment]
-        if version < books.version:
+    def handle_sync_request(self, fragment: int, version: int) -> None:
+        """Handle a sync request by submitting any new work at the next boundary."""
+        state = self.fragments[fragment]
+        if version < state.version:
             return
-        books.cue, books.cue_boundary = version, self._next_boundary()
-        self._plan(books)
+        state.requested_version, state.request_boundary = version, self._next_boundary()
+        self._plan(state)
 
-    def take_answer(self, fragment: int) -> None:
-        """The store has the contribution."""
-        books = self.books[fragment]
-        books.is_accepted, books.accepted = True, books.taken
+    def handle_accepted(self, fragment: int) -> None:
+        """Record that the broker stored the contribution."""
+        state = self.fragments[fragment]
+        state.is_accepted, state.accepted = True, state.taken
 
-    def take_version(self, fragment: int, version: int, *, has_own: bool) -> None:
-        """A version is here, and is applied at the next boundary; it settles the open contribution if it has it."""
-        books = self.books[fragment]
-        books.version = version
-        if books.cue is not None and books.cue < version:
-            books.cue = None
+    def handle_version(self, fragment: int, version: int, *, has_own: bool) -> None:
+        """Apply a version at the next boundary. With `has_own`, it also completes the open contribution."""
+        state = self.fragments[fragment]
+        state.version = version
+        if state.requested_version is not None and state.requested_version < version:
+            state.requested_version = None
         if has_own:
-            books.is_open = books.is_accepted = False
-            books.ready = max(self._next_boundary(), books.last + 1)
-        self._plan(books)
+            state.is_open = state.is_accepted = False
+            state.ready = max(self._next_boundary(), state.last + 1)
+        self._plan(state)
 
     def _next_boundary(self) -> int:
-        self.settle()
-        return math.ceil(self.sums.trained / self._step - BOUNDARY_SHARE)
+        self.update_totals()
+        return math.ceil(self.totals.trained / self._step - BOUNDARY_TOLERANCE)
 
-    def _plan(self, books: Books) -> None:
-        """The moment of the next contribution, as things are; whatever was planned before is off."""
-        books.num_planned += 1
-        if self._reasons or books.is_open or not self._is_synchronised:
+    def _plan(self, state: FragmentSyncState) -> None:
+        """Schedule the next contribution, cancelling any earlier schedule."""
+        state.num_planned += 1
+        if self._reasons or state.is_open or not self._is_synchronised:
             return
-        boundary = books.last + self._scenario.interval_steps
-        if books.cue is not None:
-            boundary = min(boundary, books.cue_boundary)
-        boundary = max(boundary, books.ready, books.last + 1)
-        self.settle()
-        wait = max(0.0, boundary * self._step - self.sums.trained)
-        self._timeline.plan(self._timeline.now + wait, self._contribute, books, boundary, books.num_planned)
+        boundary = state.last + self._scenario.interval_steps
+        if state.requested_version is not None:
+            boundary = min(boundary, state.request_boundary)
+        boundary = max(boundary, state.ready, state.last + 1)
+        self.update_totals()
+        wait = max(0.0, boundary * self._step - self.totals.trained)
+        self._timeline.plan(self._timeline.now + wait, self._contribute, state, boundary, state.num_planned)
 
-    def _contribute(self, books: Books, boundary: int, num_planned: int) -> None:
-        if num_planned != books.num_planned or self._reasons:
+    def _contribute(self, state: FragmentSyncState, boundary: int, num_planned: int) -> None:
+        if num_planned != state.num_planned or self._reasons:
             return
-        self.settle()
-        books.last, books.taken = boundary, self.sums.trained
-        books.is_open, books.is_accepted, books.cue = True, False, None
-        self._hand_in(self, books.fragment, self.incarnation)
+        self.update_totals()
+        state.last, state.taken = boundary, self.totals.trained
+        state.is_open, state.is_accepted, state.requested_version = True, False, None
+        self._submit(self, state.fragment, self.incarnation)
 
 
 @dataclass
 class Uptime:
-    """For how long at least one learner trains."""
+    """Tracks the time during which at least one learner trains."""
 
     num_learners: int
-    num_still: int = 0
-    still_seconds: float = 0.0
+    num_paused: int = 0
+    paused_seconds: float = 0.0
     since: float = field(default=0.0)
 
-    def count(self, now: float, num_still: int) -> None:
-        """From now on so many stand still."""
-        if self.num_still == self.num_learners:
-            self.still_seconds += now - self.since
-        self.num_still, self.since = num_still, now
+    def count(self, now: float, num_paused: int) -> None:
+        """Record the number of learners that are paused from `now` on."""
+        if self.num_paused == self.num_learners:
+            self.paused_seconds += now - self.since
+        self.num_paused, self.since = num_paused, now

@@ -1,6 +1,6 @@
-"""Broker and outer of the discrete-event goodput world: what is in the store, and which rounds are merged when. Pure.
+"""Broker and outer model of the event-driven goodput simulator. No I/O.
 
-Quorum, grace window and moving averages are decided by the functions that the real outer uses.
+It uses the real outer's functions for the quorum, grace window and moving averages.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Merged:
     committed_at: float
     num_participants: int
     merge_seconds: float
-    """Mean over the participants of the time since they handed in."""
+    """Time from submission to commit, averaged over the participants."""
 
 
 @dataclass
@@ -35,26 +35,26 @@ class Fragment:
     fragment: int
     version: int = 0
     pending: dict[int, float] = field(default_factory=dict)
-    """Learner -> when it handed in."""
+    """Submission time by learner."""
     averages: Averages = field(default_factory=Averages)
     opened_at: float | None = None
     quorum_at: float | None = None
     grace: float = 0.0
     is_merging: bool = False
-    is_cued: bool = False
+    is_sync_requested: bool = False
     sync_seconds: float | None = None
     num_begun: int = 0
-    """Tells the timers of an earlier round apart."""
+    """Generation counter that invalidates the timers of earlier rounds."""
 
     def begin(self) -> None:
-        """Nothing of a round is left; the next one begins with what is pending."""
+        """Reset the round, keeping pending contributions."""
         self.opened_at = self.quorum_at = None
         self.is_merging = False
         self.num_begun += 1
 
 
 class Outer:
-    """All rounds of all fragments, and the store that they take from."""
+    """Simulates the store and the rounds of all fragments."""
 
     def __init__(
         self,
@@ -71,64 +71,64 @@ class Outer:
         self._steps = steps
         self._note = note
         self._num_away = 0
-        """How many of broker and outer are away."""
+        """Number of current broker and outer outages."""
         self._is_broker_away = False
         self._held: list[tuple[Callable[..., None], tuple[object, ...]]] = []
-        """What waits for the broker to come back."""
+        """Calls deferred until the broker recovers."""
         self._fragments = [Fragment(n) for n in range(scenario.num_fragments)]
 
-    # -------------------------------------------------------------------------------------------------- what arrives
+    # ---------------------------------------------------------------------------------------------------- contributions
 
     def expect(self, learner: Learner, fragment: int, incarnation: int) -> None:
-        """A learner hands in: it arrives when it is transferred."""
+        """Schedule a contribution to arrive after the transfer time."""
         now = self._timeline.now
         self._timeline.plan(now + self._scenario.transfer_seconds, self._arrive, learner, fragment, incarnation, now)
 
-    def _arrive(self, learner: Learner, fragment: int, incarnation: int, handed_in_at: float) -> None:
+    def _arrive(self, learner: Learner, fragment: int, incarnation: int, submitted_at: float) -> None:
         if self._is_broker_away:
-            self._held.append((self._arrive, (learner, fragment, incarnation, handed_in_at)))
+            self._held.append((self._arrive, (learner, fragment, incarnation, submitted_at)))
             return
         if incarnation != learner.incarnation:
             return
         round_ = self._fragments[fragment]
-        round_.pending[learner.number] = handed_in_at
-        learner.take_answer(fragment)
-        if self._scenario.has_cues and not round_.is_cued:
-            round_.is_cued = True
+        round_.pending[learner.number] = submitted_at
+        learner.handle_accepted(fragment)
+        if self._scenario.has_cues and not round_.is_sync_requested:
+            round_.is_sync_requested = True
             heard_at = self._timeline.now + self._scenario.message_seconds
             for other in self._learners:
                 if other is not learner:
-                    self._timeline.plan(heard_at, other.take_cue, fragment, round_.version)
+                    self._timeline.plan(heard_at, other.handle_sync_request, fragment, round_.version)
         self._advance(round_)
 
-    def look_again(self, _: object = None) -> None:
-        """Somebody is no longer live, or an outage is over."""
+    def advance_all(self, _: object = None) -> None:
+        """Re-evaluate all rounds after a lease expires or an outage ends."""
         for fragment in self._fragments:
             self._advance(fragment)
 
     # ------------------------------------------------------------------------------------------------------- outages
 
-    def go_away(self, *, is_broker: bool) -> None:
-        """The broker, or the outer that merges, dies; what a round was doing is forgotten."""
+    def start_outage(self, *, is_broker: bool) -> None:
+        """Start an outage of the broker or active outer, which resets all rounds."""
         self._num_away += 1
         self._is_broker_away = self._is_broker_away or is_broker
         for fragment in self._fragments:
             fragment.begin()
 
-    def come_back(self, *, is_broker: bool) -> None:
-        """It is back: with the broker everything that waited for it arrives."""
+    def end_outage(self, *, is_broker: bool) -> None:
+        """End an outage. A recovered broker delivers all deferred messages."""
         self._num_away -= 1
         if is_broker:
             self._is_broker_away = False
             held, self._held = self._held, []
             for call, arguments in held:
                 call(*arguments)
-        self.look_again()
+        self.advance_all()
 
     # -------------------------------------------------------------------------------------------------------- rounds
 
     def _advance(self, fragment: Fragment) -> None:
-        """As far as rows and time allow; the order of decisions is that of `isles.outer.rounds.state_machine`."""
+        """Advance a round, making decisions in the same order as `isles.outer.rounds.state_machine`."""
         now = self._timeline.now
         if self._num_away or fragment.is_merging or not fragment.pending:
             return
@@ -166,11 +166,11 @@ class Outer:
             return
         now = self._timeline.now
         fragment.version += 1
-        fragment.is_cued = False
+        fragment.is_sync_requested = False
         fragment.sync_seconds = self._scenario.sync_seconds
         for number in merged:
             del fragment.pending[number]
-        ages = [now - handed_in_at for handed_in_at in merged.values()]
+        ages = [now - submitted_at for submitted_at in merged.values()]
         self._note(Merged(fragment.fragment, now, len(merged), sum(ages) / len(ages)))
         seen_at = now + self._scenario.message_seconds + self._scenario.transfer_seconds
         self._timeline.plan(seen_at, self._publish, fragment.fragment, fragment.version, frozenset(merged))
@@ -182,4 +182,4 @@ class Outer:
             self._held.append((self._publish, (fragment, version, merged)))
             return
         for learner in self._learners:
-            learner.take_version(fragment, version, has_own=learner.number in merged)
+            learner.handle_version(fragment, version, has_own=learner.number in merged)

@@ -1,4 +1,4 @@
-"""The goodput of several systems as a figure: over the chips of a fleet, or over a setting that was varied."""
+"""Plots of goodput against fleet size or a varied setting."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 LABEL_GAP = 3.6
-"""Points of goodput between two names at the right end, so that none covers another."""
+"""Minimum gap between line labels, in percentage points, so that they do not overlap."""
 
 
 def draw(path: Path, varied: Varied, setting: str, *, is_compared: bool) -> None:
-    """Writes the figure. Raises UsageError if the file cannot be written."""
+    """Save the plot. Raises UsageError if the file cannot be written."""
     if setting:
         _draw_setting(path, varied, setting)
     else:
@@ -45,9 +45,9 @@ def _draw_fleets(path: Path, outcomes: Sequence[Outcome], *, is_compared: bool) 
     axes.set_xticks(sizes, [chips_text(chips) for chips in sizes])
     axes.minorticks_off()
     axes.set_ylim(0, 102)
-    axes.set_xlabel("chips of the fleet")
+    axes.set_xlabel("chips in the fleet")
     axes.set_ylabel("goodput, % of the fleet's time")
-    axes.set_title("Share of a fleet's time that is spent training", loc="left", fontweight="bold")
+    axes.set_title("Fraction of fleet time spent training", loc="left", fontweight="bold")
     _name_lines(axes, ends)
     if is_compared:
         axes.annotate("× published", (0.02, 0.03), xycoords="axes fraction", color=GREY)
@@ -55,14 +55,14 @@ def _draw_fleets(path: Path, outcomes: Sequence[Outcome], *, is_compared: bool) 
 
 
 def _colours(rows: dict[str, list[Outcome]]) -> list[str]:
-    """Grey tones for what is not decoupled, so that the learners stand out."""
+    """Assign colours to the decoupled systems and grey to the baselines."""
     decoupled = iter(COLOURS * (1 + len(rows) // len(COLOURS)))
     plain = {"data-parallel": "#999999", "elastic": "#444444"}
     return [plain.get(row[0].system) or next(decoupled) for row in rows.values()]
 
 
 def _name_lines(axes: Axes, ends: list[tuple[float, str, str]]) -> None:
-    """The name of each line at its right end, moved apart where two ends meet."""
+    """Label each line at its right end, spacing out labels that would overlap."""
     at = float("inf")
     for height, name, colour in sorted(ends, reverse=True):
         at = min(height, at - LABEL_GAP)

@@ -1,7 +1,7 @@
-"""The published table that the simulation is compared with: Decoupled DiLoCo, arXiv 2604.21428.
+"""Reference goodput figures from Decoupled DiLoCo (arXiv 2604.21428).
 
-Chips fail once a year on average. What a failure costs and when a chip returns is not published, which is why four
-values of `isles.ops.planning.goodput.scenario.Scenario` are fitted to these 30.
+Each chip fails once a year on average. The paper gives neither the cost of a failure nor the repair time, so four
+fields of `isles.ops.planning.goodput.scenario.Scenario` are fitted to these 30 values.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ PUBLISHED: Final[Mapping[tuple[System, int], tuple[int, ...]]] = MappingProxyTyp
 
 
 def published(outcome: Outcome) -> int | None:
-    """The published goodput of this system with so many learners and chips, in per cent; None if there is none."""
+    """Return the published goodput in per cent for the same system, learners and chips, or None."""
     row = PUBLISHED.get((outcome.system, outcome.learners))
     return row[CHIPS.index(outcome.chips)] if row is not None and outcome.chips in CHIPS else None
 
 
 def differences(outcomes: Iterable[Outcome]) -> list[float]:
-    """Ours minus what was published, in points, for every outcome that has a published counterpart."""
+    """Return simulated minus published goodput, in percentage points, for outcomes with a published value."""
     return [100 * one.goodput - figure for one in outcomes if (figure := published(one)) is not None]

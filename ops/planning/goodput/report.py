@@ -1,4 +1,4 @@
-"""What the goodput simulation found, as tables and as JSON."""
+"""Table and JSON output of the goodput simulation."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 Varied = Sequence[tuple[str, Outcome]]
-"""Outcomes, each with the value of the setting that was varied; empty where none was."""
+"""Pairs of the varied setting's value (empty if nothing was varied) and its outcome."""
 ROUND_COLUMNS: Final = ("in a round %", "rounds/h", "merged in", "merging %", "lost %")
 
 
 def as_json(varied: Varied, setting: str = "") -> str:
-    """A list with one object for each outcome; the varied setting is one of its keys."""
+    """Format the outcomes as a JSON list of objects, with the varied setting as an extra key."""
     entries = []
     for value, outcome in varied:
         extra: dict[str, Any] = {setting: _plain(value)} if setting else {}
@@ -36,7 +36,7 @@ def _plain(value: str) -> Any:
 
 
 def chips_text(chips: int) -> str:
-    """A number of chips as a heading: `150 k`, `1.2 M`."""
+    """Format a chip count, such as `150 k` or `1.2 M`."""
     for size, letter in ((1_000_000, "M"), (1_000, "k")):
         if chips >= size:
             return f"{chips / size:.3g} {letter}"
@@ -44,12 +44,12 @@ def chips_text(chips: int) -> str:
 
 
 def system_text(outcome: Outcome) -> str:
-    """A system as the first column calls it."""
+    """Return the display name of an outcome's system."""
     return f"decoupled, M = {outcome.learners}" if outcome.system == "decoupled" else SYSTEM_NAMES[outcome.system]
 
 
 def goodput_table(outcomes: Sequence[Outcome], *, is_compared: bool) -> Table:
-    """A row for each system, a column for each number of chips; goodput in per cent, the published after a stroke."""
+    """Tabulate goodput in per cent by system and chip count. Published values follow a `|`."""
     sizes = list(dict.fromkeys(one.chips for one in outcomes))
     table = make_table(["goodput %"], [chips_text(chips) for chips in sizes])
     rows: dict[str, dict[int, Outcome]] = {}
@@ -67,18 +67,18 @@ def _cell(outcome: Outcome, is_compared: bool) -> str:
 
 
 def comparison_text(outcomes: Sequence[Outcome]) -> str:
-    """How far the figures are from those that were published."""
+    """Summarise the differences from the published values."""
     found = [abs(one) for one in differences(outcomes)]
     if not found:
-        return "None of these was published."
+        return "No published values exist for these configurations."
     return (
-        f"After the stroke: what was published. {len(found)} figures differ by {sum(found) / len(found):.1f} points on "
-        f"average and by {max(found):.1f} at most."
+        f"Published values follow the bar. {len(found)} figures differ by {sum(found) / len(found):.1f} "
+        f"points on average and by {max(found):.1f} at most."
     )
 
 
 def rounds_table(varied: Varied, setting: str) -> Table:
-    """A row for each outcome, with what its rounds are like; what all have in common stands above."""
+    """Tabulate round statistics per outcome. A system and fleet size shared by all rows become the title."""
     has_rounds = any(one.rounds is not None for _, one in varied)
     names = ["goodput %", "uptime %", *(ROUND_COLUMNS if has_rounds else ())]
     fleets = {(system_text(one), chips_text(one.chips)) for _, one in varied}
@@ -88,7 +88,7 @@ def rounds_table(varied: Varied, setting: str) -> Table:
     else:
         table = make_table([setting, "system"] if setting else ["system"], ["chips", *names])
     for column in table.columns:
-        column.no_wrap = False  # in a narrow terminal a name takes several lines
+        column.no_wrap = False  # wrap names in a narrow terminal
     for value, one in varied:
         cells = [f"{100 * one.goodput:.1f}", f"{100 * one.uptime:.2f}"]
         if one.rounds is not None:

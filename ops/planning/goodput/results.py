@@ -1,4 +1,4 @@
-"""What a simulation found. Pure values, without a numerical library."""
+"""Result types of the goodput simulation. Importable without NumPy."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ from isles.ops.planning.goodput.scenario import System
 
 @dataclass(frozen=True, slots=True)
 class Rounds:
-    """How a decoupled run synchronises; every mean is over rounds."""
+    """Round statistics of a decoupled run. Means are taken over rounds."""
 
     participation: float
-    """Mean share of the learners that a round merges, in [0, 1]."""
+    """Mean fraction of the learners merged per round, in [0, 1]."""
     per_hour: float
-    """Rounds committed in an hour, of all fragments."""
+    """Rounds committed per hour across all fragments."""
     merge_seconds: float
-    """Mean time from the moment a learner hands work in until a version with it is committed, in seconds."""
+    """Mean time from submission to commit, in seconds."""
     gap_seconds: float
     """Mean training time between two contributions of a learner to a fragment, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One way to train on one fleet."""
+    """The result of one training system on one fleet."""
 
     system: System
     learners: int
     chips: int
     goodput: float
-    """Share of what all chips could do in the simulated time that was useful, in [0, 1]."""
+    """Fraction of the fleet's capacity spent on useful training, in [0, 1]."""
     uptime: float
-    """Share of the time in which the run advances: somebody trains, and nobody else has to be waited for."""
+    """Fraction of the time in which at least one learner trains without waiting for others."""
     num_failures: int = 0
     """Chips that failed."""
     lost: float = 0.0
-    """Share of the fleet's time whose work was done and then lost with a learner's memory."""
+    """Fraction of the fleet's time spent on work that was lost in learner crashes."""
     merging: float = 1.0
-    """Share of the time in which broker and outer are there, so that rounds can be committed."""
+    """Fraction of the time in which both broker and outer are up and can commit rounds."""
     rounds: Rounds | None = None
-    """If they were simulated."""
+    """None if rounds were not simulated."""
 
     def as_json(self) -> dict[str, Any]:
-        """The outcome for programs; figures of the rounds only if they were simulated."""
+        """Return a JSON-compatible dict, with round statistics only if rounds were simulated."""
         plain: dict[str, Any] = {
             "system": self.system,
             "learners": self.learners,

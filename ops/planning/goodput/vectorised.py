@@ -1,4 +1,4 @@
-"""The goodput of millions of chips in seconds: arrays over all failures at once, instead of one event after another."""
+"""Vectorised goodput simulator, which handles millions of chips in seconds by processing failures as arrays."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import numpy as np
 
 from isles.ops.planning.goodput.results import Outcome, Rounds
 from isles.ops.planning.goodput.scenario import Scenario, System
-from isles.ops.planning.goodput.trace import Stop, Trace, lock_step_share
+from isles.ops.planning.goodput.trace import Stop, Trace, lock_step_efficiency
 from isles.ops.planning.goodput.vectorised_pauses import (
     Clock,
     Pauses,
-    all_still_seconds,
+    all_paused_seconds,
     elastic_pauses,
     lock_step_pauses,
     missing_seconds,
@@ -20,11 +20,11 @@ from isles.ops.planning.goodput.vectorised_pauses import (
 from isles.ops.planning.goodput.vectorised_rounds import synchronise
 
 PHASES = np.linspace(0.0, 1.0, 64, endpoint=False) + 1 / 128
-"""Of a fragment's clock at a learner's death: the fragments are spread evenly over it."""
+"""Phases of the fragments' sync intervals at a learner crash. Fragments are evenly staggered."""
 
 
 def simulate(scenario: Scenario, trace: Trace, system: System, *, has_rounds: bool = False) -> Outcome:
-    """One system under this trace; the rounds of a decoupled one only if they are wanted."""
+    """Simulate one system under a trace. `has_rounds` adds round statistics for a decoupled system."""
     if system == "data-parallel":
         return _lock_step(scenario, trace)
     if system == "elastic":
@@ -36,7 +36,7 @@ def simulate(scenario: Scenario, trace: Trace, system: System, *, has_rounds: bo
             system=system,
             learners=1,
             chips=scenario.chips,
-            goodput=share * lock_step_share(scenario),
+            goodput=share * lock_step_efficiency(scenario),
             uptime=trained / trace.seconds,
             num_failures=trace.times.size,
         )
@@ -50,7 +50,7 @@ def _lock_step(scenario: Scenario, trace: Trace) -> Outcome:
         system="data-parallel",
         learners=1,
         chips=scenario.chips,
-        goodput=uptime * lock_step_share(scenario),
+        goodput=uptime * lock_step_efficiency(scenario),
         uptime=uptime,
         num_failures=trace.times.size,
     )
@@ -68,7 +68,7 @@ def _decoupled(scenario: Scenario, trace: Trace, *, has_rounds: bool) -> Outcome
     ]
     lost = 0.0 if rounds is None else _lost_seconds(scenario, trace, [pauses for pauses, _ in groups], rounds)
     whole = trace.seconds * scenario.learners
-    still = all_still_seconds([pauses for pauses, _ in groups])
+    still = all_paused_seconds([pauses for pauses, _ in groups])
     return Outcome(
         system="decoupled",
         learners=scenario.learners,
@@ -83,7 +83,7 @@ def _decoupled(scenario: Scenario, trace: Trace, *, has_rounds: bool) -> Outcome
 
 
 def learner_pauses(scenario: Scenario, trace: Trace, learner: int) -> tuple[Pauses, float]:
-    """When a learner stands still, and the seconds of training that it did without one slice or another."""
+    """Return a learner's pauses and its training seconds with a slice missing, summed over failures."""
     times, returns = trace.of_group(learner, scenario.learners, scenario.chips)
     pauses = elastic_pauses(times, returns, scenario)
     missing = missing_seconds(pauses, times, returns)
@@ -95,13 +95,13 @@ def learner_pauses(scenario: Scenario, trace: Trace, learner: int) -> tuple[Paus
 
 
 def _closed(trace: Trace) -> Pauses:
-    """When no round can be committed."""
+    """Return the intervals in which no round can be committed."""
     outages = np.concatenate((trace.broker_outages, trace.outer_outages))
     return Pauses.of(trace.seconds, outages[:, 0], outages[:, 1])
 
 
 def _lost_seconds(scenario: Scenario, trace: Trace, groups: Sequence[Pauses], rounds: Rounds) -> float:
-    """Seconds of training that were lost with the memory of learners, summed over them; mean over fragments."""
+    """Return the training seconds lost in crashes, summed over learners and averaged over fragments."""
     clocks = [Clock(pauses) for pauses in groups]
     broker = Clock(Pauses.of(trace.seconds, trace.broker_outages[:, 0], trace.broker_outages[:, 1]))
     deaths = [stop for stop in trace.stops if stop.loses_memory and stop.start < trace.seconds]
@@ -109,10 +109,10 @@ def _lost_seconds(scenario: Scenario, trace: Trace, groups: Sequence[Pauses], ro
 
 
 def _lost_by(stop: Stop, scenario: Scenario, clock: Clock, broker: Clock, rounds: Rounds) -> float:
-    """What a learner did since its last checkpoint and since its last contribution that was accepted."""
+    """Return the training seconds since the later of the last checkpoint and the last accepted contribution."""
     cut = scenario.checkpoint_seconds * np.floor(stop.start / scenario.checkpoint_seconds)
     since_checkpoint, until = clock.trained(np.array([cut, stop.start]))
-    silent_since = float(broker.still_since(np.array([stop.start]))[0])
+    silent_since = float(broker.paused_since(np.array([stop.start]))[0])
     silence = stop.start - silent_since if np.isfinite(silent_since) else scenario.transfer_seconds
     since_accepted = silence + PHASES * rounds.gap_seconds
     return float(np.mean(np.minimum(since_accepted, until - since_checkpoint)))

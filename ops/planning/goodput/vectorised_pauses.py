@@ -1,7 +1,7 @@
-"""When a group of chips stands still because some of them fail: the fast path, a few operations for each pause.
+"""Vectorised computation of the pauses that chip failures cause in a group.
 
-The rules are those of `isles.ops.planning.goodput.chip_group`, which goes through them event by event. What depends on nothing but
-times is computed for all events at once; only the chain of pauses is followed one by one.
+The rules match the event-driven `isles.ops.planning.goodput.chip_group`. Values that depend only on event times are
+computed as arrays. Only the chain of pauses is sequential, at a few operations per pause.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from isles.ops.planning.goodput.trace import Floats
 
 @dataclass(frozen=True)
 class Pauses:
-    """Stretches of time in which a group stands still: ascending, none overlaps another, none ends after `seconds`."""
+    """Sorted, disjoint intervals in which a group is paused. None ends after `seconds`."""
 
     seconds: float
     starts: Floats
@@ -26,7 +26,7 @@ class Pauses:
 
     @classmethod
     def of(cls, seconds: float, starts: Floats, ends: Floats) -> Pauses:
-        """Of stretches in any order that may overlap."""
+        """Build pauses from unsorted intervals that may overlap."""
         is_inside = starts < seconds
         starts, ends = starts[is_inside], np.minimum(ends[is_inside], seconds)
         order = np.argsort(starts, kind="stable")
@@ -39,39 +39,39 @@ class Pauses:
         return cls(seconds, starts[is_first], reach[is_last])
 
     def with_more(self, starts: Floats, ends: Floats) -> Pauses:
-        """And those as well."""
+        """Return the union with the given intervals."""
         return self.of(self.seconds, np.concatenate((self.starts, starts)), np.concatenate((self.ends, ends)))
 
     @property
     def total(self) -> float:
-        """Seconds of standing still."""
+        """Total paused time in seconds."""
         return float(np.sum(self.ends - self.starts))
 
 
 class Clock:
-    """Time spent training, as a function of time, and the other way round."""
+    """Converts between elapsed time and training time."""
 
     def __init__(self, pauses: Pauses) -> None:
         lengths = pauses.ends - pauses.starts
         self._pauses = pauses
         self._before = np.concatenate(([0.0], np.cumsum(lengths)))
-        """[n + 1] seconds of standing still before each pause, and in all."""
+        """[n + 1] cumulative paused seconds before each pause, followed by the total."""
         self._trained_at_start = pauses.starts - self._before[:-1]
 
     def trained(self, times: Floats) -> Floats:
-        """Seconds of training until each of these times; beyond the end, as if there were no pause any more."""
+        """Return the training seconds up to each time, assuming no pauses after the trace ends."""
         index = np.searchsorted(self._pauses.starts, times, side="right")
         last = np.maximum(index - 1, 0)
         ends = self._pauses.ends[last] if self._pauses.ends.size else np.zeros(np.shape(times))
         return times - self._before[index] + np.where(index > 0, np.maximum(ends - times, 0.0), 0.0)
 
     def time_at(self, trained: Floats) -> Floats:
-        """When so many seconds of training are reached; beyond the end, as if it then trained without a pause."""
+        """Return the time at which each training total is reached, assuming no pauses after the trace ends."""
         index = np.searchsorted(self._trained_at_start, trained, side="left")
         return trained + self._before[index]
 
-    def still_since(self, times: Floats) -> Floats:
-        """The beginning of the pause that each of these times lies in; infinity for times outside."""
+    def paused_since(self, times: Floats) -> Floats:
+        """Return the start of the pause containing each time, or infinity outside pauses."""
         index = np.searchsorted(self._pauses.starts, times, side="right") - 1
         last = np.maximum(index, 0)
         if not self._pauses.starts.size:
@@ -79,23 +79,23 @@ class Clock:
         return np.where((index >= 0) & (times < self._pauses.ends[last]), self._pauses.starts[last], np.inf)
 
     def end_of(self, times: Floats) -> Floats:
-        """The end of the pause that each of these times lies in; the times themselves outside."""
+        """Return the end of the pause containing each time, or the time itself outside pauses."""
         if not self._pauses.starts.size:
             return times
         index = np.maximum(np.searchsorted(self._pauses.starts, times, side="right") - 1, 0)
-        is_still = (self._pauses.starts[index] <= times) & (times < self._pauses.ends[index])
-        return np.where(is_still, self._pauses.ends[index], times)
+        is_paused = (self._pauses.starts[index] <= times) & (times < self._pauses.ends[index])
+        return np.where(is_paused, self._pauses.ends[index], times)
 
     def next_pause(self, times: Floats) -> Floats:
-        """The beginning of the first pause at or after each of these times; infinity if there is none."""
+        """Return the start of the first pause at or after each time, or infinity if there is none."""
         starts = np.concatenate((self._pauses.starts, [np.inf]))
         return starts[np.searchsorted(self._pauses.starts, times, side="left")]
 
 
 def lock_step_pauses(times: Floats, seconds: float, restart_seconds: float) -> Pauses:
-    """A group that is not elastic: a failure stops it for so long, and one that happens meanwhile is mended with it.
+    """Return the pauses of a non-elastic group for sorted failure `times`.
 
-    `times` are those of the failures, ascending.
+    A failure causes a restart, which also covers any failures during it.
     """
     following = np.searchsorted(times, times + restart_seconds, side="left").tolist()
     firsts, index = [], 0
@@ -107,9 +107,9 @@ def lock_step_pauses(times: Floats, seconds: float, restart_seconds: float) -> P
 
 
 def elastic_pauses(times: Floats, returns: Floats, scenario: Scenario) -> Pauses:
-    """A group that goes on without the chips that failed, and takes them back later.
+    """Return the pauses of a group that continues without failed chips and readmits them later.
 
-    `times` are those of the failures, ascending; `returns` when each chip is back.
+    `times` are the sorted failure times and `returns` the corresponding repair times.
     """
     back = np.sort(returns)
     starts, ends = _chain(
@@ -123,9 +123,9 @@ def elastic_pauses(times: Floats, returns: Floats, scenario: Scenario) -> Pauses
 
 
 def _chain(
-    failures: Sequence[float], back: Sequence[float], patience: Sequence[float], down: float, up: float
+    failures: Sequence[float], back: Sequence[float], deadlines: Sequence[float], down: float, up: float
 ) -> tuple[list[float], list[float]]:
-    """Pause after pause: the next failure begins one, or a chip whose patience ends first."""
+    """Build successive pauses, each triggered by the next failure or rejoin deadline, whichever is earlier."""
     starts: list[float] = []
     ends: list[float] = []
     num_failures, num_back = len(failures), len(back)
@@ -134,7 +134,7 @@ def _chain(
         failure = bisect_left(failures, now, failure)
         waiting = bisect_left(back, now, waiting)
         at = failures[failure] if failure < num_failures else float("inf")
-        until = patience[waiting] if waiting < num_back else float("inf")
+        until = deadlines[waiting] if waiting < num_back else float("inf")
         start, length = (at, down) if at <= until else (until, up)
         if start == float("inf"):
             return starts, ends
@@ -144,19 +144,19 @@ def _chain(
 
 
 def missing_seconds(pauses: Pauses, times: Floats, returns: Floats) -> float:
-    """Seconds of training that an elastic group did without one slice or another, summed over the failures.
+    """Return an elastic group's training seconds with a slice missing, summed over failures.
 
-    A chip that is back is taken along in the pause that is just going on, or in the next one.
+    A repaired chip rejoins during the current pause or the next one.
     """
     clock = Clock(pauses)
-    is_still = np.isfinite(clock.still_since(returns))
-    admitted = np.where(is_still, returns, clock.next_pause(returns))
+    is_paused = np.isfinite(clock.paused_since(returns))
+    admitted = np.where(is_paused, returns, clock.next_pause(returns))
     admitted = np.minimum(admitted, pauses.seconds)
     return float(np.sum(clock.trained(admitted) - clock.trained(np.minimum(times, pauses.seconds))))
 
 
-def all_still_seconds(groups: Sequence[Pauses]) -> float:
-    """Seconds in which every one of these groups stands still."""
+def all_paused_seconds(groups: Sequence[Pauses]) -> float:
+    """Return the seconds in which all groups are paused at once."""
     if len(groups) == 1:
         return groups[0].total
     times = np.concatenate([part for group in groups for part in (group.starts, group.ends)])
@@ -164,6 +164,6 @@ def all_still_seconds(groups: Sequence[Pauses]) -> float:
         [np.full(part.size, sign) for group in groups for part, sign in ((group.starts, 1), (group.ends, -1))]
     )
     order = np.argsort(times, kind="stable")
-    times, num_still = times[order], np.cumsum(changes[order])
-    is_all = num_still[:-1] == len(groups)
+    times, num_paused = times[order], np.cumsum(changes[order])
+    is_all = num_paused[:-1] == len(groups)
     return float(np.sum((times[1:] - times[:-1])[is_all]))

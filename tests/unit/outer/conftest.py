@@ -1,4 +1,4 @@
-"""Values that rounds are about, made with few words."""
+"""Message factories and a fake I/O context for outer tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.outer.context import Stock, Unavailable
+from isles.outer.context import SharedResources, Unavailable
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.state.cache import StateCache
 from isles.proto.digests import digest_of
@@ -79,7 +79,7 @@ def make_listing(make_head: Callable[..., VersionInfo]) -> Callable[..., Listing
     return make
 
 
-class FakeServices:
+class FakeContext:
     """Remembers what is asked and fetched until a test answers; works at once."""
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class FakeServices:
     def work(self, call: Callable[[], Any], then: Callable[[Any], None]) -> None:
         then(call())
 
-    work_aside = work
+    work_in_background = work
 
     def answer(self, kind: type[Message], reply: Message) -> Any:
         """Answers the oldest ask of a kind, which is returned."""
@@ -125,10 +125,10 @@ class FakeServices:
 
 
 @pytest.fixture
-def services() -> FakeServices:
-    return FakeServices()
+def context() -> FakeContext:
+    return FakeContext()
 
 
 @pytest.fixture
-def stock() -> Stock:
-    return Stock(StateCache(1 << 20), PayloadCache(1 << 20))
+def resources() -> SharedResources:
+    return SharedResources(StateCache(1 << 20), PayloadCache(1 << 20))

@@ -1,4 +1,4 @@
-"""What an outer can be told, and what it is called."""
+"""Tests for outer settings and default IDs."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def test_every_setting_has_a_default_and_a_description() -> None:
     ("fields", "word"),
     [
         ({"broker": "broker.example"}, "tcp://HOST:PORT"),
-        ({"id": "No Name"}, "is no name"),
-        ({"run": "-"}, "is no name"),
+        ({"id": "No Name"}, "is not a valid name"),
+        ({"run": "-"}, "is not a valid name"),
         ({"lost_seconds": 1.0, "list_seconds": 2.0}, "raise the first"),
         ({"quorum": 3}, "quorum"),
         ({"clip_factor": 1.5}, "0 or at least 2"),
-        ({"clip_factor": 5.0, "reject_factor": 4.0}, "the second is the larger"),
+        ({"clip_factor": 5.0, "reject_factor": 4.0}, "reject_factor must be at least clip_factor"),
     ],
 )
 def test_what_cannot_be_meant_is_refused_with_the_remedy(fields: dict[str, Any], word: str) -> None:

@@ -1,4 +1,4 @@
-"""Buffers are measured again and again: what becomes of a running variance that starts far from its value."""
+"""Tests for merging buffers, using a running variance that starts far from its true value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Merging: each rule against a reference in double precision, and what a sum of singles must not depend on."""
+"""Tests for the merge rules: accuracy against a float64 reference, and reproducibility."""
 
 from __future__ import annotations
 
@@ -274,9 +274,9 @@ def test_a_delta_of_another_form_is_refused(delta: Any) -> None:
 
 @pytest.mark.parametrize("num_deltas", [1, 3])
 def test_deltas_and_ingredients_must_be_equally_many(num_deltas: int) -> None:
-    with pytest.raises(ValueError, match="2 ingredients"):
+    with pytest.raises(ValueError, match="2 inputs"):
         merge([np.ones(4, np.float32)] * num_deltas, recipe_of([1.0, 1.0]))
-    with pytest.raises(ValueError, match="1 ingredients"):
+    with pytest.raises(ValueError, match="1 inputs"):
         start_merge(recipe_of([1.0]), one_slice(4), MEAN).add(*[np.ones(4, np.float32)] * 2)
 
 

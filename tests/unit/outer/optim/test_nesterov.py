@@ -1,4 +1,4 @@
-"""The outer step, against a reference in double precision and against torch."""
+"""Tests for the outer step, against a float64 reference and PyTorch."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_pieces_leave_no_trace_in_a_version(monkeypatch: pytest.MonkeyPatch) -> 
     before = [vector.tobytes() for vector in vars(state).values()]
     deltas = [random_vector(4, scale=0.01), random_vector(5, scale=0.01)]
     whole = next_version(state, deltas, recipe_of([1.0, 2.0], 0.5, sync), sync)
-    for name in ("accumulators", "optimizer"):
+    for name in ("merge.rules", "optim.nesterov"):
         monkeypatch.setattr(f"isles.outer.{name}.CHUNK_VALUES", 17)
     pieces = next_version(state, deltas, recipe_of([1.0, 2.0], 0.5, sync), sync)
     assert pieces.update == whole.update

@@ -1,4 +1,4 @@
-"""The outer learning rate over a run."""
+"""Tests for the outer learning rate schedule."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optim.schedule import WARMUP_START_SHARE, fragment_progress, outer_rate
+from isles.outer.optim.schedule import WARMUP_START_FRACTION, fragment_progress, outer_rate
 from isles.proto.messages import VersionInfo
 from isles.proto.run_record import Budget, OuterSchedule, SyncSettings
 
@@ -58,7 +58,7 @@ def test_a_schedule_begins_at_the_rate_and_ends_at_its_final_share(schedule: Out
 
 
 def test_the_first_step_of_a_warm_up_is_not_zero() -> None:
-    assert outer_rate(sync_of("constant", warmup=0.1), 0.0) == pytest.approx(0.7 * WARMUP_START_SHARE)
+    assert outer_rate(sync_of("constant", warmup=0.1), 0.0) == pytest.approx(0.7 * WARMUP_START_FRACTION)
 
 
 @pytest.mark.parametrize("schedule", ["linear", "cosine"])

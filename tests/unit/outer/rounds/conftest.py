@@ -1,4 +1,4 @@
-"""The round machine, driven by events on a clock that moves only when told to."""
+"""A harness that drives the round state machine with a manual clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The grace window and the averages behind it."""
+"""Tests for the grace window and its moving averages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.outer.rounds.grace_window import AVERAGE_SHARE, OUTLIER_FACTOR, grace_seconds, typical_step_seconds, updated
+from isles.outer.rounds.grace_window import AVERAGE_WEIGHT, OUTLIER_FACTOR, grace_seconds, typical_step_seconds, updated
 from isles.proto.messages import Averages, LearnerInfo
 from isles.proto.run_record import SyncSettings
 
@@ -31,7 +31,7 @@ def test_the_first_value_is_the_average() -> None:
 
 
 def test_later_values_move_the_average_a_little() -> None:
-    assert updated(Averages(step_seconds=1.0), step_seconds=2.0).step_seconds == pytest.approx(1.0 + AVERAGE_SHARE)
+    assert updated(Averages(step_seconds=1.0), step_seconds=2.0).step_seconds == pytest.approx(1.0 + AVERAGE_WEIGHT)
 
 
 def test_what_was_not_measured_leaves_its_average_alone() -> None:
@@ -41,7 +41,7 @@ def test_what_was_not_measured_leaves_its_average_alone() -> None:
 
 def test_one_outlier_does_not_close_the_window_for_long() -> None:
     moved = updated(Averages(sync_seconds=0.1), sync_seconds=60.0)
-    assert moved.sync_seconds == pytest.approx(0.1 + AVERAGE_SHARE * (OUTLIER_FACTOR - 1) * 0.1)
+    assert moved.sync_seconds == pytest.approx(0.1 + AVERAGE_WEIGHT * (OUTLIER_FACTOR - 1) * 0.1)
 
 
 def test_the_typical_step_is_the_median_of_live_learners(make_learner: Callable[..., LearnerInfo]) -> None:

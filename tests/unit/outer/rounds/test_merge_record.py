@@ -1,4 +1,4 @@
-"""Recipes."""
+"""Tests for building and validating merge records."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.outer.rounds.merge_record import make_recipe, recipe_fault
+from isles.outer.rounds.merge_record import make_recipe, merge_record_error
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
 from isles.proto.run_record import SyncSettings
 
@@ -127,7 +127,7 @@ def test_buffers_with_a_base_thousands_of_versions_old_still_make_a_version_that
 ) -> None:
     times = {**TIMES, "head_version": 1_000_000}
     recipe = make_recipe([make_contribution("a")], [make_learner("a")], SYNC, **times, is_buffers=True)
-    assert recipe_fault(recipe, SYNC) is None
+    assert merge_record_error(recipe, SYNC) is None
 
 
 def test_learners_that_were_not_measured_yet_count_where_buffers_are_merged(
@@ -146,24 +146,24 @@ def test_the_digest_of_the_settings_tells_different_ones_apart() -> None:
 
 
 def test_a_recipe_of_this_run_has_no_fault(recipe: Recipe) -> None:
-    assert recipe_fault(recipe, SYNC) is None
+    assert merge_record_error(recipe, SYNC) is None
 
 
 @pytest.mark.parametrize(
     ("changes", "word"),
     [
-        ({"ingredients": ()}, "no ingredients"),
+        ({"ingredients": ()}, "no inputs"),
         ({"merge_rule": "median"}, "median"),
         ({"settings_digest": "0" * 64}, "other settings"),
-        ({"fraction": 0.0}, "no step"),
+        ({"fraction": 0.0}, "step fraction is 0"),
     ],
 )
 def test_a_recipe_that_cannot_be_followed_is_named(changes: dict[str, Any], word: str, recipe: Recipe) -> None:
-    fault = recipe_fault(recipe.model_copy(update=changes), SYNC)
+    fault = merge_record_error(recipe.model_copy(update=changes), SYNC)
     assert fault is not None
     assert word in fault
 
 
 def test_ingredients_out_of_order_are_a_fault(recipe: Recipe) -> None:
     backwards = recipe.model_copy(update={"ingredients": recipe.ingredients[::-1]})
-    assert "order" in str(recipe_fault(backwards, SYNC))
+    assert "order" in str(merge_record_error(backwards, SYNC))

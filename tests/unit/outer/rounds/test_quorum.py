@@ -1,4 +1,4 @@
-"""When enough have contributed."""
+"""Tests for the quorum rules."""
 
 from __future__ import annotations
 

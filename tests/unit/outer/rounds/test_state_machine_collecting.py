@@ -1,4 +1,4 @@
-"""How a round begins: the lease, the store, the payloads, the quorum."""
+"""Tests for the start of a round: lease, listing, payloads and quorum."""
 
 from __future__ import annotations
 

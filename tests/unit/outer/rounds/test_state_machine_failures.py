@@ -1,4 +1,4 @@
-"""What a round does when something is refused, spoiled or late."""
+"""Tests for rounds with refused requests, invalid payloads and late replies."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from isles.outer.rounds.events import (
-    AskFailed,
     Hinted,
     List,
     Log,
@@ -14,8 +13,9 @@ from isles.outer.rounds.events import (
     Merged,
     MergeFailed,
     PayloadScreened,
+    RejectContributions,
+    RequestFailed,
     SetTimer,
-    Settle,
 )
 from isles.outer.rounds.state_machine import RETRY_SECONDS, State
 from isles.proto.messages import (
@@ -34,7 +34,7 @@ def test_what_fails_the_screen_is_settled_and_the_others_are_merged(
 ) -> None:
     bench.look(rows, learners)
     bench.tell(PayloadScreened(rows[1].id, "not finite"))
-    assert bench.one(Settle) == Settle(1, (Rejection(id=rows[1].id, reason="not finite"),))
+    assert bench.one(RejectContributions) == RejectContributions(1, (Rejection(id=rows[1].id, reason="not finite"),))
     bench.pass_screen(rows[0], rows[2])
     bench.wait(bench.grace_seconds)
     assert bench.one(Merge).plan.contributions == (rows[0], rows[2])
@@ -45,13 +45,13 @@ def test_a_round_in_which_nothing_passes_is_abandoned_and_the_run_goes_on(
 ) -> None:
     bench.look(rows[:1], learners)
     bench.tell(PayloadScreened(rows[0].id, "not finite"))
-    assert bench.has(Settle)
+    assert bench.has(RejectContributions)
     assert bench.one(Log).event == "round.abandoned"
     assert "not finite" in bench.one(Log).fields["reason"]
     assert bench.state is State.IDLE
     bench.tell(Settled(fragment=0))
     assert bench.has(List)
-    assert not bench.has(Settle)
+    assert not bench.has(RejectContributions)
     again = [make_contribution(name, 2) for name in "abc"]
     assert bench.merge_all(again, learners).contributions == tuple(again)
 
@@ -62,9 +62,9 @@ def test_a_rejection_is_ordered_once_at_a_time(
     bench.look(rows, learners)
     bench.tell(PayloadScreened(rows[0].id, "bad"))
     bench.tell(PayloadScreened(rows[1].id, "worse"))
-    assert not bench.has(Settle)
+    assert not bench.has(RejectContributions)
     bench.tell(Settled(fragment=0))
-    assert [rejection.reason for rejection in bench.one(Settle).rejections] == ["worse"]
+    assert [rejection.reason for rejection in bench.one(RejectContributions).rejections] == ["worse"]
 
 
 def test_a_settlement_that_was_refused_is_tried_again_later(
@@ -72,14 +72,14 @@ def test_a_settlement_that_was_refused_is_tried_again_later(
 ) -> None:
     bench.look(rows[:1], learners)
     bench.tell(PayloadScreened(rows[0].id, "bad"))
-    bench.tell(AskFailed("settle", "disk on fire"))
-    assert not bench.has(Settle)
+    bench.tell(RequestFailed("settle", "disk on fire"))
+    assert not bench.has(RejectContributions)
     bench.tell(Hinted())
     bench.look(rows[:1], learners)
-    assert not bench.has(Settle)
+    assert not bench.has(RejectContributions)
     bench.clock.advance(RETRY_SECONDS)
     bench.tell(Hinted())
-    assert bench.has(Settle)
+    assert bench.has(RejectContributions)
 
 
 def test_a_step_that_is_not_finite_rejects_who_spoiled_it(
@@ -89,7 +89,7 @@ def test_a_step_that_is_not_finite_rejects_who_spoiled_it(
     bench.tell(MergeFailed(plan, "not finite", (Rejection(id=rows[2].id, reason="too large"),)))
     assert bench.one(Log).event == "round.abandoned"
     bench.look(rows, learners)
-    assert bench.one(Settle).rejections[0].id == rows[2].id
+    assert bench.one(RejectContributions).rejections[0].id == rows[2].id
     bench.wait(bench.grace_seconds)
     assert bench.one(Merge).plan.contributions == tuple(rows[:2])
 
@@ -111,12 +111,12 @@ def test_a_verdict_on_a_row_that_was_forgotten_means_nothing(
     bench.look(rows[:1], learners)
     bench.hint([], learners)
     bench.tell(PayloadScreened(rows[0].id, "bad"))
-    assert not bench.has(Settle)
+    assert not bench.has(RejectContributions)
     assert bench.state is State.IDLE
 
 
 def test_a_list_that_failed_is_repeated_when_it_is_time(bench: Bench) -> None:
-    bench.tell(AskFailed("list", "not initialised"))
+    bench.tell(RequestFailed("list", "not initialised"))
     assert bench.timer_at == bench.list_seconds
     assert any(isinstance(order, List) for order in bench.wait(bench.list_seconds))
 

@@ -1,4 +1,4 @@
-"""How a round ends well: grace window, merge, commit."""
+"""Tests for successful rounds: grace window, merge and commit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from isles.outer.rounds.events import (
-    AskFailed,
     Commit,
     FetchPayloads,
     ForgetPayloads,
@@ -18,6 +17,7 @@ from isles.outer.rounds.events import (
     Merge,
     Merged,
     Rejoined,
+    RequestFailed,
 )
 from isles.outer.rounds.state_machine import RETRY_SECONDS, State
 from isles.proto.messages import (
@@ -221,7 +221,7 @@ def test_a_commit_that_was_refused_is_tried_again_later(
 ) -> None:
     plan = bench.merge_all(rows, learners)
     bench.tell(Merged(plan, bench.blobs))
-    bench.tell(AskFailed("commit", "blob is not in the store"))
+    bench.tell(RequestFailed("commit", "blob is not in the store"))
     bench.look(rows, learners)
     assert bench.state is State.GRACE
     assert bench.timer_at == RETRY_SECONDS

@@ -1,4 +1,4 @@
-"""Rounds judge what passed the screen: what is out of proportion is not merged, and nobody waits for who sent it."""
+"""Tests for rounds that reject outliers and stop waiting for their senders."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from isles.outer.rounds.events import Merge, Merged, PayloadScreened, Plan, Settle
+from isles.outer.rounds.events import Merge, Merged, PayloadScreened, Plan, RejectContributions
 from isles.outer.rounds.state_machine import State
 from isles.proto.messages import Committed, Contribution, LearnerInfo, Recipe, Settled
 
@@ -42,7 +42,7 @@ def test_one_that_goes_much_too_far_is_settled_and_the_others_are_merged(
 ) -> None:
     bench.look(rows, learners)
     measure(bench, rows, 1.0, 1.0, 1000.0, 1.0)
-    [rejection] = bench.one(Settle).rejections
+    [rejection] = bench.one(RejectContributions).rejections
     assert (rejection.id, rejection.kind) == (rows[2].id, "norm")
     assert rejection.reason.startswith("learner c, fragment 0: ")
     bench.wait(bench.grace_seconds)
@@ -55,7 +55,7 @@ def test_a_quorum_of_everybody_does_not_wait_for_one_that_was_rejected(
     bench = make_bench(quorum=len(NAMES))
     bench.look(rows, learners)
     measure(bench, rows, 1.0, 1.0, 1000.0, 1.0)
-    assert bench.one(Settle).rejections[0].id == rows[2].id
+    assert bench.one(RejectContributions).rejections[0].id == rows[2].id
     bench.tell(Settled(fragment=0))
     bench.look([rows[0], rows[1], rows[3]], learners)
     bench.wait(bench.grace_seconds)
@@ -124,7 +124,7 @@ def test_absurd_claims_are_settled_and_the_others_are_merged(
     greedy = rows[0].model_copy(update={"tokens": 10**15, "seconds": 0.0})
     bench.look([greedy, *rows[1:]], learners)
     measure(bench, rows, 1.0, 1.0, 1.0, 1.0)
-    assert bench.one(Settle).rejections[0].kind == "claim"
+    assert bench.one(RejectContributions).rejections[0].kind == "claim"
     bench.wait(bench.grace_seconds)
     assert len(bench.one(Merge).plan.contributions) == 3
     assert "round.abandoned" not in bench.log_names()

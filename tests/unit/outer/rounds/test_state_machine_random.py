@@ -1,4 +1,4 @@
-"""The round machine against a small store, under random schedules of loss, delay and rivals."""
+"""Tests for the round state machine under random loss, delay and competing outers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class FakeStore:
         pending = tuple(sorted(self.pending.values(), key=lambda contribution: contribution.id))
         return Listing(head=self.head, pending=pending, learners=tuple(self.learners))
 
-    def settle(self, order: events.Settle) -> Message:
+    def settle(self, order: events.RejectContributions) -> Message:
         if order.epoch != self.epoch:
             return Fenced(epoch=self.epoch)
         for rejection in order.rejections:
@@ -92,7 +92,7 @@ class Schedule:
                     for row in order.contributions:
                         reason = "poison" if str(row.id) in self.poisoned else ""
                         self.under_way.append(events.PayloadScreened(row.id, reason))
-                case events.Settle():
+                case events.RejectContributions():
                     self.under_way.append(self.store.settle(order))  # type: ignore[arg-type]
                 case events.Merge():
                     assert self.rounds.state is State.MERGING

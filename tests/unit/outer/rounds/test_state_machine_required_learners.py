@@ -1,4 +1,4 @@
-"""Rounds of a run that must not go on with fewer learners than it was begun with."""
+"""Tests for rounds under `outer.require_learners`."""
 
 from __future__ import annotations
 

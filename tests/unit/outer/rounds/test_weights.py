@@ -1,4 +1,4 @@
-"""Token weights and the fraction of an outer step."""
+"""Tests for token weights and the outer step fraction."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from isles.outer.rounds.weights import (
     RATE_MARGIN,
     credited_tokens,
-    discounted_share,
     fraction,
-    shares,
+    mean_discount,
+    normalise_weights,
     staleness_discount,
     token_weight,
 )
@@ -82,17 +82,17 @@ def test_what_was_not_measured_caps_nothing(
 
 
 def test_weights_that_are_all_zero_become_equal_shares() -> None:
-    assert shares([0.0, 0.0, 0.0, 0.0]) == (0.25,) * 4
-    assert shares([]) == ()
+    assert normalise_weights([0.0, 0.0, 0.0, 0.0]) == (0.25,) * 4
+    assert normalise_weights([]) == ()
 
 
 def test_a_single_contribution_has_the_whole_share() -> None:
-    assert shares([12345.678]) == (1.0,)
+    assert normalise_weights([12345.678]) == (1.0,)
 
 
 @given(st.lists(st.floats(0, 1e300), min_size=1, max_size=50))
 def test_shares_are_not_negative_and_sum_to_one(weights: list[float]) -> None:
-    parts = shares(weights)
+    parts = normalise_weights(weights)
     assert all(0 <= part <= 1 for part in parts)
     assert math.isclose(math.fsum(parts), 1.0, rel_tol=1e-12)
 
@@ -201,14 +201,14 @@ def test_a_base_that_is_the_head_counts_in_full_whatever_the_exponent() -> None:
 def test_the_step_of_discounted_deltas_is_the_sum_of_what_each_may_do(weights: list[float], seed: int) -> None:
     random = np.random.default_rng(seed)
     discounts, deltas = random.uniform(0.01, 1.0, len(weights)), random.standard_normal(len(weights))
-    step = discounted_share(weights, discounts.tolist()) * float(np.average(deltas, weights=weights * discounts))
+    step = mean_discount(weights, discounts.tolist()) * float(np.average(deltas, weights=weights * discounts))
     wanted = float(np.dot(weights, discounts * deltas) / np.sum(weights))
     assert step == pytest.approx(wanted, rel=1e-9, abs=1e-12)
 
 
 @given(st.lists(st.floats(0, 1e300), min_size=1, max_size=50))
 def test_without_discounts_a_step_is_whole_to_the_bit(weights: list[float]) -> None:
-    assert discounted_share(weights, [1.0] * len(weights)) == 1.0
+    assert mean_discount(weights, [1.0] * len(weights)) == 1.0
 
 
 @given(st.floats(0, 1e300))

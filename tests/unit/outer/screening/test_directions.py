@@ -1,4 +1,4 @@
-"""Sketches keep the angles between deltas, and who is opposed to the others is told from who merely differs."""
+"""Tests for sketch accuracy and the detection of opposed deltas."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.screening.directions import COMPANY_MIN, SKETCH_VALUES, oppositions
+from isles.outer.screening.directions import PEERS_MIN, SKETCH_VALUES, find_opposed
 from isles.outer.screening.sketch import ROWS_AT_ONCE, sketch
 
 Vector = npt.NDArray[np.float32]
@@ -36,7 +36,7 @@ def learners(num: int, size: int, agreement: float) -> dict[str, Vector]:
 
 
 def opposed(deltas: dict[str, Vector], limit: float = LIMIT) -> set[str]:
-    return set(oppositions({name: sketch(delta) for name, delta in deltas.items()}, limit))
+    return set(find_opposed({name: sketch(delta) for name, delta in deltas.items()}, limit))
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -62,7 +62,7 @@ def test_what_has_no_direction_has_no_sketch() -> None:
     assert sketch(np.full(LONG, 3e38, np.float32) * np.float32(-1)) in (b"", sketch(np.full(LONG, -3e38, np.float32)))
 
 
-@given(st.integers(COMPANY_MIN, 9), st.floats(0.0, 1.0), st.integers(0, 8))
+@given(st.integers(PEERS_MIN, 9), st.floats(0.0, 1.0), st.integers(0, 8))
 def test_learners_that_agree_ever_so_little_are_left_alone(num: int, agreement: float, seed: int) -> None:
     deltas = {name: delta * np.float32(seed + 1) for name, delta in learners(num, 5000, agreement).items()}
     assert opposed(deltas) == set()
@@ -83,7 +83,7 @@ def test_noise_is_not_opposition() -> None:
     assert opposed(deltas) == set()
 
 
-@pytest.mark.parametrize("num", range(COMPANY_MIN))
+@pytest.mark.parametrize("num", range(PEERS_MIN))
 def test_among_too_few_nobody_is_the_odd_one_out(num: int) -> None:
     deltas = learners(num, LONG, 0.9)
     if deltas:
@@ -91,7 +91,7 @@ def test_among_too_few_nobody_is_the_odd_one_out(num: int) -> None:
     assert opposed(deltas) == set()
 
 
-@given(st.lists(st.integers(0, 10**6), min_size=COMPANY_MIN, max_size=12, unique=True), st.integers(1, 60))
+@given(st.lists(st.integers(0, 10**6), min_size=PEERS_MIN, max_size=12, unique=True), st.integers(1, 60))
 def test_what_chance_makes_in_small_fragments_is_not_opposition(seeds: list[int], size: int) -> None:
     deltas = {str(seed): noise(seed, size) for seed in seeds}
     assert len(opposed(deltas)) <= 1

@@ -1,4 +1,4 @@
-"""What a contribution must pass, and how a refusal reads."""
+"""Tests for metadata and payload screening and its rejection messages."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_buffers_come_in_a_codec_of_their_own(contribution: Contribution) -> Non
     assert screen_books(contribution, head_version=3, slices=slices, sync=sync) == ""
     assert screen_payload(contribution, payload_with(1.0, 0), slices=slices, sync=sync).reason == ""
     assert (
-        "the run's is fp32"
+        "the run uses fp32"
         in screen_payload(contribution, encode("int4", np.ones(10, np.float32)), slices=slices, sync=sync).reason
     )
 
@@ -114,5 +114,5 @@ def test_a_contribution_made_under_earlier_settings_of_the_run_passes(contributi
 def test_a_codec_that_the_run_never_had_names_those_that_it_had(contribution: Contribution) -> None:
     sync, past = SyncSettings(codec_up="int4", merge_rule="mean"), (SyncSettings(codec_up="int8"),)
     reason = screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason
-    assert "its payload is in codec fp32, the run's is int4, and before int8" in reason
-    assert "it is in codec fp32" in screen_books(contribution, head_version=3, slices=SLICES, sync=sync, past=past)
+    assert "its payload uses codec fp32, but the run uses int4 (previously int8)" in reason
+    assert "it uses codec fp32" in screen_books(contribution, head_version=3, slices=SLICES, sync=sync, past=past)

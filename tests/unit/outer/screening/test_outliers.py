@@ -1,4 +1,4 @@
-"""What is in proportion, whatever one learner says and however the honest ones differ."""
+"""Tests for outlier detection with dishonest and heterogeneous learners."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from isles.outer.rounds.weights import median_of_known
 from isles.outer.screening.outliers import (
     GROWTH_MAX,
-    HABIT_VERSIONS,
-    HABITS_MAX,
+    INTERVAL_SECONDS_MAX,
+    LEARNER_STATS_MAX,
     SLACK_SECONDS,
-    STRETCH_SECONDS_MAX,
+    STATS_AGE_VERSIONS_MAX,
     USUAL,
     Candidate,
     Judgement,
@@ -210,7 +210,7 @@ def test_a_hundredfold_delta_is_rejected_in_the_first_round_with_two_others(num_
     judgement = judge([*honest(num_honest), candidate("loud", 100.0)], NOTHING, USUAL, unix=UNIX)
     [(name, fault)] = judgement.faults.items()
     assert (name.learner, fault.kind) == ("loud", "norm")
-    assert "100 times what is usual for 10 steps; the limit is 30 times" in fault.text
+    assert "100 times the baseline for 10 steps; the limit is 30 times" in fault.text
     [rejection] = judgement.rejections
     assert (rejection.kind, rejection.reason) == ("norm", f"learner loud, fragment 0: {fault.text}")
 
@@ -223,7 +223,7 @@ def test_one_of_two_is_judged_by_the_past_of_both() -> None:
 
 
 def test_who_contributes_often_has_no_more_votes_than_others() -> None:
-    loud = [[candidate("loud", 2.5, weight=3000.0)] for _ in range(HABIT_VERSIONS - 1)]
+    loud = [[candidate("loud", 2.5, weight=3000.0)] for _ in range(STATS_AGE_VERSIONS_MAX - 1)]
     past = after([honest(5), *loud])
     judgement = judge([candidate("loud", 10.0)], past, USUAL, unix=UNIX + 100)
     assert judgement.clips == {candidate("loud").contribution.id: pytest.approx(9.0 / 10.0)}
@@ -240,7 +240,7 @@ def test_who_goes_too_far_again_and_again_is_rejected_in_the_end() -> None:
     twice = after([[*honest(3), far]] * 2)
     [fault] = judge([*honest(3), far], twice, USUAL, unix=UNIX + 3).faults.values()
     assert fault.kind == "norm"
-    assert "the last 2 went as far" in fault.text
+    assert "after 2 consecutive clips" in fault.text
     assert not judge([*honest(3), far], after([[*honest(3), far]]), USUAL, unix=UNIX + 2).faults
     without = Limits(clips_max=0)
     assert not judge([*honest(3), far], twice, without, unix=UNIX + 3).faults
@@ -311,13 +311,13 @@ def test_the_order_in_which_contributions_came_decides_nothing(order: list[int])
 
 
 def test_the_past_has_a_bound() -> None:
-    past = after([[candidate(f"l{number}")] for number in range(3 * HABITS_MAX)])
-    assert len(past.habits) == HABITS_MAX
-    assert min(habit.version for habit in past.habits) == 2 * HABITS_MAX + 1
+    past = after([[candidate(f"l{number}")] for number in range(3 * LEARNER_STATS_MAX)])
+    assert len(past.habits) == LEARNER_STATS_MAX
+    assert min(habit.version for habit in past.habits) == 2 * LEARNER_STATS_MAX + 1
 
 
 def test_a_learner_that_was_not_merged_for_long_has_no_vote() -> None:
-    past = after([[candidate("gone")], *[[candidate("here")]] * HABIT_VERSIONS])
+    past = after([[candidate("gone")], *[[candidate("here")]] * STATS_AGE_VERSIONS_MAX])
     assert [habit.learner for habit in past.habits] == ["here"]
 
 
@@ -328,7 +328,7 @@ def test_a_clock_that_is_set_back_never_turns_time_back() -> None:
     assert past.usual_tokens == pytest.approx(100 * 100.0)
     past = next_conduct(past, honest(), Judgement(), version=4, unix=UNIX - 1e6)
     past = next_conduct(past, honest(), Judgement(), version=5, unix=UNIX - 1e6 + 10)
-    assert past.usual_tokens == pytest.approx((110 + STRETCH_SECONDS_MAX) * 100.0)
+    assert past.usual_tokens == pytest.approx((110 + INTERVAL_SECONDS_MAX) * 100.0)
 
 
 def test_what_a_learner_has_had_merged_is_added_up() -> None:

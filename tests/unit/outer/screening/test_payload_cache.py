@@ -1,4 +1,4 @@
-"""The budget of payloads that wait for their merge."""
+"""Tests for the payload cache's memory budget."""
 
 from __future__ import annotations
 

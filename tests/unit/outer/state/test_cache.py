@@ -1,4 +1,4 @@
-"""States in memory and on disk."""
+"""Tests for the state cache in memory and on disk."""
 
 from __future__ import annotations
 
@@ -116,10 +116,10 @@ def test_a_disk_that_gives_back_other_bytes_is_noticed(tmp_path: Path) -> None:
     slot = cache.put(state_of(1))
     assert cache._file is not None
     os.pwrite(cache._file, b"x", 50)
-    with pytest.raises(StoreError, match="other bytes"):
+    with pytest.raises(StoreError, match="failed its checksum"):
         cache.read(slot)
     os.truncate(cache._file, 60)
-    with pytest.raises(StoreError, match="other bytes"):
+    with pytest.raises(StoreError, match="failed its checksum"):
         cache.read_part(slot, "remainder")
     cache.close()
 

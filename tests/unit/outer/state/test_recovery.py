@@ -1,4 +1,4 @@
-"""From a checkpoint and the recipes after it to the state of the head, to the bit."""
+"""Tests for bit-exact recovery of the head from a checkpoint and merge records."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from hypothesis import strategies as st
 
 from isles.outer.optim.nesterov import FragmentState, Vector, make_version, optimizer_digest, parameters_digest
 from isles.outer.state.recovery import (
-    TAPE_VERSIONS_MAX,
-    AskTape,
+    HISTORY_PAGE_VERSIONS,
     Event,
     GiveUp,
+    HistoryRead,
     Instruction,
-    Prevented,
     ReadCheckpoint,
+    ReadHistory,
+    Recompute,
     Recovered,
     Recovery,
-    Remake,
-    StateMade,
+    RecoveryFailed,
+    StateComputed,
     StatePoint,
-    TapeRead,
 )
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
@@ -56,7 +56,7 @@ class Story:
 
     states: list[FragmentState] = field(default_factory=lambda: [FragmentState(random_vector(0))])
     tape: list[VersionInfo] = field(default_factory=list)
-    page: int = TAPE_VERSIONS_MAX
+    page: int = HISTORY_PAGE_VERSIONS
 
     def __post_init__(self) -> None:
         self.tape.append(VersionInfo(fragment=0, version=0, parameters_digest=digests_of(self.states[0])[0]))
@@ -119,7 +119,7 @@ class Performer:
         while not isinstance(instruction, Recovered | GiveUp):
             self.ordered.append(instruction)
             is_prevented = prevented_at is not None and len(self.ordered) > prevented_at
-            event = Prevented("the broker is away") if is_prevented else self.perform(instruction)
+            event = RecoveryFailed("the broker is away") if is_prevented else self.perform(instruction)
             [instruction] = recovery.handle(event)
         return instruction
 
@@ -127,15 +127,15 @@ class Performer:
         match instruction:
             case ReadCheckpoint(info):
                 self.state = self.spoil(self.story.states[info.version])
-                return StateMade(*digests_of(self.state))
-            case AskTape(first, num_max):
-                return TapeRead(self.story.tape[first : first + min(num_max, self.story.page)])
-            case Remake(info, sync):
+                return StateComputed(*digests_of(self.state))
+            case ReadHistory(first, num_max):
+                return HistoryRead(self.story.tape[first : first + min(num_max, self.story.page)])
+            case Recompute(info, sync):
                 assert self.state is not None
                 assert info.recipe is not None
                 made = make_version(self.state, self.story.deltas(info.recipe), info.recipe, sync, SLICES)
                 self.state = self.spoil(made.state)
-                return StateMade(*digests_of(self.state))
+                return StateComputed(*digests_of(self.state))
         raise AssertionError(instruction)
 
     def has_head(self) -> bool:
@@ -143,7 +143,7 @@ class Performer:
         return digests_of(self.state) == digests_of(self.story.states[-1])
 
 
-def story_of(num_versions: int, page: int = TAPE_VERSIONS_MAX) -> Story:
+def story_of(num_versions: int, page: int = HISTORY_PAGE_VERSIONS) -> Story:
     story = Story(page=page)
     for version in range(num_versions):
         story.commit(EPOCHS[version * len(EPOCHS) // max(1, num_versions)], 1 + version % 3)
@@ -187,8 +187,8 @@ def test_a_state_that_is_held_spares_the_checkpoint_and_what_is_before_it(story:
     performer = Performer(story, story.states[4])
     recovery = story.recovery(1, held=4)
     assert isinstance(performer.run(recovery), Recovered)
-    assert [type(order) for order in performer.ordered] == [AskTape, Remake, Remake]
-    assert recovery.num_remade == 2
+    assert [type(order) for order in performer.ordered] == [ReadHistory, Recompute, Recompute]
+    assert recovery.num_recomputed == 2
     assert performer.has_head()
 
 
@@ -216,7 +216,7 @@ def test_the_bytes_that_each_version_was_made_from_are_counted(story: Story) -> 
 def test_older_settings_epochs_are_recomputed_under_their_own_settings(story: Story) -> None:
     performer = Performer(story)
     performer.run(story.recovery(0))
-    settings = [order.sync for order in performer.ordered if isinstance(order, Remake)]
+    settings = [order.sync for order in performer.ordered if isinstance(order, Recompute)]
     assert settings == [EPOCHS[0]] * 2 + [EPOCHS[1]] * 2 + [EPOCHS[2]] * 2
 
 
@@ -228,7 +228,7 @@ def test_another_build_that_computes_otherwise_is_refused_by_fragment_and_versio
         is_third = digests_of(state) == digests_of(story.states[3])
         return FragmentState(state.parameters + 1, state.momentum, state.remainder) if is_third else state
 
-    with pytest.raises(RefusedError, match=r"fragment 0, version 3 was recomputed to other parameters .* the build"):
+    with pytest.raises(RefusedError, match=r"fragment 0, version 3: the recomputed parameters differ .* the build"):
         Performer(story, spoil=spoil).run(story.recovery(1))
 
 
@@ -236,7 +236,7 @@ def test_a_wrong_momentum_is_noticed_although_the_parameters_are_right(story: St
     def spoil(state: FragmentState) -> FragmentState:
         return FragmentState(state.parameters, random_vector(99), state.remainder)
 
-    with pytest.raises(RefusedError, match="momentum or remainder of its checkpoint"):
+    with pytest.raises(RefusedError, match="momentum or downlink residual of its checkpoint"):
         Performer(story, spoil=spoil).run(story.recovery(1))
 
 
@@ -248,7 +248,7 @@ def test_a_checkpoint_with_other_parameters_than_were_committed_is_refused(story
 
 def test_settings_that_the_run_never_had_are_refused(story: Story) -> None:
     recovery = Recovery(story.tape[-1], story.checkpoint(1), None, lambda _: None)
-    with pytest.raises(RefusedError, match="version 2 cannot be recomputed: it was made under settings"):
+    with pytest.raises(RefusedError, match="version 2 cannot be recomputed: its settings .* are not in the run record"):
         Performer(story).run(recovery)
 
 
@@ -256,7 +256,7 @@ def test_a_recipe_that_cannot_be_followed_is_refused(story: Story) -> None:
     assert story.tape[3].recipe is not None
     empty = story.tape[3].recipe.model_copy(update={"ingredients": ()})
     story.tape[3] = story.tape[3].model_copy(update={"recipe": empty})
-    with pytest.raises(RefusedError, match="version 3 cannot be recomputed: the recipe has no ingredients"):
+    with pytest.raises(RefusedError, match="version 3 cannot be recomputed: the merge record has no inputs"):
         Performer(story).run(story.recovery(1))
 
 
@@ -265,7 +265,9 @@ def test_a_recipe_that_was_changed_in_the_store_is_not_blamed_on_the_build(story
     assert info.recipe is not None
     changed = info.recipe.model_copy(update={"fraction": 0.25})
     story.tape[3] = info.model_copy(update={"recipe": changed, "recipe_digest": info.recipe.digest()})
-    with pytest.raises(RefusedError, match="version 3 cannot be recomputed: its recipe is not the one that was"):
+    with pytest.raises(
+        RefusedError, match="version 3 cannot be recomputed: its merge record differs from the committed"
+    ):
         Performer(story).run(story.recovery(1))
 
 
@@ -285,7 +287,7 @@ def test_a_tape_with_a_gap_is_given_up_with_the_version_that_is_missing(
     story.tape = cut(story.tape)
     ended = Performer(story).run(recovery)
     assert isinstance(ended, GiveUp)
-    assert f"has a gap: version {missing} or its recipe is missing" in ended.reason
+    assert f"has a gap: version {missing} or its merge record is missing" in ended.reason
 
 
 def test_a_listing_that_contradicts_itself_is_given_up(story: Story) -> None:
@@ -298,4 +300,4 @@ def test_a_head_that_is_another_on_the_tape_is_given_up(story: Story) -> None:
     head = story.tape[-1].model_copy(update={"parameters_digest": "a" * 64})
     ended = Performer(story).run(Recovery(head, story.checkpoint(2), None, story.sync_of))
     assert isinstance(ended, GiveUp)
-    assert "another one on the tape" in ended.reason
+    assert "differs between the history and the listing" in ended.reason

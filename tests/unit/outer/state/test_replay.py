@@ -1,4 +1,4 @@
-"""A tape recomputes bit by bit, and whatever was changed on it is found and named."""
+"""Tests for bit-exact replay and the detection of altered history."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.outer.optim.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
-from isles.outer.state.replay import MOVES_MAX, Difference, Kind, Replay, Replayed, find_stretch
+from isles.outer.state.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_stretch
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError
@@ -22,7 +22,7 @@ from isles.proto.messages import Averages, BlobRef, Ingredient, Recipe, VersionI
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 NUM_VALUES = 300
-FASTER = "the run moves on faster than this machine recomputes: stop it first, or raise broker.versions_kept"
+FASTER = "the run prunes versions faster than this machine replays them. Stop the run or raise broker.versions_kept"
 OLD = SyncSettings(num_fragments=1, codec_up="fp32", codec_down="int8", merge_rule="mean", outer_momentum=0.0)
 NEW = SyncSettings(num_fragments=1, codec_up="int4", codec_down="int4", merge_rule="mean", outer_momentum=0.9)
 MANIFEST = Manifest.build([TensorSpec("only", (NUM_VALUES,), "float32", "parameter")], {}, 1)
@@ -171,7 +171,7 @@ def test_it_begins_with_the_oldest_checkpoint_behind_which_nothing_is_missing(ta
 
 def test_a_version_that_is_older_than_the_tape_is_refused_with_what_there_is(tape: MemoryTape) -> None:
     let_go(tape, 3)
-    with pytest.raises(UsageError, match=r"version 2 of fragment 0 is not on tape any more.*4\.\.6"):
+    with pytest.raises(UsageError, match=r"version 2 of fragment 0 has been pruned.*4\.\.6"):
         find_stretch(tape, 0, to_version=2)
 
 
@@ -187,7 +187,7 @@ def test_a_tape_that_lets_go_of_the_end_that_was_asked_for_is_named(tape: Memory
     found = Replay(tape, RECORD).run(stretch).difference
     assert found is not None
     assert found.kind == "outrun"
-    assert "version 2 of fragment 0 is not on tape any more" in found.text
+    assert "version 2 of fragment 0 has been pruned" in found.text
 
 
 def test_a_tape_that_lets_go_of_every_beginning_is_not_called_different(tape: MemoryTape) -> None:
@@ -200,7 +200,7 @@ def test_a_tape_that_lets_go_of_every_beginning_is_not_called_different(tape: Me
     gone = iter(range(2, 7))
     tape.on_read = lambda: let_go(tape, next(gone))
     assert Replay(tape, RECORD).run(stretch).difference == Difference(6, "outrun", FASTER)
-    assert next(gone) == 2 + MOVES_MAX
+    assert next(gone) == 2 + ATTEMPTS_MAX
 
 
 class CountingTape(MemoryTape):
@@ -246,7 +246,7 @@ def test_whatever_was_let_go_of_the_longest_stretch_is_found(is_kept: list[bool]
         stretch = find_stretch(tape, 0)
         assert (stretch.start.version, stretch.last) == (starts[0], len(is_kept) - 1)
     else:
-        with pytest.raises(UsageError, match="nothing on tape"):
+        with pytest.raises(UsageError, match="no replayable history"):
             find_stretch(tape, 0)
 
 
@@ -262,7 +262,7 @@ def test_a_tape_that_cannot_be_read_at_all_is_not_searched_for_ever(tape: Memory
 def test_a_fragment_without_any_checkpoint_is_refused(tape: MemoryTape) -> None:
     let_go(tape, 5)
     tape.change(0, parameters=None)
-    with pytest.raises(UsageError, match="fragment 0 has nothing on tape"):
+    with pytest.raises(UsageError, match="fragment 0 has no replayable history"):
         find_stretch(tape, 0)
 
 
@@ -313,27 +313,30 @@ def test_a_damaged_checkpoint_on_the_way_is_named(part: str, tape: MemoryTape) -
     tape.damage(getattr(tape.infos[4], part))
     version, text = difference(tape, "unreadable")
     assert version == 4
-    assert f"the {part} of its checkpoint cannot be read" in text
+    assert f"the {part.replace('remainder', 'downlink residual')} of its checkpoint cannot be read" in text
 
 
 def test_a_checkpoint_that_is_another_state_is_named(tape: MemoryTape) -> None:
     tape.change(4, momentum=tape.infos[4].remainder)
-    assert difference(tape) == (4, "the momentum or the remainder of its checkpoint is not the one that was committed")
+    assert difference(tape) == (
+        4,
+        "the momentum or downlink residual of its checkpoint differ from the committed values",
+    )
 
 
 def test_a_beginning_with_other_parameters_is_named(tape: MemoryTape) -> None:
     tape.change(0, parameters_digest="0" * 64)
-    assert difference(tape) == (0, "the parameters of its checkpoint are not those that were committed")
+    assert difference(tape) == (0, "the parameters of its checkpoint differ from the committed values")
 
 
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"fraction": 0.25}, "recomputed, its parameters, update, momentum and remainder differ"),
+        ({"fraction": 0.25}, "the recomputed parameters, update, momentum and downlink residual differ"),
         ({"settings_digest": "0" * 64}, "names settings (digest 000000000000) that this run never had"),
-        ({"settings_digest": OLD.digest}, "recomputed, its parameters, update, momentum and remainder differ"),
-        ({"merge_rule": "rda"}, "the recipe was merged by 'rda'"),
-        ({"learning_rate": 0.1}, "recomputed, its parameters, update, momentum and remainder differ"),
+        ({"settings_digest": OLD.digest}, "the recomputed parameters, update, momentum and downlink residual differ"),
+        ({"merge_rule": "rda"}, "the merge record uses rule 'rda'"),
+        ({"learning_rate": 0.1}, "the recomputed parameters, update, momentum and downlink residual differ"),
     ],
 )
 def test_a_changed_recipe_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
@@ -346,12 +349,12 @@ def test_a_changed_recipe_is_found(change: dict[str, Any], text: str, tape: Memo
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"weight": 1.5}, "recomputed, its parameters, update, momentum and remainder differ"),
-        ({"clip": 0.5}, "recomputed, its parameters, update, momentum and remainder differ"),
-        ({"tokens": 11}, "its recipe adds 31 tokens, its total grows by 30"),
+        ({"weight": 1.5}, "the recomputed parameters, update, momentum and downlink residual differ"),
+        ({"clip": 0.5}, "the recomputed parameters, update, momentum and downlink residual differ"),
+        ({"tokens": 11}, "its merge record adds 31 tokens, its total grows by 30"),
         ({"base_version": 5}, "contribution of us-0 with the later base version 5"),
         ({"id": ContributionId("us-0", 3, "ab" * 8, 5)}, "contribution of us-0 to fragment 3"),
-        ({"id": ContributionId("zz", 0, "ab" * 8, 5)}, "not in strictly rising id order"),
+        ({"id": ContributionId("zz", 0, "ab" * 8, 5)}, "not in strictly increasing ID order"),
     ],
 )
 def test_a_changed_ingredient_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
@@ -364,9 +367,9 @@ def test_a_changed_ingredient_is_found(change: dict[str, Any], text: str, tape: 
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"parameters_digest": "0" * 64}, "recomputed, its parameters differ"),
-        ({"optimizer_digest": "0" * 64}, "recomputed, its momentum and remainder differ"),
-        ({"num_participants": 3}, "it counts 3 participants, its recipe has 2"),
+        ({"parameters_digest": "0" * 64}, "the recomputed parameters differ"),
+        ({"optimizer_digest": "0" * 64}, "the recomputed momentum and downlink residual differ"),
+        ({"num_participants": 3}, "it counts 3 participants, its merge record has 2"),
     ],
 )
 def test_a_changed_entry_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
@@ -378,7 +381,7 @@ def test_a_changed_entry_is_found(change: dict[str, Any], text: str, tape: Memor
 
 def test_an_entry_without_its_recipe_is_named(tape: MemoryTape) -> None:
     tape.change(5, recipe=None)
-    assert difference(tape, "unreadable") == (5, "it has no recipe or no update on tape")
+    assert difference(tape, "unreadable") == (5, "its merge record or update is missing from the history")
 
 
 @pytest.mark.parametrize(
@@ -392,12 +395,12 @@ def test_a_changed_figure_that_enters_no_sum_is_found_by_the_recipes_digest(
     tape.change(5, recipe_digest=recipe.digest())
     assert replay(tape).difference is None
     tape.change_recipe(5, **change)
-    assert difference(tape) == (5, "its recipe is not the one that was committed: its entry was changed or damaged")
+    assert difference(tape) == (5, "its merge record differs from the committed one: its entry was changed or damaged")
 
 
 def test_an_update_that_is_another_one_is_found(tape: MemoryTape) -> None:
     tape.change(5, update=tape.infos[6].update)
-    assert "recomputed, its update differ" in difference(tape)[1]
+    assert "the recomputed update differ" in difference(tape)[1]
 
 
 def test_a_missing_entry_is_found(tape: MemoryTape) -> None:
@@ -406,12 +409,12 @@ def test_a_missing_entry_is_found(tape: MemoryTape) -> None:
     result = Replay(tape, RECORD).run(stretch)
     assert result.difference is not None
     assert (result.difference.version, result.difference.kind, result.last) == (3, "unreadable", 2)
-    assert "version 4 of fragment 0 where version 3 of fragment 0 belongs" in result.difference.text
+    assert "version 4 of fragment 0 instead of version 3 of fragment 0" in result.difference.text
 
 
 def test_a_tape_that_lacks_a_version_is_damaged(tape: MemoryTape) -> None:
     del tape.infos[3]
-    with pytest.raises(RemoteDataError, match="version 4 of fragment 0 where version 3 of fragment 0 belongs"):
+    with pytest.raises(RemoteDataError, match="version 4 of fragment 0 instead of version 3 of fragment 0"):
         find_stretch(tape, 0)
 
 

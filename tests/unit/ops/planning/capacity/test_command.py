@@ -1,4 +1,4 @@
-"""The command `isles plan`: what it prints, and how it ends."""
+"""Tests for the output and exit codes of `isles plan`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_every_figure_fits_a_narrow_terminal(
 def test_links_that_are_too_thin_are_said_with_the_h_and_p_that_would_do(capsys: pytest.CaptureFixture[str]) -> None:
     _, said = planned(capsys, "--codec-up", "int4", "--up-gbit", "0.2", "--num-fragments", "4")
     assert "H = 24 is too short for these links: H = 111 keeps every one below 80 %" in said
-    assert "it takes P = " in said
+    assert "which requires P = " in said
 
 
 def test_a_round_trip_that_is_too_long_is_not_mended_by_any_p(capsys: pytest.CaptureFixture[str]) -> None:

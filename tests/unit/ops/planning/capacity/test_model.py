@@ -1,4 +1,4 @@
-"""What a run takes: the published figures, and that what is called enough is enough."""
+"""Tests for the capacity model's agreement with published figures and its recommendations."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from isles.brokers.store.index import Commitment
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.ops.planning.capacity.model import (
     Process,
+    baseline_loads,
     data_parallel_gbit,
     decoupled_gbit,
     egress_dollars,
     fragment_seconds,
     loads,
+    merge_record_bytes,
     needs,
-    others,
     processes,
     published_gbit,
-    recipe_bytes,
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PlanSettings
-from isles.outer.screening.outliers import HABITS_MAX
+from isles.outer.screening.outliers import LEARNER_STATS_MAX
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, BlobRef, Conduct, Habit, Ingredient, Recipe, VersionInfo
 
@@ -67,7 +67,7 @@ def test_what_leaves_a_site_is_paid_once() -> None:
 
 def test_data_parallel_training_costs_more_than_the_published_method_and_that_more_than_ours() -> None:
     found = settings()
-    wanted, mean, published = others(found)
+    wanted, mean, published = baseline_loads(found)
     assert wanted.gbit > mean.gbit > 100 * published.gbit
     assert published.gbit > loads(found)[0].gbit
 
@@ -149,7 +149,7 @@ def version_of(number: int, names: list[str]) -> VersionInfo:
     )  # fmt: skip
     habits = tuple(
         Habit(learner=name, version=number, norm=share, steps=48, weight=share, rate=share, tokens=10**9)
-        for name in names[:HABITS_MAX]
+        for name in names[:LEARNER_STATS_MAX]
     )
     recipe = Recipe(
         ingredients=ingredients, fraction=share, merge_rule="rda", settings_digest=digest, learning_rate=share,
@@ -174,7 +174,7 @@ def test_the_index_of_a_broker_grows_about_as_fast_as_planned(sites: int) -> Non
     index.close()
     planned = settings(sites=sites)
     versions = planned.num_fragments * 30 * 86_400 / (planned.interval_steps * planned.step_seconds)
-    assert 0.6 < grown / (recipe_bytes(planned) / versions) < 1.2
+    assert 0.6 < grown / (merge_record_bytes(planned) / versions) < 1.2
 
 
 def test_the_outer_s_load_falls_with_h_and_does_not_depend_on_p() -> None:

@@ -1,4 +1,4 @@
-"""The command `isles simulate goodput`: what it prints, and how it ends."""
+"""Tests for the output and exit codes of `isles simulate goodput`."""
 
 from __future__ import annotations
 
@@ -86,13 +86,13 @@ def test_a_small_fleet_is_also_simulated_event_by_event(capsys: pytest.CaptureFi
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        (("--chips", "a lot"), "is no list of chips"),
-        (("--learners", "0"), "is no list of learners"),
+        (("--chips", "a lot"), "is not a list of chips"),
+        (("--learners", "0"), "is not a list of learners"),
         (("--chips", "10", "--learners", "16"), "16 learners cannot share 10 chips"),
         (("--vary", "luck=1,2"), "the settings are"),
         (("--vary", "quorum=0,1"), "--vary quorum=0"),
         (("--chip-failure-years", "-1"), "must be a number above 0"),
-        (("--chip-failure-years", "0.00001"), "failures are to be expected"),
+        (("--chip-failure-years", "0.00001"), "too many failures to simulate"),
         (("--events",), "at most 200,000 chips"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The calibrated defaults make the published table."""
+"""Tests for agreement between the fitted defaults and the published goodput table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is drawn for a fleet: as many failures as its chips should have, and the same ones for the same seed."""
+"""Tests for the failure rates and reproducibility of sampled traces."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from isles.ops.planning.goodput.scenario import Scenario
-from isles.ops.planning.goodput.trace import draw, lock_step_share, step_seconds
+from isles.ops.planning.goodput.trace import draw, lock_step_efficiency, step_seconds
 
 
 def scenario(**given: object) -> Scenario:
@@ -81,15 +81,15 @@ def test_nothing_but_chips_fails_unless_it_is_asked_for() -> None:
 
 
 def test_more_failures_than_can_be_simulated_are_refused_with_what_to_do() -> None:
-    with pytest.raises(ValueError, match="take fewer days or chips"):
+    with pytest.raises(ValueError, match="Use fewer days or chips"):
         draw(scenario(chips=100_000_000, chip_failure_years=0.01))
 
 
 def test_equal_places_lose_nothing_in_lock_step_and_unequal_ones_do() -> None:
-    assert lock_step_share(scenario()) == pytest.approx(1.0)
-    assert lock_step_share(scenario(speed_spread=0.2)) < 0.9
-    assert lock_step_share(scenario(step_jitter=0.2)) < lock_step_share(scenario(step_jitter=0.05)) < 1
-    assert lock_step_share(scenario(places=1, step_jitter=0.2)) == 1
+    assert lock_step_efficiency(scenario()) == pytest.approx(1.0)
+    assert lock_step_efficiency(scenario(speed_spread=0.2)) < 0.9
+    assert lock_step_efficiency(scenario(step_jitter=0.2)) < lock_step_efficiency(scenario(step_jitter=0.05)) < 1
+    assert lock_step_efficiency(scenario(places=1, step_jitter=0.2)) == 1
 
 
 def test_learners_are_as_unequal_as_asked() -> None:

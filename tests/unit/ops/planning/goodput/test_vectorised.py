@@ -1,4 +1,4 @@
-"""The fast path finds what the discrete-event world finds, where both can go."""
+"""Tests for agreement between the vectorised and event-driven goodput simulators."""
 
 from __future__ import annotations
 

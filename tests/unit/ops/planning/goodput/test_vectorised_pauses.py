@@ -1,4 +1,4 @@
-"""When a group stands still: the rules, one example each, and the clock that is made of it."""
+"""Tests for group pauses and the conversion between elapsed and training time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.vectorised_pauses import (
     Clock,
     Pauses,
-    all_still_seconds,
+    all_paused_seconds,
     elastic_pauses,
     lock_step_pauses,
     missing_seconds,
@@ -76,7 +76,7 @@ def test_without_failures_nothing_stands_still() -> None:
     for found in (elastic_pauses(nothing, nothing, SCENARIO), lock_step_pauses(nothing, 10_000, 75)):
         assert found.total == 0
         assert Clock(found).trained(np.array([0.0, 7.0])).tolist() == [0, 7]
-        assert np.isinf(Clock(found).still_since(np.array([7.0])))[0]
+        assert np.isinf(Clock(found).paused_since(np.array([7.0])))[0]
 
 
 def test_stretches_that_overlap_are_one_and_end_with_the_time() -> None:
@@ -89,9 +89,9 @@ def test_the_run_stands_still_only_while_every_group_does() -> None:
     one = Pauses.of(100, np.array([10.0, 50.0]), np.array([30.0, 60.0]))
     other = Pauses.of(100, np.array([20.0, 58.0]), np.array([40.0, 70.0]))
     third = Pauses.of(100, np.array([0.0]), np.array([25.0]))
-    assert all_still_seconds([one]) == 30
-    assert all_still_seconds([one, other]) == 12
-    assert all_still_seconds([one, other, third]) == 5
+    assert all_paused_seconds([one]) == 30
+    assert all_paused_seconds([one, other]) == 12
+    assert all_paused_seconds([one, other, third]) == 5
 
 
 stretches = st.lists(st.tuples(st.floats(0, 900), st.floats(0.1, 80)), max_size=12)

@@ -1,4 +1,4 @@
-"""What K, H, cues, the grace window and outages do to goodput and participation."""
+"""Tests for the effect of K, H, sync requests, the grace window and outages on goodput and participation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from isles.ops.planning.goodput.results import Outcome, Rounds
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import draw
 from isles.ops.planning.goodput.vectorised import simulate
-from isles.ops.planning.goodput.vectorised_rounds import moved
+from isles.ops.planning.goodput.vectorised_rounds import update_averages
 from isles.outer.rounds.grace_window import updated
 from isles.proto.messages import Averages
 
@@ -31,7 +31,7 @@ def test_the_moving_averages_are_those_of_the_outer() -> None:
     average, several = Averages(), np.zeros(1)
     for value in (2.0, 0.0, 3.0, 100.0, 0.5):
         average = updated(average, quorum_seconds=value)
-        several = moved(several, np.array([value]))
+        several = update_averages(several, np.array([value]))
         assert several[0] == pytest.approx(average.quorum_seconds)
 
 
