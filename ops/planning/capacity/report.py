@@ -141,7 +141,8 @@ def summary_lines(settings: PlanSettings, found: Requirements) -> list[str]:
         f"The outer needs {found.outer_cores:.2g} CPU cores (measured on a slow machine); a larger H needs fewer."
     )
     lines.append(
-        f"Merge records stay in the broker's index: {bytes_text(merge_record_bytes(settings))} after {settings.days:g} days."
+        f"Merge records stay in the broker's index: {bytes_text(merge_record_bytes(settings))} after "
+        f"{settings.days:g} days."
     )
     if settings.parameters == PUBLISHED_PARAMETERS and settings.sites == 8:
         lines.append(

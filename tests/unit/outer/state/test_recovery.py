@@ -248,7 +248,9 @@ def test_a_checkpoint_with_other_parameters_than_were_committed_is_refused(story
 
 def test_settings_that_the_run_never_had_are_refused(story: Story) -> None:
     recovery = Recovery(story.tape[-1], story.checkpoint(1), None, lambda _: None)
-    with pytest.raises(RefusedError, match="version 2 cannot be recomputed: its settings .* are not in the run record"):
+    with pytest.raises(
+        RefusedError, match=r"version 2 cannot be recomputed: its settings .* are not in the run record"
+    ):
         Performer(story).run(recovery)
 
 
