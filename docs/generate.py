@@ -1,33 +1,39 @@
-"""Writes docs/reference/ out of the settings, messages, events, errors and commands themselves.
+"""Generate docs/reference/ from the code.
 
-    python docs/generate.py            write what differs
-    python docs/generate.py --check    name what differs, exit 1 if anything does
+    python docs/generate.py            rewrite outdated pages
+    python docs/generate.py --check    list outdated pages and exit with 1 if there are any
 
-Whatever the code says about a thing is printed; only the sentences about log events stand in docs/event_texts.toml.
+Descriptions come from docstrings and settings models, except those of log events, which are in docs/event_texts.toml.
 """
 
 from __future__ import annotations
 
 import ast
+import importlib
 import inspect
 import re
 import sys
+import textwrap
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 import annotated_types
 import click
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from isles.ops.cli.main import COMMANDS, isles
-from isles.ops.cli.options import SettingOption
+import isles as package
+from isles._moved import MOVED
+from isles.ops.cli.help import SHORT_HELP, option_groups
+from isles.ops.cli.main import COMMANDS, GROUPS, isles
+from isles.ops.cli.spellings import RENAMED
 from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, ids, messages, run_record
-from isles.proto.config.loader import allowed_values, variable_name
+from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, public_key, variable_name
 from isles.proto.observability import events
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -39,7 +45,7 @@ NOTE: Final = "<!-- Written by `make docs`. Change the code it is made from, not
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> list[str]:
-    """A Markdown table, followed by an empty line; nothing if there are no rows."""
+    """Format a Markdown table and a trailing blank line, or nothing if there are no rows."""
     names = list(head)
     body = ["| " + " | ".join(cell(text) for text in row) + " |" for row in rows]
     if not body:
@@ -48,48 +54,54 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> list[str]:
 
 
 def cell(text: str) -> str:
-    """Text for one cell: a single line in which a bar stays a bar."""
+    """Collapse whitespace and escape pipes for a table cell."""
     return " ".join(text.split()).replace("|", "\\|")
 
 
 def code(text: str) -> str:
-    """Text as code, nothing if there is none."""
     return f"`{text}`" if text else ""
 
 
 def sentence(text: str) -> str:
-    """With a capital letter and a full stop."""
+    """Capitalise the text and end it with a full stop."""
     text = " ".join(text.split())
     return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?", "!")) or not text else ".")
 
 
 def page(title: str, introduction: str, lines: Iterable[str]) -> str:
-    """A whole file."""
     return "\n".join([f"# {title}", "", NOTE, "", introduction.strip(), "", *lines]).rstrip() + "\n"
 
 
 # ----------------------------------------------------------------------------------------------------------- settings
 
 SETTINGS_TEXT: Final = """
-Each process takes some of these sections. A value comes from the first of these places that has one: a flag, an
-environment variable, a TOML file (`--config FILE`), the default. An unknown key is refused wherever it stands.
+Each process uses some of these sections. Flags override environment variables, which override the TOML file
+(`--config FILE`) and the defaults. Unknown keys are rejected in every source.
 
 ```toml
 [sync]
 interval_steps = 24
 ```
 
-The same as a variable is `ISLES_SYNC__INTERVAL_STEPS=24`, as a flag `--sync.interval-steps 24`, and as
-`--set sync.interval_steps=24`, which is the way to give a setting to a task of one's own. Flags of
-`run`, and of a command's own section, are short: `--tokens 1000000`, and for `isles worker` also `--region us`.
+This is equivalent to `ISLES_SYNC__INTERVAL_STEPS=24`, `--sync.interval-steps 24` and `--set sync.interval_steps=24`.
+Use `--set` for the settings of a custom task. Common flags and those of a command's own section have no prefix:
+`--tokens 1M`, or `--region us` for `isles worker`.
 
-Settings of `sync`, and the seed and budget of `run`, are part of the run record. The first worker writes it, the others
-adopt it, and a process that was given another value is refused.
+The `sync` settings, seed and budget are part of the run record. The first worker writes it and the others adopt it.
+A process with a conflicting value is refused.
+
+For background, see [Algorithm](../concepts/algorithm.md), [Compression](../concepts/compression.md),
+[Security](../concepts/security.md), [Relays](../concepts/relays.md) and the [Glossary](../glossary.md).
+"""
+
+OLD_SETTINGS_TEXT: Final = """\
+The old names still work as TOML keys, variables, flags and with `--set`. Python fields, logs, JSON output and the
+`config.toml` of a run folder use the old names.
 """
 
 
 def shown_default(model: type[BaseModel], name: str) -> str:
-    """The default as a settings file would have it."""
+    """Format a setting's default as it would appear in TOML."""
     field = model.model_fields[name]
     default = field.get_default(call_default_factory=True) if not field.is_required() else PydanticUndefined
     if default is PydanticUndefined:
@@ -102,14 +114,20 @@ def shown_default(model: type[BaseModel], name: str) -> str:
 
 
 def settings_page() -> str:
-    """docs/reference/settings.md."""
     lines: list[str] = []
     for section, model in section_models().items():
         owner = SECTIONS[section][0].replace("isles.", "").replace(".", "/")
-        lines += [f"## {section}", "", sentence(model.__doc__ or ""), "", f"Defined in `{owner}.py`.", ""]
+        lines += [
+            f"## {section}",
+            "",
+            sentence(parse_docstring(model)[0].partition("\n\n")[0]),
+            "",
+            f"Defined in `{owner}.py`.",
+            "",
+        ]
         rows = [
             (
-                code(name),
+                code(public_key(f"{section}.{name}").partition(".")[2]),
                 shown_default(model, name),
                 allowed_values(model, name),
                 sentence(field.description or ""),
@@ -119,28 +137,30 @@ def settings_page() -> str:
         lines += table(("setting", "default", "allowed", "meaning"), rows)
         if section == "run":
             lines += [f"As a variable: {code(variable_name('run.seed'))}, and so on.", ""]
+    lines += ["## Old spellings", "", OLD_SETTINGS_TEXT]
+    lines += table(("setting", "old name"), (map(code, pair) for pair in RENAMED_SETTINGS.items()))
     return page("Settings", SETTINGS_TEXT, lines)
 
 
 # ----------------------------------------------------------------------------------------------------------- messages
 
 MESSAGES_TEXT: Final = """
-The whole wire, from `proto/messages.py`. A message is the msgpack array `[tag, {field: value}]`; fields that have their
-default are left out. Payload bytes follow `CHUNK` as a frame of their own. Every message also has `request`, the number
-by which an answer names its question (0: nobody asked), and `session`, the token that a client got in its WELCOME.
+The wire protocol, defined in `proto/messages.py`. A message is the msgpack array `[tag, {field: value}]`, with default
+values omitted. Payload bytes follow `CHUNK` in a separate frame. Every message also has `request`, which matches a
+reply to its request (0 if unsolicited), and `session`, the token from WELCOME.
+[Architecture](../concepts/architecture.md) describes the processes that exchange them.
 
 Tags never change. A new field has a default, and an unknown field is ignored.
 """
 
 
 def class_nodes(module: ModuleType) -> dict[str, ast.ClassDef]:
-    """The syntax of every class of a module."""
     tree = ast.parse(inspect.getsource(module))
     return {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
 
 
 def texts_after(body: Iterable[ast.stmt]) -> dict[str, str]:
-    """Name -> the text that stands below its assignment, the way fields are documented here."""
+    """Extract attribute docstrings by attribute name."""
     found: dict[str, str] = {}
     name = None
     for node in body:
@@ -158,7 +178,7 @@ def texts_after(body: Iterable[ast.stmt]) -> dict[str, str]:
 
 
 def plain_type(node: ast.expr) -> str:
-    """An annotation without the limits that stand in it."""
+    """Format an annotation without its `Annotated` constraints."""
 
     class Strip(ast.NodeTransformer):
         def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
@@ -171,7 +191,7 @@ def plain_type(node: ast.expr) -> str:
 
 
 def limits(model: type[BaseModel], name: str) -> str:
-    """What stands in the annotation beside the type."""
+    """Describe the constraints of a field."""
     words = {
         annotated_types.Ge: "at least",
         annotated_types.Gt: "above",
@@ -190,7 +210,7 @@ def limits(model: type[BaseModel], name: str) -> str:
 
 
 def field_rows(model: type[BaseModel], node: ast.ClassDef) -> Iterator[tuple[str, str, str, str]]:
-    """Name, type, default and meaning of each field that a class itself has."""
+    """Yield the name, type, default and description of each non-inherited field."""
     texts = texts_after(node.body)
     for statement in node.body:
         if not (isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name)):
@@ -205,14 +225,13 @@ def field_rows(model: type[BaseModel], node: ast.ClassDef) -> Iterator[tuple[str
 
 
 def model_lines(model: type[BaseModel], node: ast.ClassDef) -> list[str]:
-    """Text and fields of one class."""
     text = inspect.cleandoc(model.__doc__ or "")
     rows = table(("field", "type", "default", "meaning"), field_rows(model, node))
     return [*paragraphs(text), *(rows or ["No fields of its own.", ""])]
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """A docstring as Markdown; lines of the form `word: text` become a list."""
+    """Convert a docstring to Markdown. Lines of the form `word: text` become a list."""
     for block in re.split(r"\n\s*\n", text):
         items = block.splitlines()
         if len(items) > 1 and all(re.match(r"[a-z]+: ", item) for item in items):
@@ -223,7 +242,7 @@ def paragraphs(text: str) -> Iterator[str]:
 
 
 def type_rows() -> Iterator[tuple[str, str, str]]:
-    """The named types of `messages` and `ids`, with their definitions."""
+    """Yield the type aliases used in messages, with their definitions."""
     for module in (ids, run_record, messages):
         tree = ast.parse(inspect.getsource(module))
         texts = texts_after(tree.body)
@@ -236,7 +255,6 @@ def type_rows() -> Iterator[tuple[str, str, str]]:
 
 
 def messages_page() -> str:
-    """docs/reference/messages.md."""
     nodes = class_nodes(messages)
     version = f"{messages.PROTOCOL_MAJOR}.{messages.PROTOCOL_MINOR}"
     lines = [f"Protocol version {version}.", "", "## Messages", ""]
@@ -257,14 +275,14 @@ def messages_page() -> str:
 # ------------------------------------------------------------------------------------------------------------- events
 
 EVENTS_TEXT: Final = """
-A process logs one JSON object a line, or coloured text on a terminal. `event` is one of the names below and has the
-fields listed with it. Every line also has `timestamp`, `level`, `process` and `id`. The names are stable: count them,
-alert on them, `grep` for them.
+Processes log one JSON object per line, or coloured text on a terminal. Each line has `event`, `timestamp`, `level`,
+`process`, `id` and the fields listed below. Event names are stable, so scripts and alerts can rely on them. See
+[Operations](../guides/operations.md) for monitoring and [Fault tolerance](../concepts/fault-tolerance.md) for recovery.
 """
 
 
 def event_groups() -> Iterator[tuple[str, list[str]]]:
-    """Who logs what, from the comments between the entries of EVENTS."""
+    """Group the events by the comment headings in EVENTS."""
     heading = "every process"
     names: list[str] = []
     for line in inspect.getsource(events).splitlines():
@@ -280,16 +298,15 @@ def event_groups() -> Iterator[tuple[str, list[str]]]:
 
 
 def event_texts() -> dict[str, str]:
-    """Event -> what it means; the file has exactly the events that exist."""
+    """Load the event descriptions. Exits unless they cover exactly the defined events."""
     texts: dict[str, str] = tomllib.loads(EVENT_TEXTS.read_text(encoding="utf-8"))["events"]
     unlike = sorted(set(texts) ^ set(events.EVENTS))
     if unlike:
-        raise SystemExit(f"{EVENT_TEXTS.name}: add or remove the sentence of {', '.join(unlike)}")
+        raise SystemExit(f"{EVENT_TEXTS.name}: add or remove the description of {', '.join(unlike)}")
     return texts
 
 
 def events_page() -> str:
-    """docs/reference/events.md."""
     texts = event_texts()
     lines: list[str] = []
     for heading, names in event_groups():
@@ -302,13 +319,13 @@ def events_page() -> str:
 # ------------------------------------------------------------------------------------------------------------- errors
 
 ERRORS_TEXT: Final = """
-Every error that isles raises on purpose is a class of `isles.proto.errors`. A command prints it as one sentence and
-ends with its exit code. What a broker answers over the wire has a code of its own, below.
+Errors are defined in `isles.proto.errors`. A command prints the error on one line and exits with its code. Error
+replies from a broker have separate codes. See [Troubleshooting](../guides/troubleshooting.md) for causes and fixes.
 """
 
 
 def error_rows(root: type[Exception], depth: int = 0) -> Iterator[tuple[str, str, str]]:
-    """A class and those below it, indented."""
+    """Yield an error class and its subclasses, indented by depth."""
     exit_code = str(getattr(root, "exit_code", ""))
     yield "&nbsp;" * 4 * depth + code(root.__name__), exit_code, sentence(root.__doc__ or "")
     for child in root.__subclasses__():
@@ -317,7 +334,7 @@ def error_rows(root: type[Exception], depth: int = 0) -> Iterator[tuple[str, str
 
 
 def refusal_rows() -> Iterator[tuple[str, str, str]]:
-    """The codes of ERROR with the comments beside them."""
+    """Yield the wire error codes, described by their source comments."""
     source = inspect.getsource(messages)
     block = source[source.index("ErrorCode = Literal[") : source.index("REFUSALS")]
     for name, text in re.findall(r'"([a-z-]+)",\s+# (.+)', block):
@@ -325,7 +342,6 @@ def refusal_rows() -> Iterator[tuple[str, str, str]]:
 
 
 def errors_page() -> str:
-    """docs/reference/errors.md."""
     lines = ["## Classes", "", *table(("class", "exit code", "meaning"), error_rows(errors.IslesError))]
     lines += ["## Codes of ERROR", "", *table(("code", "ends the client", "meaning"), refusal_rows())]
     exits = inspect.cleandoc(sys.modules[isles.callback.__module__].__doc__ or "").split("\n\n")[-1]
@@ -336,30 +352,25 @@ def errors_page() -> str:
 # ----------------------------------------------------------------------------------------------------------- commands
 
 COMMANDS_TEXT: Final = """
-`isles COMMAND --help` prints the same. Options that are settings may also stand in a TOML file or in the environment;
-see [Settings](settings.md).
+`isles COMMAND --help-all` prints the same options, and `--help` only the common ones. Settings can also come from a
+TOML file or the environment; see [Settings](settings.md).
+"""
+
+OLD_COMMANDS_TEXT: Final = """\
+These still work, with their `--no-` forms, but are hidden from help. So are the flags of
+[renamed settings](settings.md#old-spellings).
 """
 
 
-def option_groups(command: click.Command, context: click.Context) -> dict[str, list[tuple[str, str]]]:
-    """Heading -> rows of flag and text, in the order of `--help`."""
-    groups: dict[str, list[tuple[str, str]]] = {}
-    for parameter in command.get_params(context):
-        heading = parameter.heading if isinstance(parameter, SettingOption) else "Options"
-        record = parameter.get_help_record(context)
-        if record is not None:
-            groups.setdefault(heading, []).append((code(record[0]), record[1]))
-    return dict(sorted(groups.items(), key=lambda item: item[0] == "Options"))
-
-
 def command_lines(name: str, command: click.Command, parent: click.Context) -> list[str]:
-    """The section of one command, followed by those of its own commands."""
+    """Render a command and its subcommands."""
     context = click.Context(command, info_name=name, parent=parent)
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     heading, text = f"## {context.command_path}", inspect.cleandoc(command.help or "")
     lines = [heading, "", "```text", usage, "```", "", *paragraphs(text)]
-    for group, rows in option_groups(command, context).items():
-        lines += [f"**{group}**", "", *table(("option", "meaning"), rows)]
+    lines += ["```sh", SHORT_HELP[context.command_path.removeprefix("isles ")].example, "```", ""]
+    for group, rows in option_groups(context).items():
+        lines += [f"**{group}**", "", *table(("option", "meaning"), ((code(flag), text) for flag, text in rows))]
     if isinstance(command, click.Group):
         for child in command.list_commands(context):
             found = command.get_command(context, child)
@@ -369,14 +380,144 @@ def command_lines(name: str, command: click.Command, parent: click.Context) -> l
 
 
 def commands_page() -> str:
-    """docs/reference/commands.md."""
     top = click.Context(isles, info_name="isles")
-    lines = table(("command", "what it does"), ((f"[`{n}`](#isles-{n})", e.summary) for n, e in COMMANDS.items()))
+    rows = [
+        (heading, f"[`{name}`](#isles-{name})", entry.summary)
+        for heading, group in GROUPS.items()
+        for name, entry in group.items()
+    ]
+    lines = table(("group", "command", "purpose"), rows)
     for name in COMMANDS:
         command = isles.get_command(top, name)
         assert command is not None
         lines += command_lines(name, command, top)
+    lines += ["## Old spellings", "", OLD_COMMANDS_TEXT]
+    lines += table(("command or flag", "old spelling"), (map(code, pair) for pair in RENAMED.items()))
     return page("Commands", COMMANDS_TEXT, lines)
+
+
+# --------------------------------------------------------------------------------------------------------- Python API
+
+PYTHON_TEXT: Final = """
+```python
+from isles import Budget, IslesError, Learner, SyncSettings, Task
+```
+
+The public API consists of these five names, `LearningRateSchedule`, `Route`, the [errors](errors.md) in
+`isles.proto.errors`, and the [released import paths](#released-import-paths). Everything else is internal and may
+change. See [Training loop](../guides/training-loop.md) for a complete example.
+"""
+
+PUBLIC_CLASSES: Final = {
+    "Learner": "isles",  # listed first
+    **dict.fromkeys(package.__all__, "isles"),
+    "LearningRateSchedule": "isles.workers.training.lr_schedule",
+    "Route": "isles.proto.client.route",
+}
+UNMOVED_MODULES: Final = (
+    "isles.proto.codec",
+    "isles.proto.digests",
+    "isles.proto.errors",
+    "isles.proto.manifest",
+    "isles.proto.transport.interface",
+    "isles.proto.transport.memory",
+    "isles.workers",
+    "isles.workers.data.corpus",
+    "isles.workers.data.shards",
+    "isles.workers.learner",
+    "isles.workers.models.gpt",
+)
+"""Released modules that are still at their original path. `MOVED` lists the others."""
+
+SECTION_PATTERN: Final = re.compile(
+    r"^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?)::?\n((?: +.*\n|\n)+)", re.MULTILINE
+)
+SECTION_COLUMNS: Final = {"Args": "argument", "Attributes": "attribute", "Raises": "raises"}
+
+
+def parse_docstring(value: object) -> tuple[str, dict[str, str]]:
+    """Split a Google-style docstring into its free text and its sections."""
+    text = inspect.cleandoc(value.__doc__ or "") + "\n"
+    sections = {name: textwrap.dedent(body).strip() for name, body in SECTION_PATTERN.findall(text)}
+    return SECTION_PATTERN.sub("", text).strip(), sections
+
+
+def docstring_lines(value: object) -> list[str]:
+    """Convert a Google-style docstring to Markdown."""
+    text, sections = parse_docstring(value)
+    lines = [text, ""] if text else []
+    for name, body in sections.items():
+        if name in SECTION_COLUMNS:
+            entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", body))
+            lines += table((SECTION_COLUMNS[name], "meaning"), ((code(key), meaning) for key, _, meaning in entries))
+        elif name.startswith("Example"):
+            introduction, _, source = body.rpartition(":\n\n")
+            lines += [f"{introduction or name}:", "", "```python", textwrap.dedent(source), "```", ""]
+        else:
+            lines += [f"{name}: {' '.join(body.split())}", ""]
+    return lines
+
+
+def signature_lines(name: str, function: Callable[..., Any]) -> list[str]:
+    """Render a signature from the source, where annotations and defaults keep their names."""
+    node = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    assert isinstance(node, ast.FunctionDef)
+    node.args.args = [one for one in node.args.args if one.arg not in ("self", "cls")]
+    arguments = ast.unparse(node.args).replace("=", " = ")
+    if len(arguments) > 80:
+        arguments = "\n    " + re.sub(r", (?=\*|\w+:)", ",\n    ", arguments) + ",\n"
+    result = f" -> {ast.unparse(node.returns)}" if node.returns and node.name != "__init__" else ""
+    return ["```text", f"{name}({arguments}){result}", "```", ""]
+
+
+def constructor_lines(cls: type[Any]) -> list[str]:
+    """Render a class's `__init__`, or its fields if the constructor is generated."""
+    node = class_nodes(sys.modules[cls.__module__])[cls.__name__]
+    if any(isinstance(one, ast.FunctionDef) and one.name == "__init__" for one in node.body):
+        return [*signature_lines(cls.__name__, cls.__init__), *docstring_lines(cls.__init__)]
+    texts = texts_after(node.body)
+    rows = []
+    for one in node.body:
+        if isinstance(one, ast.AnnAssign) and not (name := ast.unparse(one.target)).startswith("_"):
+            default, text = code(ast.unparse(one.value)) if one.value else "required", texts.get(name, "")
+            if issubclass(cls, BaseModel) and name in cls.model_fields:
+                field = cls.model_fields[name]
+                default = "required" if field.is_required() else code(repr(field.default))
+                text = field.description or text
+            rows.append((code(name), code(plain_type(one.annotation)), default, sentence(text)))
+    return table(("field", "type", "default", "meaning"), rows)
+
+
+def member_lines(cls: type[Any]) -> list[str]:
+    """Render the public properties and methods of a class."""
+    properties, methods = [], []
+    for name, member in vars(cls).items():
+        if name.startswith("_") and name != "__call__":
+            continue
+        if isinstance(member, property | cached_property):
+            getter = member.fget if isinstance(member, property) else member.func
+            properties.append((code(name), code(getter.__annotations__["return"]), member.__doc__ or ""))
+        elif inspect.isroutine(function := getattr(cls, name)):
+            methods += [f"### `{cls.__name__}.{name}`", ""]
+            if function.__name__ == name:
+                methods += [*signature_lines(name, function), *docstring_lines(function)]
+            else:
+                methods += [f"Alias of `{function.__name__}`.", ""]
+    return [*table(("property", "type", "meaning"), properties), *methods]
+
+
+def python_page() -> str:
+    lines: list[str] = []
+    for name, module in PUBLIC_CLASSES.items():
+        cls = getattr(importlib.import_module(module), name)
+        lines += [f"## {name}", "", code(f"from {module} import {name}"), ""]
+        lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls)]
+    lines += ["## Released import paths", "", "Names that were released in these modules remain importable there.", ""]
+    rows = [
+        (code(path), ", ".join(map(code, MOVED.get(path, ()))) or "unchanged")
+        for path in sorted({*MOVED, *UNMOVED_MODULES})
+    ]
+    return page("Python API", PYTHON_TEXT, [*lines, *table(("released path", "current location"), rows)])
 
 
 PAGES: Final[dict[str, Callable[[], str]]] = {
@@ -385,11 +526,12 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "events.md": events_page,
     "errors.md": errors_page,
     "commands.md": commands_page,
+    "python.md": python_page,
 }
 
 
 def main(arguments: list[str]) -> int:
-    """Writes or checks all pages; returns the exit code."""
+    """Write or check all pages and return the exit code."""
     different = []
     for name, render in PAGES.items():
         path, text = REFERENCE / name, render()

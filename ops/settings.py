@@ -1,4 +1,4 @@
-"""The sections of the operator's tools, and where the sections of all others are to be found."""
+"""Settings of the operator tools, and the registry of all settings sections."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from isles.proto.ids import is_name
 from isles.proto.run_record import NotNegative
 
 WORKERS_MAX: Final = 256
-"""Processes that one machine is asked to start; above it, somebody mistyped."""
+"""Most workers on one machine. A larger count is probably a typo."""
 
 OUTERS_MAX: Final = 16
-"""Of one run on one machine: one merges, more than a few wait for nothing."""
+"""Most outers on one machine. Only one merges, so a few standbys are enough."""
 
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("isles.proto.config.loader", "RunSettings"),
@@ -32,7 +32,7 @@ SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "up": ("isles.ops.settings", "UpSettings"),
     "log": ("isles.ops.settings", "LogSettings"),
 }
-"""Every section and the model that its component owns; none of these modules needs a tensor library."""
+"""Section -> module and class of its model. None of these modules imports a tensor library."""
 
 WorkerCounts = Annotated[
     str,
@@ -50,12 +50,12 @@ WorkerCounts = Annotated[
 
 
 class LogSettings(BaseModel):
-    """What a process says, and where."""
+    """Log level and destination."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     level: Literal["debug", "info", "warning", "error"] = Field(
-        default="info", description="the least important events that are logged"
+        default="info", description="minimum level of logged events"
     )
     file: Path | None = Field(
         default=None, description="append JSON lines to this file instead of logging to standard error"
@@ -63,43 +63,40 @@ class LogSettings(BaseModel):
 
 
 class OperatorSettings(BaseModel):
-    """Every command that asks a broker."""
+    """Settings of the commands that query a broker."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     key: Path | None = Field(
-        default=None, description="key file of an operator, made by `isles keys`; a broker without keys wants none"
+        default=None, description="operator key file from `isles keys`; omit it for a broker without keys"
     )
 
 
 class UpSettings(BaseModel):
-    """A run on one machine."""
+    """Settings of `isles up`, which runs all processes on one machine."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    run_dir: Path = Field(
-        default=Path("runs/demo"), description="folder of the run: settings, logs, store, parameters, summary"
-    )
+    run_dir: Path = Field(default=Path("runs/demo"), description="folder for settings, logs, store, model and summary")
     workers: WorkerCounts = Field(
         default="us=2,eu=2", description="number of workers, in total (4) or per region (us=2,eu=2)"
     )
     outers: Annotated[int, Field(ge=1, le=OUTERS_MAX)] = Field(
-        default=1, description="outers: one merges, the others stand by and take over within its lease"
+        default=1, description="number of outers; one merges, and a standby takes over when its lease expires"
     )
     stall_seconds: NotNegative = Field(
         default=900.0,
-        description="end the run when no round was committed for this many seconds, or when nobody began it in a third "
-        "of them; 0 = never",
+        description="stop the run after this many seconds without a committed round, or after a third of that if "
+        "it has not started; 0 disables the check",
     )
     drain_seconds: NotNegative = Field(
-        default=60.0, description="seconds that each process gets to hand in and stop before it is killed"
+        default=60.0, description="seconds for each process to submit its work and exit before it is killed"
     )
     relays: bool = Field(
         default=False,
-        description="whether each region has a relay, through which its workers reach the broker; needs the extra "
-        "`relay`",
+        description="connect each region's workers to the broker through a relay; needs the `relay` extra",
     )
-    has_evaluator: bool = Field(default=True, description="whether an evaluator validates the global parameters")
+    has_evaluator: bool = Field(default=True, description="run an evaluator that validates the global parameters")
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -113,7 +110,7 @@ class UpSettings(BaseModel):
 
     @property
     def outer_names(self) -> tuple[str, ...]:
-        """The outers in order: outer, outer-2."""
+        """Outer names in order: outer, outer-2 and so on."""
         return ("outer", *(f"outer-{number}" for number in range(2, self.outers + 1)))
 
     @property
@@ -124,7 +121,7 @@ class UpSettings(BaseModel):
 
     @property
     def regions(self) -> dict[str, str]:
-        """Process -> region, of whatever belongs to one: workers, then relays."""
+        """Process name -> region, for workers and then relays."""
         return {**self.worker_ids, **{relay: region for region, relay in self.relay_names.items()}}
 
     @property
@@ -151,7 +148,7 @@ def parse_workers(text: str) -> dict[str, int]:
 
 
 def section_models(*, has_own_task: bool = False) -> dict[str, type[BaseModel]]:
-    """All sections. The section `task` of a task of one's own takes any key, which that task checks."""
+    """Return the model of every section. With a custom task, `task` accepts any key and the task validates it."""
     models: dict[str, type[BaseModel]] = {}
     for name, (module, cls) in SECTIONS.items():
         is_free = name == "task" and has_own_task

@@ -1,4 +1,4 @@
-"""`isles change`: other settings for a run whose broker is stopped, where `isles up` does not run it."""
+"""`isles change`: change the budget or sync settings of a stopped run."""
 
 from __future__ import annotations
 
@@ -26,28 +26,27 @@ from isles.proto.run_record import SyncSettings
 
 SECTIONS: Final = ("run", "sync", "log")
 BUDGETS: Final = ("run.tokens", "run.rounds")
-TEXT: Final = """Give a stopped run other settings: a larger budget, or another way to synchronise.
+TEXT: Final = """Raise the budget or change the sync settings of a stopped run.
 
-Stop all its processes first, and start them again afterwards: they read the settings from the broker. All settings of
-the synchronisation may change but the number of fragments. The run keeps what it has: contributions that are pending
-are merged, workers resume from their checkpoints, and earlier versions can still be recomputed.
+Stop all processes first and restart them afterwards; they read the settings from the broker. Every sync setting can
+change except the number of fragments. Pending contributions are still merged, workers resume from their checkpoints,
+and earlier versions can still be replayed.
 
-A run of `isles up` needs no such command: give `isles up` the new settings.
+For a run of `isles up`, pass the new settings to `isles up` instead.
 """
 
 
 def build(name: str) -> click.Command:
-    """The command."""
     parameters: list[click.Parameter] = [
         HeadedOption(
             ["--store"],
-            heading="Where",
+            heading="Store",
             required=True,
             type=click.Path(path_type=Path),
             metavar="DIR",
             help="The store folder of the stopped broker.",
         ),
-        *setting_options("run", "The run", own="change", only=("tokens", "rounds")),
+        *setting_options("run", "Run", own="change", only=("tokens", "rounds")),
         *setting_options("sync", "Synchronisation", own="change"),
         *shared_options(),
         set_option(),
@@ -56,16 +55,16 @@ def build(name: str) -> click.Command:
 
 
 def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: Sequence[str], store: Path) -> int:
-    asked = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
+    requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
     _check_changeable(assignments)
     record = read_record(store)
     if record is None:
-        raise UsageError(f"{store} is no store with a run: name the --store of its broker")
-    asked = replace(asked, stated={key: one for key, one in asked.stated.items() if key != "run.epochs"})
-    check_budget(record, asked)
+        raise UsageError(f"No run found in {store}. Pass the broker's store folder as --store.")
+    requested = replace(requested, stated={key: one for key, one in requested.stated.items() if key != "run.epochs"})
+    check_budget(record, requested)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
-    own = [one for key, one in asked.stated.items() if _is_changeable(key)]
-    config = resolve(models, flags=[*stated_by(record, asked), *own])
+    own = [one for key, one in requested.stated.items() if _is_changeable(key)]
+    config = resolve(models, flags=[*stated_by(record, requested), *own])
     new = changed(record, config.section("sync", SyncSettings), config.section("run", RunSettings).budget)
     changes = differences(record, new)
     if not changes:
@@ -73,7 +72,7 @@ def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: 
         return 0
     write_record(store, new)
     epoch = len(new.past_sync)
-    settings = asked.section("log", LogSettings)
+    settings = requested.section("log", LogSettings)
     if settings.file is not None:
         from isles.proto.observability.logs import make_logger
 
@@ -88,12 +87,9 @@ def _is_changeable(key: str) -> bool:
 
 
 def _check_changeable(assignments: Sequence[str]) -> None:
-    """Raises ConfigError for what no run can change, or what is no property of a run. Files may have it: they serve
-    other commands, too.
-    """
+    """Reject `--set` for a setting that cannot change. Files may hold such settings, since commands share them."""
     for one in map(from_assignment, assignments):
         if not _is_changeable(one.key) and not one.key.startswith("log."):
             raise ConfigError(
-                f"{one.source}: {one.key} cannot be changed: a run's budget may grow, and its [sync] settings may be "
-                "others, no more"
+                f"{one.source}: {one.key} cannot be changed. You can only raise the budget or change [sync] settings."
             )

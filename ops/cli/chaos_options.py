@@ -1,4 +1,4 @@
-"""How a plan is named on a command line, and read."""
+"""Command-line options that select a fault plan, and plan loading."""
 
 from __future__ import annotations
 
@@ -28,42 +28,38 @@ from isles.proto.config.loader import TOML_FAULTS
 from isles.proto.errors import ConfigError, UsageError
 
 PLAN_BYTES_MAX: Final = 16 << 20
-"""A plan of the largest size is shorter."""
+"""Larger than the largest valid plan."""
 RANDOM: Final = "random"
-"""Instead of a file: draw one."""
+"""Plan name that requests a generated plan instead of a file."""
 DEFAULTS: Final = RandomPlan()
 
 
 class ChaosOption(click.Option):
-    """Stands below a heading of its own where a command's options are grouped."""
+    """An option listed under the fault injection heading."""
 
-    heading = "Faults on purpose"
+    heading = "Fault injection"
 
 
 def chaos_option() -> click.Option:
-    """`--chaos PLAN`, for a command that runs a run."""
-    text = "Make these faults happen, and check at the end that nothing was lost: a TOML file, or `random`."
+    text = "Inject the faults of this plan (a TOML file or `random`), then check that no work was lost."
     return ChaosOption(["--chaos"], metavar="PLAN", default=None, help=text)
 
 
 def random_options(prefix: str, kinds: Sequence[Kind] = RANDOM_KINDS) -> list[click.Parameter]:
-    """What `random` takes: `--every` and the like, with a prefix where a command has other options of those names.
-
-    `kinds` are drawn where nothing else is said.
-    """
-    drawn = ",".join(dict.fromkeys(kinds))
+    """Build the options of a random plan. `prefix` avoids name clashes; `kinds` are the default fault kinds."""
+    default_kinds = ",".join(dict.fromkeys(kinds))
     rows: tuple[tuple[str, type, str, str], ...] = (
-        ("seed", int, "N", f"Seed of a random plan, and of what a file leaves to chance.  [default: {DEFAULTS.seed}]"),
-        ("every", float, "SECONDS", f"A random fault so often.  [default: {DEFAULTS.every_seconds:g}]"),
-        ("for", float, "SECONDS", f"Random faults for so long.  [default: {DEFAULTS.for_seconds:g}]"),
+        ("seed", int, "N", f"Seed of a random plan, or of random choices in a file.  [default: {DEFAULTS.seed}]"),
+        ("every", float, "SECONDS", f"Interval between random faults.  [default: {DEFAULTS.every_seconds:g}]"),
+        ("for", float, "SECONDS", f"Total duration of a random plan.  [default: {DEFAULTS.for_seconds:g}]"),
         (
             "kinds",
             str,
             "KIND,KIND",
-            f"What is drawn: {', '.join(KINDS)}; what is named twice, twice as often.  [default: {drawn}]",
+            f"Random fault kinds: {', '.join(KINDS)}. Repeats make a kind more frequent.  [default: {default_kinds}]",
         ),
-        ("processes", str, "NAME,NAME", "To whom it may happen.  [default: everybody]"),
-        ("lasting", float, "SECONDS", f"How long drawn faults last.  [default: {DEFAULTS.seconds:g}]"),
+        ("processes", str, "NAME,NAME", "Processes to target.  [default: all]"),
+        ("lasting", float, "SECONDS", f"Duration of each random fault.  [default: {DEFAULTS.seconds:g}]"),
     )
     return [
         ChaosOption([f"--{prefix}{name}", f"chaos_{name}"], type=kind, default=None, metavar=metavar, help=text)
@@ -71,22 +67,21 @@ def random_options(prefix: str, kinds: Sequence[Kind] = RANDOM_KINDS) -> list[cl
     ]
 
 
-def read_plan(text: str, options: Mapping[str, Any], roster: Roster, kinds: Sequence[Kind] = RANDOM_KINDS) -> Plan:
-    """The plan of a file, or a drawn one; `options` are those of `random_options`, by their names, as are `kinds`.
+def read_plan(text: str, options: Mapping[str, Any], targets: Roster, kinds: Sequence[Kind] = RANDOM_KINDS) -> Plan:
+    """Load a plan from a file, or generate one from the values of `random_options`.
 
-    Raises ConfigError with one sentence for a plan that is wrong, or that names whom the run does not have, and
-    UsageError for a file that cannot be read.
+    Raises ConfigError if the plan is invalid or names an unknown process, and UsageError if the file is unreadable.
     """
     given = {name.removeprefix("chaos_"): value for name, value in options.items() if value is not None}
     if text.lower() != RANDOM:
         unused = sorted(given.keys() - {"seed"})
         if unused:
-            raise ConfigError(f"{unused[0]} belongs to a random plan: the plan {text} says itself what happens when")
+            raise ConfigError(f"Option {unused[0]!r} applies only to a random plan. Remove it to use {text}.")
         plan = read_file(Path(text))
-        roster.check(plan, text)
+        targets.check(plan, text)
         return plan.model_copy(update={"seed": given["seed"]}) if "seed" in given else plan
-    roles = tuple(role for role in RANDOM_ROLES if role in roster.roles)
-    wanted: dict[str, Any] = {"regions": roster.regions, "kinds": tuple(kinds), "roles": roles}
+    roles = tuple(role for role in RANDOM_ROLES if role in targets.roles)
+    wanted: dict[str, Any] = {"regions": targets.regions, "kinds": tuple(kinds), "roles": roles}
     for name, key in (("seed", "seed"), ("every", "every_seconds"), ("for", "for_seconds"), ("lasting", "seconds")):
         if name in given:
             wanted[key] = given[name]
@@ -94,8 +89,8 @@ def read_plan(text: str, options: Mapping[str, Any], roster: Roster, kinds: Sequ
         wanted["kinds"] = parse_kinds(given["kinds"].lower())
     if "processes" in given:
         named = tuple(name.strip() for name in given["processes"].split(",") if name.strip())
-        roster.check_names(named, "a random plan: processes")
-        workers, relays = (tuple(name for name in named if name in roster.of(role)) for role in NETWORK_ROLES)
+        targets.check_names(named, "a random plan: processes")
+        workers, relays = (tuple(name for name in named if name in targets.of(role)) for role in NETWORK_ROLES)
         wanted |= {"processes": named, "workers": workers, "relays": relays}
     try:
         chosen = RandomPlan(**wanted)
@@ -106,7 +101,7 @@ def read_plan(text: str, options: Mapping[str, Any], roster: Roster, kinds: Sequ
 
 
 def read_file(path: Path) -> Plan:
-    """Raises ConfigError and UsageError as `read_plan` does."""
+    """Load a plan file. Raises ConfigError if it is invalid and UsageError if it is unreadable."""
     try:
         with path.open("rb") as file:
             data = file.read(PLAN_BYTES_MAX + 1)
@@ -115,9 +110,9 @@ def read_file(path: Path) -> Plan:
             f"the plan {path} cannot be read ({error.strerror or error}): name a TOML file, or {RANDOM}"
         ) from error
     if len(data) > PLAN_BYTES_MAX:
-        raise ConfigError(f"{path} is no plan: it is longer than {PLAN_BYTES_MAX} bytes")
+        raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
     try:
         tree = tomllib.loads(data.decode())
     except TOML_FAULTS as error:
-        raise ConfigError(f"{path} is no TOML file: {str(error).rstrip('.')}") from error
+        raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     return validate(tree, str(path))

@@ -1,4 +1,4 @@
-"""`isles check`: whether a run kept its promises, from its store and its logs."""
+"""`isles check`: verify a run's guarantees from its store and logs."""
 
 from __future__ import annotations
 
@@ -8,39 +8,35 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from isles.ops.cli.history import tape_options, tape_reach
+from isles.ops.cli.history import broker_endpoint, history_options
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
     from isles.ops.monitor.logs import Line
 
-EXIT_BROKEN: Final = 1
+EXIT_CHECK_FAILED: Final = 1
 
-TEXT: Final = """Check that a run lost nothing.
+TEXT: Final = """Check that a run lost no work.
 
-RUN is a folder of `isles up`, or the store folder of a broker; it may be running or not. Versions are contiguous,
-epochs never go back, every accepted contribution was merged exactly once or rejected or is pending, tokens add up, no
-learner went back to an older version, restarts are counted, and the tape replays bit by bit. Ends with 0 if nothing is
-broken, else with 1.
+RUN is a folder of `isles up` or a broker's store, running or stopped. Checks that versions are contiguous, epochs and
+learners never go back, every accepted contribution is merged once, rejected or pending, tokens and restarts add up, and
+the history replays bit for bit. A live run is checked at one instant, and checks that need its end are listed. Exits
+with 1 if a check fails.
 
-Of a run that is going on everything is told as it stands at one moment, and what only the end can tell is named.
-
-What a learner held is checked wherever a contribution or its log says so; its log has each version it applied only
-with --log-level debug. A store or a broker alone has no logs: name them with --log, as in
-`docker compose logs --no-log-prefix | docker compose exec -T broker isles check --log - --broker ADDRESS`.
+Learners log every applied version only with --log-level debug. For a store or broker, pass the logs with --log: `docker
+compose logs --no-log-prefix | docker compose exec -T broker isles check --log - --broker ADDRESS`.
 """
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name, help=TEXT)
-    @click.option("--replay/--no-replay", "has_replay", default=True, help="Whether the tape is replayed.")
+    @click.option("--replay/--no-replay", "has_replay", default=True, help="Replay the version history (the default).")
     @click.option(
         "--log",
         type=click.Path(path_type=Path, allow_dash=True),
         metavar="FILE",
-        help="What the processes of the run have logged, all in one file; - is standard input.",
+        help="Combined log of all processes; - reads standard input.",
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of a table.")
     def check(
@@ -53,30 +49,30 @@ def build(name: str) -> click.Command:
         is_json: bool,
     ) -> int:
         from isles.ops.audit.collect import read_facts
-        from isles.ops.audit.invariants import check as check_facts
+        from isles.ops.audit.invariants import check as check_invariants
         from isles.ops.audit.invariants import is_kept
         from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
         from isles.ops.terminal.format import show
 
         lines = None if log is None else read_lines(log)
         damaged = digests_in(run / REPORT_NAME) if run is not None else []
-        reach = tape_reach(broker, key)
+        endpoint = broker_endpoint(broker, key)
         with read_facts(
-            run, reach, timeout, key=key, damaged_on_purpose=damaged, has_replay=has_replay, lines=lines
-        ) as facts:
-            findings = check_facts(facts)
+            run, endpoint, timeout, key=key, damaged_on_purpose=damaged, has_replay=has_replay, lines=lines
+        ) as evidence:
+            findings = check_invariants(evidence)
         if is_json:
-            found = {"is_kept": is_kept(findings), "is_going_on": facts.is_going_on}
+            found = {"is_kept": is_kept(findings), "is_going_on": evidence.is_going_on}
             click.echo(json.dumps({**found, "findings": findings_as_json(findings)}, indent=2))
         else:
             show(render_findings(findings))
-        return 0 if is_kept(findings) else EXIT_BROKEN
+        return 0 if is_kept(findings) else EXIT_CHECK_FAILED
 
-    return tape_options(check)
+    return history_options(check)
 
 
 def read_lines(log: Path) -> list[Line]:
-    """The lines of a log, those of other programs left out. Raises UsageError for a file that cannot be read."""
+    """Parse a log, skipping lines from other programs. Raises UsageError if the file is unreadable."""
     from isles.ops.monitor.logs import LINE_BYTES_MAX, parse
 
     try:

@@ -24,7 +24,6 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def build(name: str) -> click.Command:
-    """Return the command."""
 
     @click.command(name)
     @click.argument("data", metavar="PATH")
@@ -32,9 +31,7 @@ def build(name: str) -> click.Command:
     @click.option("--revision", default="", help="Branch, tag or commit of the model.")
     @click.option("--trust-remote-code", is_flag=True, help="Allow Python code that comes with the model to run.")
     @click.option("--context", type=Number(2), metavar="N", help="Most tokens in an example.")
-    @click.option(
-        "--examples", type=click.IntRange(0, 20), default=5, show_default=True, metavar="N", help="Records to show."
-    )
+    @click.option("--examples", type=Number(0, 20), default=5, show_default=True, metavar="N", help="Records to show.")
     @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
     def command(
         model: str | None,

@@ -1,4 +1,4 @@
-"""`isles doctor`: looks from here at a broker, step by step, and says what is wrong and what to do about it."""
+"""`isles doctor`: diagnose the connection to a broker and suggest fixes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.options import Patience
+from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_reach, key_option
 from isles.proto.transport.address import DEFAULT_BROKER, Address
 
@@ -21,83 +21,81 @@ if TYPE_CHECKING:
     from isles.ops.doctor.link import Measured
     from isles.proto.auth.keys import ClientKey
 
-EXIT_WRONG: Final = 1
-"""Something is wrong; the lines say what."""
+EXIT_CHECK_FAILED: Final = 1
 MEMORY_INFO: Final = Path("/proc/meminfo")
 MEMORY_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
 MEMORY_USED: Final = Path("/sys/fs/cgroup/memory.current")
-"""Of a container; what is left of its limit counts, not what the machine has."""
+"""Usage of the cgroup. In a container, the remaining limit counts rather than the host's free memory."""
 COLOURS: Final = {"ok": "green", "warning": "yellow", "wrong": "bold red"}
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name)
-    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Whom to examine.  [default: {DEFAULT_BROKER}]")
+    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Broker address.  [default: {DEFAULT_BROKER}]")
     @click.option(
         "--relay",
         default=None,
         metavar="ADDRESS",
-        help="Examine this relay instead, as its workers reach it; the key must name it.",
+        help="Check this relay instead. The key file must list it.",
     )
     @click.option(
         "--run-dir",
         default=None,
         type=click.Path(path_type=Path),
         metavar="DIR",
-        help="Examine the broker of the `isles up` that is running in this folder.",
+        help="Check the broker of the `isles up` running there.",
     )
     @click.option(
         "--timeout",
         default=5.0,
-        type=Patience(),
+        type=Timeout(),
         show_default=True,
         metavar="SECONDS",
-        help="How long to wait for each single answer.",
+        help="Time to wait for each reply.",
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of a table.")
     def doctor(
         broker: str | None, key: Path | None, relay: str | None, run_dir: Path | None, timeout: float, is_json: bool
     ) -> int:
-        """Examine the way from here to a broker, or to a relay and through it to its broker.
+        """Diagnose the connection to a broker, directly or through a relay, and suggest fixes.
 
-        Resolves its name, connects to its three ports, authenticates, measures round trip, clock difference and
-        bandwidth, compares versions, and looks at memory and disk here and at the broker's store. Each line is ok, a
-        warning, or wrong, and then says what to do. What comes after something that is wrong may be left out.
+        Resolves the host, connects to its three ports, authenticates, measures latency, clock offset and bandwidth,
+        compares versions, and checks memory and disk space here and at the broker's store. Checks that depend on a
+        failed one are skipped.
 
-        Ends with 0 if nothing is wrong, else with 1.
+        Exits with 1 if a check fails.
         """
         from isles.ops.doctor.findings import is_well
 
         if relay is not None and (broker is not None or run_dir is not None):
-            raise click.UsageError("give either --relay or what names a broker")
-        reach = find_reach(relay or broker, key, run_dir)
-        address, opener = Address.parse(reach.address), _read_key(reach.key)
-        findings, measured = examine(address, opener, timeout, is_relay=relay is not None)
+            raise click.UsageError("--relay cannot be combined with --broker or --run-dir")
+        endpoint = find_reach(relay or broker, key, run_dir)
+        address, client_key = Address.parse(endpoint.address), _read_key(endpoint.key)
+        findings, measured = examine(address, client_key, timeout, is_relay=relay is not None)
         if is_json:
-            click.echo(json.dumps(as_json(reach.address, findings, measured), indent=2))
+            click.echo(json.dumps(as_json(endpoint.address, findings, measured), indent=2))
         else:
-            _print(f"the {'relay' if relay else 'broker'} at {reach.address}", findings)
-        return 0 if is_well(findings) else EXIT_WRONG
+            _print(f"the {'relay' if relay else 'broker'} at {endpoint.address}", findings)
+        return 0 if is_well(findings) else EXIT_CHECK_FAILED
 
-    doctor.params.insert(1, key_option("Key file of this process; an operator's or an outer's measures most."))
+    doctor.params.insert(1, key_option("Key file. An operator or outer key allows the most checks."))
     return doctor
 
 
 def examine(
     address: Address, key: ClientKey | None, timeout_seconds: float, *, is_relay: bool = False
 ) -> tuple[list[Finding], Measured | None]:
-    """All findings in order, and what was measured if it came to that. Raises only for what is wrong with the key.
+    """Run all checks and return the findings, plus the link measurements if the ports were reachable.
 
-    `is_relay` means that a relay is at the address; its broker is behind it.
+    `is_relay` says that `address` belongs to a relay. Raises only for an invalid key.
     """
     from isles.ops.doctor.findings import is_well, judge_broker, judge_name, judge_place, judge_ports
     from isles.ops.doctor.link import Link
     from isles.ops.doctor.ports import look_at_ports, resolve
     from isles.proto.transport.zmq_transport import ZmqClient
 
-    dialled = key.for_relay() if key is not None and is_relay else key
+    transport_key = key.for_relay() if key is not None and is_relay else key
     place = look_here()
     resolved = resolve(address.host, timeout_seconds)
     findings = [judge_name(address.host, resolved)]
@@ -106,13 +104,13 @@ def examine(
         findings += judge_ports(seen, has_key=key is not None)
     if not is_well(findings):
         return [*findings, *judge_place(place, None)], None
-    measured = Link(ZmqClient(address, dialled), timeout_seconds, key=key, is_relay=is_relay).measure()
+    measured = Link(ZmqClient(address, transport_key), timeout_seconds, key=key, is_relay=is_relay).measure()
     findings += judge_broker(measured, place, timeout_seconds, is_relay=is_relay)
     return [*findings, *judge_place(place, measured.status)], measured
 
 
 def look_here() -> Place:
-    """What this machine has, as far as it tells."""
+    """Read this host's isles version, free memory and free disk space, where available."""
     from importlib.metadata import version
 
     from isles.ops.doctor.findings import Place
@@ -138,7 +136,7 @@ def _memory_free() -> int | None:
 
 
 def _number_in(path: Path, after: str = "") -> int | None:
-    """The first number in a file of the system, or the one after a word; None without one."""
+    """Read the first number in a system file, or the number following the word `after`. Return None if absent."""
     try:
         words = path.read_text(encoding="ascii").split()
         return int(words[words.index(after) + 1 if after else 0])
@@ -155,7 +153,7 @@ def _read_key(path: Path | None) -> ClientKey | None:
 
 
 def as_json(broker: str, findings: list[Finding], measured: Measured | None) -> dict[str, Any]:
-    """Findings and measurements as plain values; times in seconds."""
+    """Convert findings and measurements to JSON values, with times in seconds."""
     from isles.ops.doctor.findings import is_well
 
     measures = {
@@ -174,7 +172,7 @@ def _print(title: str, findings: list[Finding]) -> None:
     from isles.ops.terminal.format import counted, make_console, make_table
 
     table = make_table(("check", ""), ())
-    table.add_column("what was found, and what to do")
+    table.add_column("result and suggested fix")
     for finding in findings:
         text = Text(finding.text)
         if finding.advice:

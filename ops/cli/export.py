@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.options import Patience
+from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import Reach, key_in, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
@@ -26,23 +26,22 @@ if TYPE_CHECKING:
     from isles.workers.comm.global_parameters import GlobalParameters
 
 HEADER_BYTES_MAX: Final = 100 << 20
-"""The limit of the format's own library."""
+"""Header limit of the safetensors library."""
 
-LOOK_SECONDS: Final = 0.5
-"""Between two looks at whether a broker that is to answer still runs."""
+POLL_SECONDS: Final = 0.5
+"""Interval between liveness checks while waiting for a broker."""
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name)
-    @click.option("--broker", default=None, metavar="ADDRESS", help="Take them from the broker at this address.")
+    @click.option("--broker", default=None, metavar="ADDRESS", help="Export from the broker at this address.")
     @click.option(
         "--run-dir",
         default=None,
         type=click.Path(path_type=Path),
         metavar="DIR",
-        help="Take them from this folder of `isles up`, whether it is running or not.",
+        help="The run may be live or stopped.",
     )
     @click.option(
         "--output",
@@ -52,7 +51,12 @@ def build(name: str) -> click.Command:
         help="The folder or file to write; an earlier export there is replaced.",
     )
     @click.option(
-        "--timeout", default=120.0, type=Patience(), show_default=True, metavar="SECONDS", help="How long it may take."
+        "--timeout",
+        default=120.0,
+        type=Timeout(),
+        show_default=True,
+        metavar="SECONDS",
+        help="Time limit of the export.",
     )
     @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model.")
     @click.option(
@@ -88,8 +92,8 @@ def build(name: str) -> click.Command:
         """
         if (broker is None) == (run_dir is None):
             raise click.UsageError("give either --broker or --run-dir")
-        with nullcontext(Reach(str(broker), key)) if run_dir is None else broker_of(run_dir, timeout) as reach:
-            parameters = fetch_parameters(reach, timeout)
+        with nullcontext(Reach(str(broker), key)) if run_dir is None else broker_of(run_dir, timeout) as endpoint:
+            parameters = fetch_parameters(endpoint, timeout)
         if parameters.record.task == PRETRAINED and output.suffix != ".safetensors":
             model_output = output
         elif merge:
@@ -106,7 +110,7 @@ def build(name: str) -> click.Command:
 
 
 def read_description(path: Path) -> dict[str, Any]:
-    """What a file that isles wrote says of itself; needs no tensor library. Raises UsageError for any other file."""
+    """Read the isles metadata of a safetensors file without a tensor library. Raises UsageError for other files."""
     try:
         with path.open("rb") as file:
             length = int.from_bytes(file.read(8), "little")
@@ -120,32 +124,34 @@ def read_description(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from error
     except (ValueError, KeyError, TypeError) as error:
-        raise UsageError(f"{path} is no safetensors file that isles wrote ({type(error).__name__}: {error})") from error
+        raise UsageError(
+            f"{path} is not a safetensors file written by isles ({type(error).__name__}: {error})"
+        ) from error
     if not isinstance(description, dict) or not {"task", "task_settings", "seed"} <= description.keys():
-        raise UsageError(f"{path} does not say what it was trained on: use a file that isles wrote")
+        raise UsageError(f"{path} has no task metadata. Use a file written by `isles export`.")
     return description
 
 
 @contextmanager
 def broker_of(run_dir: Path, timeout: float) -> Iterator[Reach]:
-    """The broker of a run folder; if the run is stopped, one is started for the while."""
+    """Yield the broker of a run folder, starting a temporary one if the run is stopped."""
     from isles.ops.launcher.run_dir import RunFolder
 
     if not (run_dir / "store").is_dir():
-        raise UsageError(f"{run_dir} is no run folder: it has no store; name the --run-dir that `isles up` was given")
+        raise UsageError(f"{run_dir} is not a run folder: it has no store. Pass the --run-dir of `isles up`.")
     folder = RunFolder(run_dir)
     if folder.is_locked():
-        reach = Reach(folder.read_state().address, key_in(run_dir))
-        if _answers(reach, folder.is_locked, timeout):
-            yield reach
-            return  # else it was another command that needed the store for a while
-    with folder, broker_for_a_while(folder, timeout) as reach:
-        yield reach
+        endpoint = Reach(folder.read_state().address, key_in(run_dir))
+        if _wait_for_broker(endpoint, folder.is_locked, timeout):
+            yield endpoint
+            return  # otherwise another command held the lock briefly
+    with folder, broker_for_a_while(folder, timeout) as endpoint:
+        yield endpoint
 
 
 @contextmanager
 def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
-    """A broker that is started on the store of a locked run folder, and stopped in the end."""
+    """Run a broker on the store of a locked run folder for the duration of the context."""
     from isles.ops.launcher.child_process import ChildProcess, child_environment
     from isles.ops.launcher.keys import make_run_keys
     from isles.ops.launcher.run_dir import choose_address
@@ -154,12 +160,12 @@ def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
     arguments = ["broker", "--store", str(folder.store), "--port", str(address.control_port), "--exit-with-parent"]
     arguments += ["--log-file", str(folder.log("broker")), "--keys", str(folder.keys)]
     child = ChildProcess(arguments, output=folder.errors("broker"), environment=child_environment(1))
-    reach = Reach(str(address), key)
+    endpoint = Reach(str(address), key)
     try:
-        if not _answers(reach, lambda: child.poll() is None, timeout):
+        if not _wait_for_broker(endpoint, lambda: child.poll() is None, timeout):
             text = folder.last_words("broker") or f"the broker on {folder.store} ended: see {folder.log('broker')}"
             raise UsageError(text) if child.poll() == UsageError.exit_code else StoreError(text)
-        yield reach
+        yield endpoint
     finally:
         child.terminate()
         child.wait(timeout)
@@ -167,13 +173,13 @@ def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
         folder.tidy()
 
 
-def _answers(reach: Reach, is_there: Callable[[], bool], timeout: float) -> bool:
-    """Waits for a broker; False if it is not there any more. Raises UnreachableError after `timeout` seconds."""
-    connection, deadline = reach.connect(), time.monotonic() + timeout
+def _wait_for_broker(endpoint: Reach, is_running: Callable[[], bool], timeout: float) -> bool:
+    """Wait for a broker; return False if it exits. Raises UnreachableError after `timeout` seconds."""
+    connection, deadline = endpoint.connect(), time.monotonic() + timeout
     try:
-        while is_there():
+        while is_running():
             try:
-                connection.wait_for_welcome(LOOK_SECONDS, address=reach.address)
+                connection.wait_for_welcome(POLL_SECONDS, address=endpoint.address)
             except UnreachableError:
                 if time.monotonic() >= deadline:
                     raise
@@ -184,15 +190,15 @@ def _answers(reach: Reach, is_there: Callable[[], bool], timeout: float) -> bool
     return False
 
 
-def fetch_parameters(reach: Reach, timeout: float) -> GlobalParameters:
+def fetch_parameters(endpoint: Reach, timeout: float) -> GlobalParameters:
     """Fetch the newest version of every fragment."""
     from isles.workers.comm.global_parameters import ParameterFetcher
 
-    address, connection = reach.address, reach.connect()
+    address, connection = endpoint.address, endpoint.connect()
     try:
         record = connection.wait_for_welcome(timeout, address=address).welcome.run_record
         if record is None:
-            raise UsageError(f"the broker at {address} has no parameters yet: the first worker brings them")
+            raise UsageError(f"The broker at {address} has no parameters yet. Start a worker first.")
         parameters = ParameterFetcher(connection, record, address=address, timeout_seconds=timeout).newest()
     finally:
         connection.close()
@@ -200,19 +206,19 @@ def fetch_parameters(reach: Reach, timeout: float) -> GlobalParameters:
 
 
 def write_parameters(parameters: GlobalParameters, output: Path) -> str:
-    """Write a safetensors file; return one sentence about it."""
+    """Write a safetensors file and return a message for the user."""
     from isles.ops.terminal.format import amount
     from isles.workers.training.saving import save_tensors
 
     if output.is_dir():
         raise UsageError(f"--output {output} is a directory. Pass a file name such as {output / 'model.safetensors'}.")
     save_tensors(parameters, output)
-    num_values = sum(held.values.numel() for held in parameters.fragments.values())  # tied ones are written twice
+    num_values = sum(held.values.numel() for held in parameters.fragments.values())  # tied tensors count once
     return f"wrote {amount(num_values)} parameters to {output}"
 
 
 def write_model(parameters: GlobalParameters, output: Path, own: Mapping[str, Scalar], *, merge: bool) -> str:
-    """Write a folder for `from_pretrained`; `own` are this machine's task settings. Return one sentence about it."""
+    """Write a folder for `from_pretrained` and return a message. `own` holds this machine's task settings."""
     from isles.workers.training.saving import save_folder
 
     record = parameters.record

@@ -1,4 +1,4 @@
-"""`isles simulate goodput`: what share of a fleet's time is spent training, before the machines are rented."""
+"""`isles simulate goodput`: estimate the fraction of a fleet's time that is spent training."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ import click
 from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.goodput.published import CHIPS, LEARNERS
 from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenario, System
-from isles.proto.config.loader import Stated, parse_count, resolve
+from isles.proto.config.loader import Stated, parse_count, public_key, resolve
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
     from isles.ops.planning.goodput.results import Outcome
 
 SECTION: Final = "goodput"
-"""What its settings are called in sentences; they stand in no file."""
+"""Section name used in error messages. These settings exist only as flags."""
 SYSTEMS: Final[tuple[System, ...]] = ("data-parallel", "elastic", "decoupled")
 EVENTS_CHIPS_MAX: Final = 200_000
-"""Of a fleet that is simulated event by event: a month of it has 16,000 failures, and a round each second."""
+"""Largest fleet for event-driven simulation: one month of it has 16,000 failures and a round every second."""
 
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
-    "The fleet": (
+    "Fleet": (
         "days", "seed", "chip_failure_years", "failure_shape", "slice_chips", "return_minutes", "return_distribution",
         "places", "speed_spread", "step_jitter",
     ),
-    "What a failure costs": (
+    "Cost of a failure": (
         "restart_seconds", "scale_down_seconds", "scale_up_seconds", "return_wait_seconds", "learner_failure_days",
         "learner_outage_seconds", "checkpoint_seconds",
     ),
-    "The rounds": (
+    "Rounds": (
         "step_seconds", "interval_steps", "num_fragments", "quorum", "overlap_steps", "grace_share",
         "grace_min_seconds", "grace_max_seconds", "has_cues", "message_seconds", "transfer_seconds", "sync_seconds",
         "learner_lease_seconds",
@@ -46,26 +46,26 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
 }  # fmt: skip
 """Heading -> settings of `Scenario`; chips and learners are lists here."""
 
-TEXT: Final = """Simulate how much of its time a fleet trains while its chips fail.
+TEXT: Final = """Estimate the fraction of time that a fleet trains while its chips fail.
 
-Three systems under the same failures: data parallel training that restarts after each one, elastic data parallel
-training that goes on without the chips that are away, and decoupled learners, each of them an elastic group that
-nobody waits for. Without options it makes the published table of Decoupled DiLoCo: five fleets of chips that fail
-once a year.
-
-With --rounds it also says how the learners' work is merged: how many of them a round takes, how many rounds there are
-in an hour, after how long work is merged. --vary does that for several values of one setting.
+Compares three systems under the same failures: data parallel with restarts, elastic data parallel, and decoupled
+learners that are each an elastic group. The defaults match the table in the Decoupled DiLoCo paper: five fleets whose
+chips fail once a year.
 """
 
 
 def build(name: str) -> click.Command:
-    """The command."""
     options: list[click.Parameter] = [
-        SettingOption(f"{SECTION}.{field}", Scenario, f"--{field.replace('_', '-')}", heading)
+        SettingOption(f"{SECTION}.{field}", Scenario, f"--{_public_name(field).replace('_', '-')}", heading)
         for heading, fields in GROUPS.items()
         for field in fields
     ]
     return settings_command(name, TEXT, [*_own_options(), *options], _run, example="")
+
+
+def _public_name(field: str) -> str:
+    """Return a field's documented name, which follows that of the sync setting it models."""
+    return public_key(f"sync.{field}").removeprefix("sync.")
 
 
 def _own_options() -> list[click.Parameter]:
@@ -73,32 +73,32 @@ def _own_options() -> list[click.Parameter]:
     return [
         click.Option(
             ["--chips"], type=Counts("chips", CHIPS_MAX), metavar="N,N",
-            help="Fleets, as in 150k,2.4M.  [default: 150k,300k,600k,1.2M,2.4M]",
+            help="Fleet sizes.  [default: 150k,300k,600k,1.2M,2.4M]",
         ),
         click.Option(
             ["--learners"], type=Counts("learners", LEARNERS_MAX), metavar="N,N",
-            help="How many learners share the chips of a decoupled run.  [default: 2,4,8,16]",
+            help="Learner counts of the decoupled system.  [default: 2,4,8,16]",
         ),
-        click.Option(["--system", "systems"], type=systems, multiple=True, help="Only this one; repeat it."),
-        click.Option(["--rounds", "has_rounds"], is_flag=True, help="Also say how the learners' work is merged."),
+        click.Option(["--system", "systems"], type=systems, multiple=True, help="Only this system. Repeatable."),
+        click.Option(["--rounds", "has_rounds"], is_flag=True, help="Also show round size, rate and merge delay."),
         click.Option(
             ["--vary"], metavar="SETTING=X,X", help="Values of one setting, such as quorum=1,4,8; implies --rounds."
         ),
         click.Option(
             ["--events", "is_by_events"], is_flag=True,
-            help="Go through a small fleet event by event: slower by far, and what the rest is checked against.",
+            help="Use the much slower event-driven reference simulator. For small fleets only.",
         ),
-        click.Option(["--compare", "is_compared"], is_flag=True, help="Show the published figures beside."),
+        click.Option(["--compare", "is_compared"], is_flag=True, help="Also show the published results."),
         click.Option(["--json", "is_json"], is_flag=True, help="Print a list of JSON objects instead of a table."),
         click.Option(
             ["--plot"], type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-            help="Also draw it: a file that ends with .png or .svg.",
+            help="Write a plot to this .png or .svg file.",
         ),
     ]  # fmt: skip
 
 
 class Counts(click.ParamType[tuple[int, ...]]):
-    """Whole numbers with a comma between them; `k` and `M` stand for thousands and millions."""
+    """Comma-separated whole numbers, with suffixes such as `k` and `M`."""
 
     name = "counts"
 
@@ -110,7 +110,7 @@ class Counts(click.ParamType[tuple[int, ...]]):
         counts = [self._count(part) for part in str(value).split(",")]
         if any(count is None for count in counts):
             self.fail(
-                f"{value!r:.80} is no list of {self._noun}: write 150k,2.4M or 8,16, up to {self._count_max:,}",
+                f"{value!r:.80} is not a list of {self._noun}: write 150k,2.4M or 8,16, up to {self._count_max:,}",
                 param,
                 ctx,
             )
@@ -122,19 +122,19 @@ class Counts(click.ParamType[tuple[int, ...]]):
 
 
 @dataclass(frozen=True)
-class Wanted:
-    """What was asked on the command line."""
+class Sweep:
+    """The simulations requested on the command line."""
 
     chips: tuple[int, ...]
     learners: tuple[int, ...]
     systems: tuple[System, ...]
     has_rounds: bool
     setting: str
-    """The one that is varied; empty = none is."""
+    """Name of the varied setting, or empty."""
     values: tuple[str, ...]
 
     def runs(self) -> Iterator[tuple[str, System, int, int]]:
-        """Value of the varied setting, system, learners, chips: what is simulated, in this order."""
+        """Yield (value of the varied setting, system, learners, chips) for each simulation."""
         for value in self.values:
             for chips in self.chips:
                 for system in self.systems:
@@ -163,7 +163,7 @@ def _run(  # a parameter for each option
 
         check_plot(plot)
     setting, values = _varied(vary)
-    wanted = Wanted(
+    sweep = Sweep(
         chips or ((CHIPS[3],) if setting else CHIPS),
         learners or ((8,) if setting else LEARNERS),
         systems or (("decoupled",) if setting else SYSTEMS),
@@ -171,11 +171,11 @@ def _run(  # a parameter for each option
         setting,
         values,
     )
-    varied = list(_outcomes(wanted, stated, is_by_events=is_by_events))
+    varied = list(_outcomes(sweep, stated, is_by_events=is_by_events))
     if is_json:
         click.echo(report.as_json(varied, setting))
     else:
-        _print(varied, wanted, is_compared=is_compared)
+        _print(varied, sweep, is_compared=is_compared)
     if plot is not None:
         from isles.ops.planning.goodput.plot import draw
 
@@ -184,46 +184,44 @@ def _run(  # a parameter for each option
 
 
 def _varied(text: str | None) -> tuple[str, tuple[str, ...]]:
-    """The setting and its values. Raises UsageError for one that does not exist."""
+    """Parse `--vary` into a setting and its values. Raises UsageError for an unknown setting."""
     if text is None:
         return "", ("",)
     name, equals, values = text.partition("=")
-    name = name.strip().replace("-", "_")
-    known = [field for fields in GROUPS.values() for field in fields]
+    name = _public_name(name.strip().replace("-", "_"))
+    known = {_public_name(field): field for fields in GROUPS.values() for field in fields}
     if not equals or name not in known or not all(part.strip() for part in values.split(",")):
         raise UsageError(f"--vary {text:.80}: write it as quorum=1,4,8; the settings are {', '.join(known)}")
-    return name, tuple(part.strip() for part in values.split(","))
+    return known[name], tuple(part.strip() for part in values.split(","))
 
 
-def _outcomes(wanted: Wanted, stated: Sequence[Stated], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
-    """Value and outcome of each run, one after the other; systems on one fleet meet the same trace."""
+def _outcomes(sweep: Sweep, stated: Sequence[Stated], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
+    """Yield each simulation's setting value and outcome. Systems on the same fleet share a failure trace."""
     from isles.ops.planning.goodput.event_driven import World
     from isles.ops.planning.goodput.trace import Trace, draw
     from isles.ops.planning.goodput.vectorised import simulate
 
-    runs = list(wanted.runs())
-    if is_by_events and max(wanted.chips) > EVENTS_CHIPS_MAX:
-        raise UsageError(
-            f"--events goes through every event of a fleet of at most {EVENTS_CHIPS_MAX:,} chips: leave it out for more"
-        )
-    scenarios = [_scenario(stated, wanted.setting, *run) for run in runs]  # says what is wrong before it begins
-    drawn: tuple[Scenario, Trace] | None = None
+    runs = list(sweep.runs())
+    if is_by_events and max(sweep.chips) > EVENTS_CHIPS_MAX:
+        raise UsageError(f"--events supports at most {EVENTS_CHIPS_MAX:,} chips. Omit it for larger fleets.")
+    scenarios = [_scenario(stated, sweep.setting, *run) for run in runs]  # validate all before simulating
+    cached: tuple[Scenario, Trace] | None = None
     with _progress(len(runs)) as advance:
         for (value, system, _, _), scenario in zip(runs, scenarios, strict=True):
-            if drawn is None or drawn[0] != _fleet(scenario):
+            if cached is None or cached[0] != _fleet(scenario):
                 try:
-                    drawn = _fleet(scenario), draw(scenario)
+                    cached = _fleet(scenario), draw(scenario)
                 except ValueError as error:
                     raise UsageError(str(error)) from error
             if is_by_events:
-                yield value, World(scenario, drawn[1], system).run()
+                yield value, World(scenario, cached[1], system).run()
             else:
-                yield value, simulate(scenario, drawn[1], system, has_rounds=wanted.has_rounds)
+                yield value, simulate(scenario, cached[1], system, has_rounds=sweep.has_rounds)
             advance()
 
 
 def _fleet(scenario: Scenario) -> Scenario:
-    """What two scenarios with the same trace have in common: all but the learners, unless these die as a whole."""
+    """Return the cache key of a failure trace. The learner count matters only if whole learners can fail."""
     return scenario if scenario.learner_failure_days else scenario.model_copy(update={"learners": 1})
 
 
@@ -243,14 +241,14 @@ def _scenario(
     return scenario.for_system(system)
 
 
-def _print(varied: Sequence[tuple[str, Outcome]], wanted: Wanted, *, is_compared: bool) -> None:
+def _print(varied: Sequence[tuple[str, Outcome]], sweep: Sweep, *, is_compared: bool) -> None:
     from isles.ops.planning.goodput import report
     from isles.ops.terminal.format import make_console
 
     console = make_console()
     outcomes = [one for _, one in varied]
-    if wanted.has_rounds:
-        console.print(report.rounds_table(varied, wanted.setting))
+    if sweep.has_rounds:
+        console.print(report.rounds_table(varied, sweep.setting))
     else:
         console.print(report.goodput_table(outcomes, is_compared=is_compared))
     if is_compared:
@@ -259,7 +257,7 @@ def _print(varied: Sequence[tuple[str, Outcome]], wanted: Wanted, *, is_compared
 
 @contextmanager
 def _progress(count: int) -> Iterator[Callable[[], None]]:
-    """A line that moves, on a terminal."""
+    """Show a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield lambda: None
         return

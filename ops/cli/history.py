@@ -1,4 +1,4 @@
-"""`isles history`: the versions of a run, what each was made from, and what was rejected."""
+"""`isles history`: list a run's versions, their inputs and the rejected contributions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.options import Number, Patience
+from isles.ops.cli.options import Number, Timeout
 from isles.ops.monitor.client import Reach, key_option
 from isles.ops.terminal.format import amount, seconds_text, show
 
@@ -28,46 +28,41 @@ LAST_SHOWN: Final = 10
 PAGE_VERSIONS: Final = 64
 REJECTIONS_SHOWN: Final = 10
 NAMES_SHOWN: Final = 64
-"""Participants that are named at one place: of a fleet's thousands nobody reads more."""
+"""Most participant names in one list; a large fleet has thousands."""
 TIMEOUT_SECONDS: Final = 30.0
 
-TEXT: Final = """List the versions of a run: what each was made from, and how long that took.
+TEXT: Final = """List the newest versions of each fragment, and rejected contributions.
 
-RUN is a folder of `isles up`, or the store folder of a broker; it may be running or not. Of every fragment the newest
-versions are shown, and what was rejected. `waited` is the time from the first contribution to the merge, `stale` how
-many versions old a contribution's base was, on average. Of a version marked `tape` everything is kept that it takes to
-recompute it (`isles replay`), of one marked `checkpoint` the whole state.
+RUN is a folder of `isles up` or a broker's store, running or stopped. `waited` is the time from the first contribution
+to the merge. `stale` is the mean age of the contributions' base, in versions. `kept` is `inputs` if `isles replay` can
+recompute the version, and `checkpoint` if its full state is stored.
 """
 
 
-def tape_options(command: click.Command) -> click.Command:
-    """RUN, --broker, --key and --timeout, which every command that reads a tape has."""
+def history_options(command: click.Command) -> click.Command:
+    """Add RUN, --broker, --key and --timeout to a command that reads the version history."""
     parameters: list[click.Parameter] = [
         click.Argument(["run"], required=False, type=click.Path(path_type=Path), metavar="[RUN]"),
-        click.Option(
-            ["--broker"], metavar="ADDRESS", help="Ask the broker at this address instead of naming a folder."
-        ),
+        click.Option(["--broker"], metavar="ADDRESS", help="Read from this broker instead of a folder."),
         key_option(),
         click.Option(
             ["--timeout"],
             default=TIMEOUT_SECONDS,
-            type=Patience(),
+            type=Timeout(),
             show_default=True,
             metavar="SECONDS",
-            help="How long to wait for an answer of a broker.",
+            help="Time to wait for each broker reply.",
         ),
     ]
     command.params = [*parameters, *command.params]
     return command
 
 
-def tape_reach(broker: str | None, key: Path | None) -> Reach | None:
-    """The broker that was named instead of a folder."""
+def broker_endpoint(broker: str | None, key: Path | None) -> Reach | None:
     return None if broker is None else Reach(broker, key)
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name, help=TEXT)
     @click.option("--fragment", type=Number(0), default=None, metavar="N", help="Only this fragment.")
@@ -91,55 +86,55 @@ def build(name: str) -> click.Command:
         from isles.ops.monitor.history_reader import open_tape
         from isles.ops.monitor.rejections import find_rejections
 
-        with open_tape(run, tape_reach(broker, key), timeout, key) as tape:
-            shown = chosen_fragments(tape, fragment)
-            versions = {one: newest(tape, one, last if last or is_json else LAST_SHOWN) for one in shown}
-            num_rejected, rejections = tape.num_rejected, find_rejections(tape, run)
-        described = {one: [describe(tape.record, info) for info in infos] for one, infos in versions.items()}
-        found = as_json(tape.record, described, num_rejected, rejections)
+        with open_tape(run, broker_endpoint(broker, key), timeout, key) as reader:
+            shown = chosen_fragments(reader, fragment)
+            versions = {one: newest(reader, one, last if last or is_json else LAST_SHOWN) for one in shown}
+            num_rejected, rejections = reader.num_rejected, find_rejections(reader, run)
+        described = {one: [describe(reader.record, info) for info in infos] for one, infos in versions.items()}
+        found = as_json(reader.record, described, num_rejected, rejections)
         if is_json:
             click.echo(json.dumps(found, indent=2))
         else:
-            show(render(found, tape.place))
+            show(render(found, reader.place))
         return 0
 
-    return tape_options(history)
+    return history_options(history)
 
 
-def chosen_fragments(tape: Tape, fragment: int | None) -> list[int]:
-    """All fragments of the run, or the one that was asked for. Raises UsageError if there is no such fragment."""
-    known = [head.fragment for head in tape.heads()]
+def chosen_fragments(reader: Tape, fragment: int | None) -> list[int]:
+    """Return the requested fragment, or all for None. Raises UsageError if it does not exist."""
+    known = [head.fragment for head in reader.heads()]
     if fragment is not None and fragment not in known:
-        raise click.UsageError(f"there is no fragment {fragment}: the run {tape.record.run} has 0..{len(known) - 1}")
+        raise click.UsageError(f"there is no fragment {fragment}: the run {reader.record.run} has 0..{len(known) - 1}")
     return known if fragment is None else [fragment]
 
 
-def newest(tape: Tape, fragment: int, num_max: int | None) -> list[VersionInfo]:
-    """The newest versions of a fragment, oldest first; None = all."""
-    head = next(head.version for head in tape.heads() if head.fragment == fragment)
+def newest(reader: Tape, fragment: int, num_max: int | None) -> list[VersionInfo]:
+    """Return a fragment's newest `num_max` versions (all for None), oldest first."""
+    head = next(head.version for head in reader.heads() if head.fragment == fragment)
     first = 0 if num_max is None else max(0, head - num_max + 1)
-    return list(deque(pages(tape, fragment, first), num_max))
+    return list(deque(pages(reader, fragment, first), num_max))
 
 
-def pages(tape: Tape, fragment: int, first: int) -> Iterator[VersionInfo]:
-    """All versions of a fragment from `first` on."""
-    while page := tape.versions(fragment, first, PAGE_VERSIONS):
+def pages(reader: Tape, fragment: int, first: int) -> Iterator[VersionInfo]:
+    """Yield a fragment's versions from `first` on, fetching them in pages."""
+    while page := reader.versions(fragment, first, PAGE_VERSIONS):
         yield from page
         first += len(page)
 
 
 def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
-    """One version as plain values; times in seconds."""
+    """Convert a version to JSON values, with times in seconds."""
     recipe = info.recipe
-    ingredients = recipe.ingredients if recipe is not None else ()
-    behind = [max(0, info.version - 1 - one.base_version) for one in ingredients]
+    inputs = recipe.ingredients if recipe is not None else ()
+    behind = [max(0, info.version - 1 - one.base_version) for one in inputs]
     return {
         "fragment": info.fragment,
         "version": info.version,
         "committed_unix": info.committed_unix,
-        "participants": [one.id.learner for one in ingredients],
-        "clipped": {one.id.learner: one.clip for one in ingredients if one.clip < 1},
-        "tokens": sum(one.tokens for one in ingredients),
+        "participants": [one.id.learner for one in inputs],
+        "clipped": {one.id.learner: one.clip for one in inputs if one.clip < 1},
+        "tokens": sum(one.tokens for one in inputs),
         "tokens_total": info.tokens_total,
         "fraction": None if recipe is None else recipe.fraction,
         "waited_seconds": None if recipe is None else recipe.waited_seconds,
@@ -157,7 +152,7 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
 
 
 def _outer_rate(record: RunRecord, recipe: Recipe) -> float | None:
-    """The outer learning rate of a version's step; a recipe leaves out the constant one of its settings."""
+    """Return a version's outer learning rate. The merge record omits it when it is constant."""
     if recipe.learning_rate is not None:
         return recipe.learning_rate
     sync = record.sync_of(recipe.settings_digest)
@@ -170,7 +165,6 @@ def as_json(
     num_rejected: int,
     rejections: list[dict[str, Any]],
 ) -> dict[str, Any]:
-    """Everything that is shown, as plain values."""
     return {
         "run": record.run,
         "settings": [sync.model_dump(mode="json") for sync in record.every_sync],
@@ -180,11 +174,8 @@ def as_json(
     }
 
 
-# ---------------------------------------------------------------------------------------------------- as a person reads
-
-
 def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
-    """The tables, for a terminal of any width from 80 columns on."""
+    """Render the history for a terminal of at least 80 columns."""
     from rich.text import Text
 
     parts: list[RenderableType] = [Text.assemble((f"run {found['run']}", "bold"), f" at {place}")]
@@ -194,17 +185,17 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
     has_days = len({time.date() for time in known}) > 1
     has_changed = len(found["settings"]) > 1
     parts += [Text(line) for line in settings_lines(found["settings"])]
-    everybody = {
+    all_learners = {
         one for fragment in found["fragments"] for info in fragment["versions"] for one in info["participants"]
     }
-    if len(everybody) > 1:
-        parts.append(Text(f"{len(everybody)} participants: {_names(sorted(everybody))}"))
+    if len(all_learners) > 1:
+        parts.append(Text(f"{len(all_learners)} participants: {_names(sorted(all_learners))}"))
     for fragment in found["fragments"]:
         versions = fragment["versions"]
         parts += [
             Text(),
             Text(f"fragment {fragment['fragment']}", style="bold"),
-            _table(versions, everybody, has_changed, has_days),
+            _table(versions, all_learners, has_changed, has_days),
         ]
     parts += [Text(line) for line in clip_lines(found["fragments"])]
     parts += [Text(line) for line in rejection_lines(found["num_rejected"], found["rejections"])]
@@ -212,7 +203,7 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
 
 
 def time_lines(times: Sequence[datetime]) -> Iterator[str]:
-    """In which zone the times are told, and of which day; the days stand in the tables if there are several."""
+    """Yield the date range and time zone. With several days, the tables also show dates."""
     if not times:
         return
     zones = " and ".join(sorted({time.tzname() or "" for time in times}))
@@ -222,13 +213,13 @@ def time_lines(times: Sequence[datetime]) -> Iterator[str]:
 
 
 def settings_lines(settings: list[dict[str, Any]]) -> Iterator[str]:
-    """A line for each change of the settings."""
+    """Yield one line per settings change."""
     for epoch, (old, new) in enumerate(pairwise(settings), start=1):
         changes = [f"{name} {old.get(name)} -> {value}" for name, value in new.items() if old.get(name) != value]
         yield f"settings epoch {epoch}: {', '.join(changes)}"
 
 
-def _table(versions: Iterable[dict[str, Any]], everybody: set[str], has_changed: bool, has_days: bool) -> Table:
+def _table(versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool) -> Table:
     from rich import box
     from rich.table import Table
 
@@ -250,12 +241,12 @@ def _table(versions: Iterable[dict[str, Any]], everybody: set[str], has_changed:
         if has_changed and epoch is not None and epoch != shown_epoch:
             shown_epoch = epoch
             table.add_row("", "", f"[yellow]settings {epoch}[/]")
-        table.add_row(*_cells(one, everybody))
+        table.add_row(*_cells(one, all_learners))
     return table
 
 
-def _cells(one: Mapping[str, Any], everybody: set[str]) -> tuple[str, ...]:
-    kept = "[green]checkpoint[/]" if one["is_checkpoint"] else "tape" if one["is_on_tape"] else ""
+def _cells(one: Mapping[str, Any], all_learners: set[str]) -> tuple[str, ...]:
+    kept = "[green]checkpoint[/]" if one["is_checkpoint"] else "inputs" if one["is_on_tape"] else ""
     time = _local(one["committed_unix"])
     clock = "" if time is None else f"{time:%H:%M:%S}"
     if one["fraction"] is None:
@@ -263,7 +254,7 @@ def _cells(one: Mapping[str, Any], everybody: set[str]) -> tuple[str, ...]:
     return (
         str(one["version"]),
         clock,
-        participants_text(one["participants"], everybody),
+        participants_text(one["participants"], all_learners),
         amount(one["tokens"]),
         f"{one['fraction']:.2f}",
         seconds_text(one["waited_seconds"]),
@@ -273,15 +264,15 @@ def _cells(one: Mapping[str, Any], everybody: set[str]) -> tuple[str, ...]:
     )
 
 
-def participants_text(learners: Sequence[str], everybody: set[str]) -> str:
-    """Who took part in a version, in as few names as tell it to who knows everybody in the versions shown."""
+def participants_text(learners: Sequence[str], all_learners: set[str]) -> str:
+    """Describe a version's participants, listing the absent learners instead if that is shorter."""
     if len(learners) == 1:
         return learners[0]
-    missing = sorted(everybody - set(learners))
+    missing = sorted(all_learners - set(learners))
     if not missing:
         return f"all {len(learners)}"
-    told = _names(learners) if len(learners) <= len(missing) else f"all but {_names(missing)}"
-    return f"{len(learners)}: {told}"
+    names = _names(learners) if len(learners) <= len(missing) else f"all but {_names(missing)}"
+    return f"{len(learners)}: {names}"
 
 
 def _names(learners: Sequence[str]) -> str:
@@ -290,23 +281,23 @@ def _names(learners: Sequence[str]) -> str:
 
 
 def _local(unix: float) -> datetime | None:
-    """In the zone of whoever reads it; None if the time is not known."""
+    """Convert to local time, or None if the time is unknown."""
     return datetime.fromtimestamp(unix, UTC).astimezone() if unix else None
 
 
 def clip_lines(fragments: Iterable[dict[str, Any]]) -> Iterator[str]:
-    """Whose contributions to the versions that are shown were merged scaled down, and how often."""
+    """Yield the number of clipped contributions per learner in the versions shown."""
     clipped = Counter(
         learner for fragment in fragments for version in fragment["versions"] for learner in version["clipped"]
     )
     if clipped:
         yield ""
         times = ", ".join(f"{learner} {count}" for learner, count in sorted(clipped.items()))
-        yield f"Merged scaled down, as they went much farther than usual, contributions of: {times}"
+        yield f"Contributions clipped for an unusually large norm: {times}"
 
 
 def rejection_lines(num_rejected: int, rejections: list[dict[str, Any]]) -> Iterator[str]:
-    """What was rejected, and what is no longer known of it."""
+    """Yield the number of rejections and the latest known reasons."""
     yield ""
     if not num_rejected:
         yield "No contribution was rejected."

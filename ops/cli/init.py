@@ -1,4 +1,4 @@
-"""`isles init`: starts a run from given weights, in a run folder or at a running broker."""
+"""`isles init`: create a run from existing weights, in a run folder or on a running broker."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 from isles.ops.cli.options import (
     HeadedOption,
-    Patience,
+    Timeout,
     load_config,
     set_option,
     setting_options,
@@ -28,18 +28,16 @@ from isles.workers.tasks.base import PRETRAINED
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest
 
-TEXT: Final = """Start a run from given weights, which become version 0 of its parameters.
+TEXT: Final = """Create a run whose initial parameters (version 0) are existing weights.
 
-The file must be a safetensors file with the tensors of the task's model, by name, in its shapes and types. A file that
-isles wrote says itself which settings of the task gpt it needs. With --run-dir, `isles up` then goes on with the run;
-with --broker, workers find it there as if one of them had started it.
+The safetensors file must match the task's model in tensor names, shapes and dtypes. A file written by isles also
+supplies the settings of the gpt task. With --run-dir, continue with `isles up`. With --broker, start workers as usual.
 """
-HEADING: Final = "From where, to where"
+HEADING: Final = "Source and destination"
 TIMEOUT_SECONDS: Final = 300.0
 
 
 def build(name: str) -> click.Command:
-    """The command."""
     run = ("task", "seed", "tokens", "rounds", "epochs", "id")
     parameters: list[click.Parameter] = [
         HeadedOption(
@@ -55,27 +53,27 @@ def build(name: str) -> click.Command:
             heading=HEADING,
             type=click.Path(path_type=Path),
             metavar="DIR",
-            help="Start the run in this new folder, for `isles up`.",
+            help="Create the run there, for `isles up`.",
         ),
         HeadedOption(
             ["--broker"],
             heading=HEADING,
             metavar="ADDRESS",
-            help="Start the run at this broker, which must have none.",
+            help="Create the run on this broker, which must not have one yet.",
         ),
         key_option(),
         HeadedOption(
             ["--timeout"],
             heading=HEADING,
             default=TIMEOUT_SECONDS,
-            type=Patience(),
+            type=Timeout(),
             show_default=True,
             metavar="SECONDS",
-            help="How long each answer of the broker may take.",
+            help="Time to wait for each broker reply.",
         ),
-        *setting_options("run", "The run", own="init", only=run),
+        *setting_options("run", "Run", own="init", only=run),
         *setting_options("sync", "Synchronisation", own="init"),
-        *setting_options("task", "The task gpt", own="init"),
+        *setting_options("task", "Model and data", own="init"),
         *shared_options(),
         set_option(),
     ]
@@ -97,51 +95,51 @@ def _init(
         raise click.UsageError("give either --run-dir or --broker")
     if run_dir is not None:
         stated = [*stated, Stated("up.run_dir", str(run_dir), "the flag --run-dir")]
-    asked = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
-    if task_name(asked) == PRETRAINED:
+    requested = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
+    if task_name(requested) == PRETRAINED:
         raise click.UsageError("--model already names the initial weights: pass it to `isles up` or `isles worker`")
-    config = _with_settings_of(weights, asked)
+    config = _with_settings_of(weights, requested)
     if run_dir is not None:
-        _init_folder(run_dir, config, weights, timeout, has_port="broker.port" in asked.stated)
+        _init_folder(run_dir, config, weights, timeout, has_port="broker.port" in requested.stated)
     else:
         assert broker is not None
-        click.echo(_sentence(config, weights, _start(Reach(broker, key), config, weights, timeout)))
+        click.echo(_started_message(config, weights, _start(Reach(broker, key), config, weights, timeout)))
     return 0
 
 
 def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> None:
     from isles.ops.admin.reconfigure import read_record
     from isles.ops.cli.export import broker_for_a_while
-    from isles.ops.cli.up import settle
+    from isles.ops.launcher.run_config import bind_to_folder
     from isles.ops.launcher.run_dir import RunFolder, State, write_whole
 
     with RunFolder(run_dir) as folder:
         if read_record(folder.store) is not None:
             raise UsageError(
-                f"{run_dir} has a run already: `isles up --run-dir {run_dir}` goes on with it; name another"
+                f"{run_dir} has a run already. Resume it with `isles up --run-dir {run_dir}`, or use another folder."
             )
-        with broker_for_a_while(folder, timeout) as reach:
-            manifest = _start(reach, config, weights, timeout)
+        with broker_for_a_while(folder, timeout) as endpoint:
+            manifest = _start(endpoint, config, weights, timeout)
         state = State()
-        settled = settle(folder, state, config, has_port=has_port)
+        bound = bind_to_folder(folder, state, config, has_port=has_port)
         folder.write_state(state)
-        write_whole(folder.config, settled.to_toml(derived_keys(settled)))
-    click.echo(_sentence(config, weights, manifest))
+        write_whole(folder.config, bound.to_toml(derived_keys(bound)))
+    click.echo(_started_message(config, weights, manifest))
     click.echo(f"train it: isles up --run-dir {run_dir}")
 
 
-def _start(reach: Reach, config: Config, weights: Path, timeout: float) -> Manifest:
+def _start(endpoint: Reach, config: Config, weights: Path, timeout: float) -> Manifest:
     from isles.workers.training.initial_weights import start_run
 
-    connection = reach.connect("init")
+    connection = endpoint.connect("init")
     try:
-        return start_run(config, weights, connection, address=reach.address, timeout_seconds=timeout)
+        return start_run(config, weights, connection, address=endpoint.address, timeout_seconds=timeout)
     finally:
         connection.close()
 
 
-def _with_settings_of(weights: Path, asked: Config) -> Config:
-    """Settings of the task gpt that nobody stated, as the file says that it needs them, if isles wrote it."""
+def _with_settings_of(weights: Path, requested: Config) -> Config:
+    """Fill in unset gpt task settings from the metadata of a weights file written by isles."""
     from isles.ops.cli.export import read_description
     from isles.workers.tasks.base import BUILT_IN
     from isles.workers.tasks.sharing import ALWAYS_RECORDED
@@ -149,21 +147,21 @@ def _with_settings_of(weights: Path, asked: Config) -> Config:
     try:
         description = read_description(weights)
     except UsageError:
-        return asked
+        return requested
     needed = description["task_settings"]
-    if asked.section("run", RunSettings).task != BUILT_IN or description["task"] != BUILT_IN:
-        return asked
+    if requested.section("run", RunSettings).task != BUILT_IN or description["task"] != BUILT_IN:
+        return requested
     if not isinstance(needed, dict):
-        return asked
+        return requested
     earlier = [
         Stated(f"task.{name}", value, str(weights), is_text=False)
         for name, value in needed.items()
         if name in ALWAYS_RECORDED
     ]
-    return resolve(section_models(), earlier=earlier, flags=asked.stated.values())
+    return resolve(section_models(), earlier=earlier, flags=requested.stated.values())
 
 
-def _sentence(config: Config, weights: Path, manifest: Manifest) -> str:
+def _started_message(config: Config, weights: Path, manifest: Manifest) -> str:
     from isles.ops.terminal.format import amount, fragments_text
 
     run = config.section("run", RunSettings)

@@ -1,4 +1,4 @@
-"""`isles keys`: who may talk to a broker. Makes, lists, changes and ends the keys of one key folder."""
+"""`isles keys`: create, list, rotate and revoke authentication keys."""
 
 from __future__ import annotations
 
@@ -20,38 +20,36 @@ if TYPE_CHECKING:
 
 DEFAULT_FOLDER: Final = "keys"
 SHOWN: Final = 10
-"""Characters of a public key in a table: 2^64 different beginnings."""
-TEXT: Final = """Say who may talk to a broker.
+"""Characters of a public key shown in tables, about 64 bits."""
+TEXT: Final = """Manage the keys that authenticate clients to a broker.
 
-A key folder holds the broker's own key, the list of everybody who is let in, and one file for each process, which is
-all that this process needs. The broker reads the list again by itself: a key that is revoked ends at once, on
-connections that stand, too.
+A key folder holds the broker's key, the allow-list, and one self-contained key file per client. The broker reloads the
+allow-list automatically, so revoking a key also ends its open sessions.
 """
-NEW_TEXT: Final = """Let a new key in, and write its file.
+NEW_TEXT: Final = """Create a key file and add the key to the allow-list.
 
-Makes the folder and the broker's own key on first use. Processes that do the same work may share one key. With
---relay the file also names the keys of the relays that its process may dial; each has a key already.
+Creates the folder and the broker's key on first use. Processes with the same role may share a key. With --relay, the
+file also lists the keys of the relays that the client may use; create those first.
 """
-ROTATE_TEXT: Final = """Give NAME another key; the earlier one is let in until `isles keys revoke NAME --old`.
+ROTATE_TEXT: Final = """Create a new key for NAME. The old key stays valid until `isles keys revoke NAME --old`.
 
-The file of NAME is rewritten, and a process that uses this file changes over by itself within seconds. `broker` is the
-broker's own key: it changes at the broker's next start, and the files here list the new one from this moment.
+A process that uses the rewritten key file switches within seconds. The name `broker` rotates the broker's own key:
+local key files list the new key immediately, and the broker uses it from its next start.
 """
-ROTATE_SHORT: Final = "Give NAME, or the broker itself, another key."
-REVOKE_TEXT: Final = """Let no key of NAME in any more, or with --old only its newest.
+ROTATE_SHORT: Final = "Replace the key of a client or the broker."
+REVOKE_TEXT: Final = """Revoke all keys of NAME, or only its old ones.
 
-With `broker --old`, the files here list only the present key of the broker.
+`broker --old` removes the broker's old keys from the local key files.
 """
 START: Final[dict[KeyRole, str]] = {
     "worker": "isles worker --broker ADDRESS --key {path}",
     "outer": "isles outer --broker ADDRESS --key {path}",
     "relay": "isles broker --upstream ADDRESS --key {path} --region REGION",
-    "operator": "isles status --broker ADDRESS --key {path}, and the same with any other command that asks a broker",
+    "operator": "isles status --broker ADDRESS --key {path} (or any other operator command)",
 }
 
 
 def build(name: str) -> click.Command:
-    """The command."""
     group = click.Group(name, help=TEXT)
     from isles.ops.cli.keys_deliver import build as build_delivery
 
@@ -92,13 +90,13 @@ def _open(folder: Path) -> KeyFolder:
 
 def _new_command() -> click.Command:
     role = click.Option(
-        ["--role"], type=click.Choice(KEY_ROLES), required=True, help="What its owner may be; evaluators are operators."
+        ["--role"], type=click.Choice(KEY_ROLES), required=True, help="Role of the client. Evaluators use operator."
     )
     is_lenient = click.Option(
-        ["--if-missing", "is_lenient"], is_flag=True, help="Make nothing if NAME has a key of this role already."
+        ["--if-missing", "is_lenient"], is_flag=True, help="Keep an existing key of NAME with this role."
     )
     relays = click.Option(
-        ["--relay", "relays"], multiple=True, metavar="NAME", help="A relay that its owner may dial; repeat it."
+        ["--relay", "relays"], multiple=True, metavar="NAME", help="Relay that the client may use. Repeatable."
     )
     parameters = [_name_argument(), role, relays, is_lenient, _folder_option()]
     return click.Command("new", callback=_new, help=NEW_TEXT, params=parameters)
@@ -107,23 +105,25 @@ def _new_command() -> click.Command:
 def _new(name: str, role: KeyRole, relays: tuple[str, ...], is_lenient: bool, folder: Path) -> int:
     keys = _open(folder)
     if relays and role not in RELAYED_ROLES:
-        raise UsageError(f"--relay is for the roles {' and '.join(RELAYED_ROLES)}: who is {role} dials the broker")
+        raise UsageError(
+            f"--relay is for the roles {' and '.join(RELAYED_ROLES)}. The role {role} connects directly to the broker."
+        )
     if is_lenient and keys.exists and keys.has_file(name):
         owned = keys.allowed().of(name)
         if owned and owned[0].role == role:
             click.echo(f"{name} has a key already: {folder / name}.key")
             if relays and keys.name_relays(name, relays):
-                click.echo(f"wrote     {folder / name}.key  names {', '.join(relays)}, too: carry it over anew")
+                click.echo(f"wrote     {folder / name}.key  now lists {', '.join(relays)}; copy it to the client again")
             return 0
     is_new = not keys.exists
     path = keys.add(name, role, _now(), relays=relays)
     if is_new:
         click.echo(f"made      {folder / BROKER_FILE}  the broker's own key; it stays with the broker")
     click.echo(f"wrote     {path}  the key of {role} {name}, readable by you alone")
-    click.echo(f"let in    {folder / ALLOW_LIST_FILE}  {name} as {role}")
+    click.echo(f"allowed   {folder / ALLOW_LIST_FILE}  {name} as {role}")
     if is_new:
         click.echo(f"next      start the broker with its keys: isles broker --keys {folder}")
-    click.echo(f"next      carry {path} to where it is used, and nowhere else:")
+    click.echo(f"next      copy {path} only to the machine that uses it:")
     click.echo(f"          {START[role].format(path=path)}{' --relay ADDRESS' if relays else ''}")
     return 0
 
@@ -134,7 +134,10 @@ def _new(name: str, role: KeyRole, relays: tuple[str, ...], is_lenient: bool, fo
 def _list_command() -> click.Command:
     is_json = click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of a table.")
     return click.Command(
-        "list", callback=_list, help="Show who is let in. Secrets are never shown.", params=[_folder_option(), is_json]
+        "list",
+        callback=_list,
+        help="List the allowed keys. Secrets are never shown.",
+        params=[_folder_option(), is_json],
     )
 
 
@@ -154,20 +157,20 @@ def _list(folder: Path, is_json: bool) -> int:
         state = ("here" if entry["has_file"] else "elsewhere") if entry["is_newest"] else "earlier key"
         table.add_row(entry["name"], entry["role"], made, Text(short(entry["public"])), state)
     console = make_console()
-    let_in = f"{folder}: {counted(len(found['keys']), 'key')} let in; broker {short(found['broker'])}"
-    console.print(let_in, markup=False, highlight=False)
+    title = f"{folder}: {counted(len(found['keys']), 'key')} allowed; broker {short(found['broker'])}"
+    console.print(title, markup=False, highlight=False)
     if found["keys"]:
         console.print(table)
     return 0
 
 
 def short(public: str) -> str:
-    """Enough of a public key to compare two of them by eye."""
+    """Abbreviate a public key for visual comparison."""
     return f"{public[:SHOWN]}…"
 
 
 def as_json(keys: KeyFolder) -> dict[str, Any]:
-    """Everything that `isles keys list` shows, as plain values; nothing of it is secret."""
+    """Describe a key folder as JSON values, without secrets."""
     allowed = keys.allowed()
     newest = {key.name: allowed.of(key.name)[-1] for key in allowed.keys}
     return {
@@ -200,28 +203,28 @@ def _rotate_command() -> click.Command:
 def _rotate(name: str, folder: Path) -> int:
     keys = _open(folder)
     if name == BROKER_NAME:
-        _say_broker(keys.rotate_broker(_now()), folder)
-        click.echo("next      carry these files to wherever a copy of one is used: with an older copy nobody gets in")
-        click.echo("next      restart the broker: from then on it has this key")
+        _print_broker_rotation(keys.rotate_broker(_now()), folder)
+        click.echo("next      copy these files to their clients: old copies will fail to connect")
+        click.echo("next      restart the broker to use the new key")
         click.echo("          then `isles keys revoke broker --old`")
         return 0
     path = keys.rotate(name, _now())
-    click.echo(f"wrote     {path}  another key of {name}; its earlier one is let in, too")
+    click.echo(f"wrote     {path}  new key of {name}; the old key is still allowed")
     if others := keys.files_with_relay(name):
         for other in others:
-            click.echo(f"wrote     {other}  names it")
-        click.echo("next      carry those files over first: with an older copy nobody gets in at this relay")
+            click.echo(f"wrote     {other}  lists the new key")
+        click.echo("next      copy those files to their clients first: old copies will fail to connect to this relay")
         click.echo(f"          then this one, and restart the relay; then `isles keys revoke {name} --old`")
         return 0
-    click.echo(f"next      carry it to wherever {name} uses a copy; a running process reads it by itself")
+    click.echo(f"next      copy it to every machine that uses {name}; a running process reloads it")
     click.echo(f"          then `isles keys revoke {name} --old`")
     return 0
 
 
-def _say_broker(rotation: BrokerRotation, folder: Path) -> None:
-    click.echo(f"wrote     {folder / BROKER_FILE}  another key of the broker, for its next start")
+def _print_broker_rotation(rotation: BrokerRotation, folder: Path) -> None:
+    click.echo(f"wrote     {folder / BROKER_FILE}  new broker key, used from the next start")
     for path in rotation.rewritten:
-        click.echo(f"wrote     {path}  knows it")
+        click.echo(f"wrote     {path}  lists the new key")
     if rotation.elsewhere:
         click.echo(
             f"missing   the files of {', '.join(rotation.elsewhere)} are not here: add this key to `broker` there"
@@ -230,7 +233,7 @@ def _say_broker(rotation: BrokerRotation, folder: Path) -> None:
 
 
 def _revoke_command() -> click.Command:
-    is_old = click.Option(["--old", "is_old"], is_flag=True, help="Only what was there before the newest key.")
+    is_old = click.Option(["--old", "is_old"], is_flag=True, help="Keep the newest key and revoke the others.")
     return click.Command(
         "revoke", callback=_revoke, help=REVOKE_TEXT, params=[_name_argument(), is_old, _folder_option()]
     )
@@ -242,7 +245,7 @@ def _revoke(name: str, is_old: bool, folder: Path) -> int:
         return _revoke_broker(keys, is_old=is_old)
     if is_old:
         count = keys.retire(name)
-        text = f"revoked   {counted(count, 'earlier key')} of {name}: only the newest one is let in"
+        text = f"revoked   {counted(count, 'earlier key')} of {name}: only the newest one is allowed"
         click.echo(text if count else f"{name} has one key only")
         return 0
     count = keys.revoke(name)
@@ -259,9 +262,9 @@ def _revoke_broker(keys: KeyFolder, *, is_old: bool) -> int:
         )
     rotation = keys.retire_broker()
     for path in rotation.rewritten:
-        click.echo(f"wrote     {path}  knows only the broker's present key")
+        click.echo(f"wrote     {path}  lists only the broker's current key")
     if not rotation.rewritten:
-        click.echo("every file here knows only the broker's present key")
+        click.echo("every file here lists only the broker's current key")
     if rotation.elsewhere:
         names = ", ".join(rotation.elsewhere)
         click.echo(f"missing   the files of {names} are not here: leave only this key in `broker` there")

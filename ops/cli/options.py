@@ -1,4 +1,4 @@
-"""Options made out of settings models, so that `--help` explains every setting and no flag is written twice."""
+"""Generate command-line options from the settings models, and load the resulting configuration."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from isles.proto.config.loader import (
     from_assignment,
     parse_count,
     property_schema,
+    public_key,
     resolve,
     variable_name,
 )
@@ -30,12 +31,13 @@ from isles.workers.data.settings import DataSettings
 from isles.workers.tasks.base import BUILT_IN_TASKS
 
 SOURCES_TEXT: Final = (
-    "Each setting can also stand in a TOML file, below [section] as `key = value`, or in a variable "
-    "ISLES_<SECTION>__<KEY>, such as {example}. Flags win over variables, variables over the file."
+    "Settings can also come from a TOML file (`key = value` under [section]) or from variables "
+    "named ISLES_<SECTION>__<KEY>, such as {example}. Flags override variables, which override the "
+    "file."
 )
 
 NUMBER_MAX: Final = 2**53 - 1
-"""Of a flag that is no setting: more than anything that is counted, and no more than any reader of it can hold."""
+"""Default limit of integer flags: above any real count, yet exact as a float or JSON number."""
 
 TRAINING_SETTINGS: Final = (
     "task.model",
@@ -70,6 +72,7 @@ SHORT_FLAGS: Final = {
     "broker.upstream_key": "--key",
     "sync.is_deterministic": "--deterministic",
     "outer.require_learners": "--require-learners",
+    "up.has_evaluator": "--evaluator",
 }
 """Settings that have one short flag in every command that takes them."""
 
@@ -85,7 +88,7 @@ METAVARS: Final = {"integer": "N", "number": "X", "boolean": "BOOL", "string": "
 
 
 class SettingOption(click.Option):
-    """An option that stands for one setting; its value stays text until the section is validated."""
+    """The option for one setting. Its value stays a string until the section is validated."""
 
     def __init__(self, key: str, model: type[BaseModel], flag: str, heading: str) -> None:
         section, _, name = key.partition(".")
@@ -102,18 +105,19 @@ class SettingOption(click.Option):
             metavar=None if is_switch else _metavar(schema),
             help=_help_text(model, name),
         )
+        self.brief_help = _help_text(model, name, is_brief=True)
 
 
 class HeadedOption(click.Option):
-    """An option that is no setting, but stands under a heading of its own in the help."""
+    """An ordinary option with its own heading in `--help-all`."""
 
     def __init__(self, *args: Any, heading: str, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.heading = heading
 
 
-class Patience(click.ParamType[float]):
-    """Seconds that a command waits: a number above 0."""
+class Timeout(click.ParamType[float]):
+    """A positive number of seconds."""
 
     name = "seconds"
 
@@ -123,12 +127,12 @@ class Patience(click.ParamType[float]):
         except ValueError:
             seconds = math.nan
         if not seconds > 0:
-            self.fail(f"{value!r} is no number of seconds above 0", param, ctx)
+            self.fail(f"{value!r} is not a number of seconds above 0", param, ctx)
         return seconds
 
 
 class Number(click.ParamType[int]):
-    """A whole number from `least` to `most`: what a flag that is no setting takes."""
+    """A whole number from `least` to `most`, for flags that are not settings."""
 
     name = "number"
 
@@ -139,39 +143,18 @@ class Number(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         number = parse_count(str(value))
         if number is None or number < self._least:
-            self.fail(f"{value!r:.80} is no whole number of at least {self._least}", param, ctx)
+            self.fail(f"{value!r:.80} is not a whole number of at least {self._least}", param, ctx)
         if number > self._most:
             self.fail(f"{value!r:.80} is more than {self._most}", param, ctx)
         return number
 
 
-class SettingsCommand(click.Command):
-    """A command whose options are grouped by section; `example` is a setting that files and variables also have."""
-
-    def __init__(self, *args: Any, example: str, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._example = example
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        groups: dict[str, list[tuple[str, str]]] = {}
-        for parameter in self.get_params(ctx):
-            record = parameter.get_help_record(ctx)
-            if record is not None:
-                groups.setdefault(getattr(parameter, "heading", "Options"), []).append(record)
-        for heading in sorted(groups, key=lambda name: name == "Options"):
-            with formatter.section(heading):
-                formatter.write_dl(groups[heading], col_max=34)
-        if self._example:
-            formatter.write_paragraph()
-            formatter.write_text(SOURCES_TEXT.format(example=variable_name(self._example)))
-
-
 def setting_options(
     section: str, heading: str, *, own: str, only: Iterable[str] = (), flags: Mapping[str, str] | None = None
 ) -> list[click.Parameter]:
-    """One option per setting of a section, or per setting in `only`; flat if it is the command's `own` section.
+    """Build one option per setting of a section, or per setting in `only`.
 
-    `flags` gives single settings another flag, by dotted key.
+    Flags of the command's `own` section have no section prefix. `flags` overrides flag names by dotted key.
     """
     model = section_models()[section]
     keys = {name: f"{section}.{name}" for name in only or model.model_fields}
@@ -182,7 +165,7 @@ def setting_options(
 
 
 def shared_options() -> list[click.Parameter]:
-    """What every process takes."""
+    """Build `--config` and the logging options."""
     config = click.Option(
         ["--config", "config_file"],
         type=click.Path(dir_okay=False, path_type=Path),
@@ -193,43 +176,46 @@ def shared_options() -> list[click.Parameter]:
 
 
 def set_option() -> click.Option:
-    """`--set section.key=value`, for whatever has no flag of its own."""
     return click.Option(
         ["--set", "assignments"],
         multiple=True,
         metavar="SECTION.KEY=VALUE",
-        help="Any setting; repeat it.",
+        help="Override any setting. Repeatable.",
     )
 
 
 def settings_command(
     name: str, text: str, parameters: Sequence[click.Parameter], callback: Callable[..., Any], *, example: str
-) -> SettingsCommand:
-    """A command whose callback gets the parameters that are no settings and `stated`, the settings that were flags."""
+) -> click.Command:
+    """Build a command whose callback receives all setting flags as `stated`, and other parameters by name.
+
+    `example` is the dotted key that illustrates variable names in the help; empty if the command takes only flags.
+    """
 
     def invoke(**values: Any) -> Any:
         others = {key: value for key, value in values.items() if "__" not in key}
         return callback(stated=stated_flags(click.get_current_context().command.params, values), **others)
 
-    return SettingsCommand(name, params=list(parameters), callback=invoke, help=text, example=example)
+    epilog = SOURCES_TEXT.format(example=variable_name(example)) if example else None
+    return click.Command(name, params=list(parameters), callback=invoke, help=text, epilog=epilog)
 
 
 def stated_flags(parameters: Iterable[click.Parameter], values: Mapping[str, Any]) -> list[Stated]:
-    """What was given on the command line."""
+    """Collect the settings that were given as flags."""
     stated = []
     for parameter in parameters:
         if isinstance(parameter, SettingOption) and (value := values.get(str(parameter.name))) is not None:
             text = str(value).lower() if isinstance(value, bool) else value
-            stated.append(Stated(parameter.key, text, f"the flag {parameter.flag}"))
+            stated.append(Stated(public_key(parameter.key), text, f"the flag {parameter.flag}"))
     return stated
 
 
 def load_config(
     known: Iterable[str], *, file: Path | None, stated: Sequence[Stated], assignments: Sequence[str] = ()
 ) -> Config:
-    """The sections `known` out of file, variables and flags. Raises ConfigError.
+    """Load the sections in `known` from the file, variables and flags. Raises ConfigError.
 
-    A file and variables may be those of all processes; a flag is meant for this one, which must have its section.
+    The file and variables may be shared with other processes, but `--set` must name a section of this one.
     """
     assigned = [from_assignment(text) for text in assignments]
     flags = [*stated, *assigned]
@@ -242,15 +228,15 @@ def load_config(
         section = one.key.partition(".")[0]
         if section not in config.sections:
             raise ConfigError(
-                f"{one.source}: this command takes no setting of the section {section}, only of "
-                f"{', '.join(config.sections)}"
+                f"{one.source}: this command does not use the section {section}. Its sections are "
+                f"{', '.join(config.sections)}."
             )
     return config
 
 
 def _flag(section: str, name: str, own: str) -> str:
     key = f"{section}.{name}"
-    return SHORT_FLAGS.get(key) or flag_name(key, own)
+    return SHORT_FLAGS.get(key) or flag_name(public_key(key), own)
 
 
 def _metavar(schema: Mapping[str, Any]) -> str:
@@ -263,14 +249,14 @@ def _metavar(schema: Mapping[str, Any]) -> str:
     return METAVARS.get(str(schema.get("type")), "VALUE")
 
 
-def _help_text(model: type[BaseModel], name: str) -> str:
+def _help_text(model: type[BaseModel], name: str, *, is_brief: bool = False) -> str:
     field = model.model_fields[name]
     text = (field.description or name.replace("_", " ")).rstrip(".")
     notes = []
-    if field.default is not PydanticUndefined and field.default is not None:
+    if field.default is not PydanticUndefined and field.default is not None and not (is_brief and field.default == ""):
         notes.append(f"default: {_shown(field.default)}")
     schema = property_schema(model, name)
-    if schema.get("type") in ("integer", "number"):
+    if schema.get("type") in ("integer", "number") and not is_brief:
         notes.append(allowed_values(model, name))
     elif "const" in schema:
         notes.append(f"only {schema['const']} today")

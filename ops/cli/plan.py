@@ -1,4 +1,4 @@
-"""`isles plan`: what a run takes of links, memory, disk and money."""
+"""`isles plan`: estimate the bandwidth, memory, disk space and cost of a run."""
 
 from __future__ import annotations
 
@@ -14,37 +14,36 @@ from isles.proto.config.loader import Stated, parse_count, resolve
 from isles.proto.errors import UsageError
 
 SECTION: Final = "plan"
-"""What its settings are called in sentences; they stand in no file."""
+"""Section name used in error messages. These settings exist only as flags."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
-    "The model and its sites": (
+    "Model and sites": (
         "sites", "step_seconds", "up_gbit", "down_gbit", "broker_gbit", "round_trip_seconds",
     ),
-    "How it synchronises": (
+    "Synchronisation": (
         "interval_steps", "num_fragments", "overlap_steps", "codec_up", "codec_down", "bits_up", "bits_down",
         "apply_rule", "checkpoint_versions", "checkpoint_bytes", "state_cache_bytes", "payload_cache_bytes",
     ),
-    "What is wanted, and what it costs": ("utilisation_max", "days", "egress_dollars_per_gb"),
+    "Targets and cost": ("utilisation_max", "days", "egress_dollars_per_gb"),
     "Data parallel training": ("gradient_bits", "reduce_share"),
 }  # fmt: skip
 """Heading -> settings of `PlanSettings`; parameters may be written as 5B."""
 
-TEXT: Final = """Plan a run: bandwidth of every link and direction, H and P, memory, disk, the price of egress.
+TEXT: Final = """Estimate a run's bandwidth, sync interval, fragment count, memory, disk space and egress cost.
 
-Nothing is started and nobody is asked: it is arithmetic, from the size of a model, the number of sites, what their
-links carry and how the run synchronises. Beside it stand what data parallel training would need and what was published
-for this method. Without options it plans the published case: 5 B parameters at 8 sites, steps of 1 s, 24 fragments.
+This is an offline calculation from the model size, sites, link speeds and sync settings, compared with data parallel
+training and with published results. The defaults are the published case: 5B parameters, 8 sites, 1 s steps and 24
+fragments.
 """
 
 
 def build(name: str) -> click.Command:
-    """The command."""
     own: list[click.Parameter] = [
-        click.Option(["--parameters"], metavar="N", help="Values of the model, as in 350M or 5B.  [default: 5B]"),
+        click.Option(["--parameters"], metavar="N", help="Model size, such as 350M or 5B.  [default: 5B]"),
         click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of tables."),
         click.Option(
             ["--plot"], type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-            help="Also draw it: a file that ends with .png or .svg.",
+            help="Write a plot to this .png or .svg file.",
         ),
     ]  # fmt: skip
     options = [
@@ -82,7 +81,7 @@ def _run(stated: Sequence[Stated], parameters: str | None, is_json: bool, plot: 
 
 
 def parse_size(text: str) -> int:
-    """`5B`, `350M` or `123456` as a number. Raises UsageError that says how to write it."""
+    """Parse `5B`, `350M` or `123456`. Raises UsageError for other forms."""
     size = parse_count(text)
     if size is None:
         raise UsageError(f"--parameters {text:.40}: write it as 350M, 5B, 1.3T or a whole number")

@@ -1,4 +1,4 @@
-"""`isles pardon`: ends the quarantine of a learner, before its time is over."""
+"""`isles unquarantine`: end a learner's quarantine early."""
 
 from __future__ import annotations
 
@@ -6,52 +6,50 @@ from pathlib import Path
 
 import click
 
-from isles.ops.cli.options import Patience
+from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_reach, key_option
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name)
     @click.argument("learner", metavar="LEARNER")
-    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Whom to tell.  [default: {DEFAULT_BROKER}]")
+    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Broker address.  [default: {DEFAULT_BROKER}]")
     @click.option(
         "--run-dir",
         default=None,
         type=click.Path(path_type=Path),
         metavar="DIR",
-        help="Tell the broker of the `isles up` that is running in this folder.",
+        help="Use the broker of the `isles up` running there.",
     )
     @click.option(
-        "--timeout", default=5.0, type=Patience(), show_default=True, metavar="SECONDS", help="How long to wait."
+        "--timeout", default=5.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
     )
-    def pardon(learner: str, broker: str | None, key: Path | None, run_dir: Path | None, timeout: float) -> int:
-        """Take contributions of LEARNER again, which was put in quarantine.
+    def unquarantine(learner: str, broker: str | None, key: Path | None, run_dir: Path | None, timeout: float) -> int:
+        """Accept contributions from a quarantined LEARNER again.
 
-        A broker does that with a learner whose contributions were rejected several times in a row
-        (`broker.quarantine_rejections`), for a while (`broker.quarantine_seconds`). Find out first why they were: the
-        sentence with which its worker ended says so, and so does the log event `learner.quarantined`.
+        The broker quarantines a learner for `broker.quarantine_seconds` after `broker.quarantine_rejections`
+        consecutive rejections. Fix the cause first: see the worker's last error or the log event `learner.quarantined`.
         """
         from isles.proto.ids import is_name
         from isles.proto.messages import Done, Error, Pardon
 
         if not is_name(learner):
-            raise UsageError(f"{learner!r:.80} is no name of a learner: `isles status` lists them")
-        reach = find_reach(broker, key, run_dir)
-        connection = reach.connect("pardon")
+            raise UsageError(f"{learner!r:.80} is not a valid learner ID. `isles status` lists the learners.")
+        endpoint = find_reach(broker, key, run_dir)
+        connection = endpoint.connect("pardon")
         try:
-            connection.wait_for_welcome(timeout, address=reach.address)
-            answer = connection.ask_and_wait(Pardon(learner=learner), timeout, address=reach.address)
+            connection.wait_for_welcome(timeout, address=endpoint.address)
+            answer = connection.ask_and_wait(Pardon(learner=learner), timeout, address=endpoint.address)
         finally:
             connection.close()
         if not isinstance(answer, Done):
             text = answer.text if isinstance(answer, Error) else f"it answered {type(answer).__name__}"
-            raise UsageError(f"the broker at {reach.address} cannot pardon {learner}: {text}")
-        click.echo(f"learner {learner} is welcome again: start its worker, if it has ended")
+            raise UsageError(f"the broker at {endpoint.address} cannot unquarantine {learner}: {text}")
+        click.echo(f"learner {learner} is no longer quarantined; restart its worker if it has exited")
         return 0
 
-    pardon.params.insert(2, key_option())
-    return pardon
+    unquarantine.params.insert(2, key_option())
+    return unquarantine

@@ -1,4 +1,4 @@
-"""`isles sample`: lets trained parameters continue a text."""
+"""`isles sample`: generate text with a trained model."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ MODEL_FILE: Final = "model.safetensors"
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name)
     @click.option(
@@ -32,7 +31,7 @@ def build(name: str) -> click.Command:
         default=None,
         type=click.Path(path_type=Path),
         metavar="DIR",
-        help=f"Use the model.safetensors in this folder of `isles up`.  [default: {DEFAULT_RUN_DIR}]",
+        help=f"Use its model.safetensors.  [default: {DEFAULT_RUN_DIR}]",
     )
     @click.option(
         "--model",
@@ -55,16 +54,18 @@ def build(name: str) -> click.Command:
         default=400,
         show_default=True,
         metavar="N",
-        help="How many tokens to add.",
+        help="Number of tokens to generate.",
     )
-    @click.option("--temperature", default=0.7, show_default=True, metavar="X", help="0 always takes the likeliest.")
+    @click.option(
+        "--temperature", default=0.7, show_default=True, metavar="X", help="Sampling temperature; 0 is greedy."
+    )
     @click.option(
         "--seed",
         type=Number(0),
         default=1,
         show_default=True,
         metavar="N",
-        help="Of the choice between likely tokens.",
+        help="Random seed for sampling.",
     )
     @click.option(
         "--device", default="auto", show_default=True, metavar="DEVICE", help="auto, cpu, cuda, cuda:N or mps."
@@ -74,10 +75,10 @@ def build(name: str) -> click.Command:
         default="gpt",
         show_default=True,
         metavar="gpt|MODULE:FUNCTION",
-        help="The task that the file was trained on; code of one's own must be named, a file cannot bring it.",
+        help="Task that the model was trained on. Custom code runs only if it is named here.",
     )
     def sample(**options: Any) -> int:
-        """Print a prompt and how trained parameters continue it."""
+        """Print a prompt and the trained model's continuation."""
         if options["run_dir"] is not None and options["model"] is not None:
             raise click.UsageError("give either --run-dir or --model")
         if not options["temperature"] >= 0:
@@ -115,10 +116,7 @@ def continuation(
     task: str,
     trust_remote_code: bool = False,
 ) -> Iterator[str]:
-    """The prompt and its continuation by the parameters in `path`, in pieces as they are made.
-
-    Raises UsageError for a wrong file or task.
-    """
+    """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task."""
     description, tensors = read_parameters(path)
     trained_on = description.get("task")
     settings = description["task_settings"]
@@ -129,24 +127,24 @@ def continuation(
             raise UsageError(f"{path} was trained from a local model. Use `isles sample RUN`, which knows its path.")
     if trained_on != task:
         raise UsageError(
-            f"{path} was trained on the task {trained_on!r}: say --task {trained_on} if you trust that code"
+            f"{path} was trained on the task {trained_on!r}: pass --task {trained_on} if you trust that code"
         )
 
     from isles.workers.tasks.discovery import load_task
     from isles.workers.tensors.device import choose_device
 
-    made = load_task(task, settings)
-    model = made.build_model(int(description["seed"]))
+    loaded_task = load_task(task, settings)
+    model = loaded_task.build_model(int(description["seed"]))
     load_parameters(model, tensors, path)
     model = model.to(choose_device(device)).eval()
-    text = made.sample(model, prompt, num_tokens, temperature=temperature, seed=seed)
+    text = loaded_task.sample(model, prompt, num_tokens, temperature=temperature, seed=seed)
     pieces = iter([text] if isinstance(text, str) else text)
-    yield prompt + next(pieces, "")  # not before it is known that the prompt will do
+    yield prompt + next(pieces, "")  # print nothing until the prompt is accepted
     yield from pieces
 
 
 def read_parameters(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """What a file of `isles export` says of itself, and its tensors. Raises UsageError."""
+    """Read the metadata and tensors of an exported file. Raises UsageError."""
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
@@ -156,20 +154,20 @@ def read_parameters(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
     try:
         return description, load_file(path)
     except (SafetensorError, OSError) as error:
-        raise UsageError(f"{path} is no safetensors file that can be read: {error}") from error
+        raise UsageError(f"{path} is not a readable safetensors file: {error}") from error
 
 
 def load_parameters(model: nn.Module, tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Copies the tensors into those of the same names; the model has its frozen parameters from its seed.
+    """Load tensors by name. Frozen parameters may be absent, since the seed determines them.
 
-    Raises UsageError if they are another model's.
+    Raises UsageError if the tensors do not match the model.
     """
     try:
         missing, unexpected = model.load_state_dict(dict(tensors), strict=False)
     except RuntimeError as error:
-        raise UsageError(f"{path} is of another model: {' '.join(str(error).split())[:300]}") from error
+        raise UsageError(f"{path} does not match the model: {' '.join(str(error).split())[:300]}") from error
     names = {name for name, one in model.named_parameters() if one.requires_grad and one.numel()}
     lacking = sorted(names & set(missing))
     if lacking or unexpected:
-        which = f"lacks {lacking[0]!r}" if lacking else f"has {unexpected[0]!r} besides"
-        raise UsageError(f"{path} is of another model: it {which}")
+        which = f"lacks {lacking[0]!r}" if lacking else f"has the unexpected tensor {unexpected[0]!r}"
+        raise UsageError(f"{path} does not match the model: it {which}")

@@ -1,4 +1,4 @@
-"""The commands `broker`, `outer`, `worker` and `evaluate`: settings in, one process's loop, exit code out."""
+"""The long-running commands `isles broker`, `outer`, `worker` and `evaluate`."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from isles.proto.observability.logs import Logger, make_logger
 from isles.workers.tasks.discovery import check_task
 
 PARENT_GRACE_SECONDS: Final = 5.0
-"""A process whose supervisor died gets this long to stop: nobody would kill it later."""
+"""Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
 NAME_TOKEN_BYTES: Final = 8
-"""Random bytes for the name of a process that was given none."""
+"""Random bytes in a generated process name."""
 
 
 @dataclass(frozen=True)
 class _Process:
-    """What is particular to one process command."""
+    """Definition of one service command."""
 
     role: str
     section: str
     others: tuple[tuple[str, str], ...]
-    """Further sections that it takes as dotted flags, each with the heading of its options."""
+    """Additional settings sections, each with its help heading."""
     text: str
     serve: Callable[[Config, Logger, threading.Event], int]
 
@@ -59,8 +59,8 @@ def _serve_broker(config: Config, logger: Logger, should_stop: threading.Event) 
 def _serve_outer(config: Config, logger: Logger, should_stop: threading.Event) -> int:
     from isles.outer.service import serve
 
-    require("numpy", "zstandard")  # it loads them only once there is a run
-    _say_loaded(logger)
+    require("numpy", "zstandard")  # fail early: the outer imports them only once a run exists
+    _log_loaded(logger)
     return serve(config.section("outer", OuterSettings), logger=logger, should_stop=should_stop)
 
 
@@ -68,9 +68,9 @@ def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) 
     check_task(config.section("run", RunSettings).task)
     from isles.workers.training.worker import serve
 
-    # Every optimizer of torch imports it when it is made, which takes as long as torch itself: it belongs to loading.
+    # Every torch optimizer imports this, which takes as long as torch itself. Count it as import time.
     importlib.import_module("torch._dynamo")
-    _say_loaded(logger)
+    _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
 
 
@@ -78,40 +78,40 @@ def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Even
     check_task(config.section("run", RunSettings).task)
     from isles.workers.training.evaluator import serve
 
-    _say_loaded(logger)
+    _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
 
 
-def _say_loaded(logger: Logger) -> None:
-    """Tells the time of the libraries, which is most of a restart, from what comes after it."""
+def _log_loaded(logger: Logger) -> None:
+    """Log the CPU time spent on imports, which dominates a restart."""
     logger.info("process.loaded", seconds=round(time.process_time(), 3))
 
 
-RUN_HEADING: Final = "The run (used by the first worker; later ones must agree with what they state)"
+RUN_HEADING: Final = "Run (set by the first worker; values given to later processes must match)"
 PROCESSES: Final[dict[str, _Process]] = {
     "broker": _Process(
         "broker",
         "broker",
         (),
-        "Route, store and acknowledge: the one process of a run that listens.\n\n"
-        "Everything that was acknowledged survives its death. It needs no tensor library.",
+        "Run the broker, which routes and stores contributions and versions.\n\nAll other processes "
+        "connect to it. Acknowledged data survives a crash. It needs no tensor library. With "
+        "--upstream, it runs as a regional relay.",
         _serve_broker,
     ),
     "outer": _Process(
         "outer",
         "outer",
         (),
-        "Merge contributions into new versions of the global parameters.\n\n"
-        "It keeps nothing of its own; a second one stands by and takes over when the first is gone.",
+        "Run the outer optimizer, which merges contributions into new global versions.\n\nIts durable "
+        "state is on the broker. A second outer stands by and takes over if the first fails.",
         _serve_outer,
     ),
     "worker": _Process(
         "worker",
         "worker",
         (("run", RUN_HEADING), ("sync", "Synchronisation"), ("task", "Model and data")),
-        "Train: one learner, which waits for nobody.\n\n"
-        "The address of the broker is enough: everything else is taken over from the run. The first worker of a run "
-        "starts it with the settings below.",
+        "Run one training worker.\n\nThe first worker creates the run from its settings. Later workers "
+        "adopt them from the broker.",
         _serve_worker,
     ),
     "evaluate": _Process(
@@ -125,10 +125,9 @@ PROCESSES: Final[dict[str, _Process]] = {
 
 
 def build(name: str) -> click.Command:
-    """The command of that name."""
     process = PROCESSES[name]
     own = process.section
-    parameters: list[click.Parameter] = setting_options(own, f"The {process.role}", own=own)
+    parameters: list[click.Parameter] = setting_options(own, process.role.capitalize(), own=own)
     for section, heading in process.others:
         parameters += setting_options(section, heading, own=own)
     parameters += [*shared_options(), set_option()]
@@ -148,7 +147,7 @@ def build(name: str) -> click.Command:
 
 
 def _run(process: _Process, config: Config) -> int:
-    """One process from its first log line to its last. Raises what `serve` raises, after logging it."""
+    """Run a service and log its start and end. Exceptions are logged and re-raised."""
     config = _named(config)
     settings = config.sections[process.section]
     log = config.section("log", LogSettings)
@@ -174,9 +173,7 @@ def _run(process: _Process, config: Config) -> int:
 
 
 def _named(config: Config) -> Config:
-    """The same with a name for an outer or a relay that was given none, so that every line of its log tells it from
-    another.
-    """
+    """Give an unnamed outer or relay a name, so that its log lines can be identified."""
     outer, broker = config.sections.get("outer"), config.sections.get("broker")
     if isinstance(outer, OuterSettings):
         named = outer.named(socket.gethostname(), secrets.token_hex(NAME_TOKEN_BYTES))
@@ -184,37 +181,37 @@ def _named(config: Config) -> Config:
     if isinstance(broker, BrokerSettings):
         key = None
         if broker.upstream_key is not None:
-            with suppress(ConfigError):  # said by the process, when it has a log
+            with suppress(ConfigError):  # the service reports it once logging is set up
                 key = read_client_key(broker.upstream_key)
         return replace(config, sections={**config.sections, "broker": broker.named("" if key is None else key.name)})
     return config
 
 
 def _stop_on_signals() -> threading.Event:
-    """Set by the first signal to end; the next one of the same kind has its usual effect.
+    """Return an event set by the first termination signal. Repeating that signal has its default effect.
 
-    That a terminal is gone is one, unless the process was told to outlive it (`nohup`).
+    SIGHUP counts unless it is ignored, as under `nohup`.
     """
     should_stop = threading.Event()
-    has_come = False
+    is_signalled = False
 
     def stop(number: int, _frame: FrameType | None) -> None:
-        nonlocal has_come
-        if not has_come:  # another signal may come while the event is locked, and would wait for itself
-            has_come = True
+        nonlocal is_signalled
+        if not is_signalled:  # a nested signal would deadlock on the event's lock
+            is_signalled = True
             should_stop.set()
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
-    is_tied = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
-    for number in (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if is_tied else [])):
+    handles_hangup = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+    for number in (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if handles_hangup else [])):
         signal.signal(number, stop)
-    # Who forks processes to load data ends them by this signal, and waits for them.
+    # Data loaders stop their forked workers with SIGTERM and wait for them to exit.
     os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
     return should_stop
 
 
 def _exit_with_parent() -> None:
-    """Ends this process when its standard input is closed: its supervisor holds the other end and never writes."""
+    """Exit when standard input closes. The supervisor holds the other end of the pipe and never writes."""
 
     def watch() -> None:
         descriptor = sys.stdin.fileno()

@@ -1,8 +1,4 @@
-"""`isles simulate`: simulated worlds.
-
-`faults` makes run after run, to which everything happens that may happen, each replayed by its seed; `goodput` has a
-room of its own, `isles.ops.goodput`.
-"""
+"""`isles simulate` and its subcommand `faults`. The other subcommand is in `isles.ops.cli.goodput`."""
 
 from __future__ import annotations
 
@@ -29,25 +25,23 @@ SEEDS: Final = 1000
 JOBS: Final = 2
 GIT_SECONDS_MAX: Final = 5.0
 FAILURES_SHOWN: Final = 10
-"""Seeds of which the command says what went wrong; of more only their number."""
+"""Failures reported in detail. Further ones are only counted."""
 LINE_SECONDS: Final = 10.0
-"""Between two lines that say how far it is, in a file: for the default number of seeds a few dozen."""
+"""Interval between progress lines when output is redirected; a default run prints a few dozen."""
 
-TEXT: Final = """Simulate runs in which anything may vanish, and check that nothing is lost.
+TEXT: Final = """Simulate runs with random faults and check that no work is lost.
 
-Each seed is one run of 8 learners in 3 regions, 2 outers and a broker: their real state machines, store and protocol,
-around a network, disks and clocks that are simulated. Messages are lost, doubled, overtaken, late; links are cut, one
-way or both; processes are killed, frozen, replaced; the broker's machine loses its power while it writes. After each
-step the books are compared with the laws that must hold; at the end all faults heal, and the run must go on and drain.
+Each seed runs the real state machines, store and protocol of 8 learners in 3 regions, 2 outers and a broker on a
+simulated network, disks and clocks. Faults include lost, duplicated, reordered and late messages, one- and two-way
+partitions, killed, frozen and replaced processes, and power loss during writes. Invariants are checked after every
+step. Finally all faults heal, and the run must resume and drain.
 
-A seed that fails is printed with the command that replays it: the same code makes the same history of the same seed.
-Exits with 1 if any seed fails.
+Runs are deterministic. A failing seed is printed with the command that reproduces it, and the exit code is 1.
 """
 
 
 def build(name: str) -> click.Command:
-    """The command."""
-    group = click.Group(name, help="Try the state machines, and plan a fleet, in simulated worlds.")
+    group = click.Group(name, help="Simulate protocol faults or the goodput of a fleet.")
     group.add_command(_faults_command())
     group.add_command(goodput.build("goodput"))
     return group
@@ -59,7 +53,7 @@ def _faults_command() -> click.Command:
 
     return click.Command(
         "faults",
-        short_help="Simulate runs in which anything may vanish.",
+        short_help="Simulate runs with random faults.",
         callback=_run,
         help=TEXT,
         params=[
@@ -77,25 +71,25 @@ def _faults_command() -> click.Command:
                 default=0,
                 show_default=True,
                 metavar="N",
-                help="The first of them.",
+                help="First seed.",
             ),
-            click.Option(["--seed"], type=Number(0), metavar="N", help="Run only this one."),
+            click.Option(["--seed"], type=Number(0), metavar="N", help="Run only this seed."),
             click.Option(
                 ["--jobs"],
                 type=Number(1),
                 default=JOBS,
                 show_default=True,
                 metavar="N",
-                help="Processes that run seeds at the same time.",
+                help="Number of parallel processes.",
             ),
             click.Option(
                 ["--without"],
                 type=str.lower,
                 metavar="RULE",
                 default="",
-                help="Do without one rule of the system, to see that it is needed; an unknown one lists them all.",
+                help="Disable one protocol rule to show that it is needed. An unknown name lists all rules.",
             ),
-            click.Option(["--trace"], is_flag=True, help="Print the history of the one seed, a line per event."),
+            click.Option(["--trace"], is_flag=True, help="Print every event of the run given by --seed."),
             click.Option(["--json"], is_flag=True, help="Print a line of JSON per seed."),
         ],
     )
@@ -103,7 +97,7 @@ def _faults_command() -> click.Command:
 
 @dataclass(frozen=True)
 class Options:
-    """Of the command."""
+    """Options of `isles simulate faults`."""
 
     seeds: int = SEEDS
     first: int = 0
@@ -116,14 +110,14 @@ class Options:
 
 @dataclass
 class _Tally:
-    """What was seen so far."""
+    """Running totals over the finished seeds."""
 
     num_seeds: int = 0
     num_versions: int = 0
     num_faults: int = 0
     num_deliveries: int = 0
     least: tuple[int, ...] = ()
-    """Versions, faults and deliveries of the seed that has the fewest."""
+    """Minimum numbers of versions, faults and deliveries in any seed."""
     failures: list[Report] = field(default_factory=list)
 
     def add(self, report: Report) -> None:
@@ -136,7 +130,7 @@ class _Tally:
         if report.fault:
             self.failures.append(report)
 
-    def words(self, seconds: float) -> str:
+    def summary(self, seconds: float) -> str:
         versions, faults, deliveries = self.least
         return (
             f"{self.num_seeds:,} seeds in {seconds:.1f} s: {self.num_versions:,} versions, {self.num_faults:,} faults, "
@@ -146,7 +140,7 @@ class _Tally:
 
 
 def run(options: Options) -> int:
-    """Runs the seeds; 0 if nothing was wrong with any of them."""
+    """Run the seeds and return 0 if all pass."""
     from isles.ops.simulation.mutations import MUTATIONS
 
     if options.without and options.without not in MUTATIONS:
@@ -188,7 +182,7 @@ def _explore(options: Options) -> int:
     if not options.json:
         if options.seed is not None and not tally.failures:
             _print_report(report, options)
-        click.echo(tally.words(time.monotonic() - began))
+        click.echo(tally.summary(time.monotonic() - began))
     return int(bool(tally.failures))
 
 
@@ -207,7 +201,7 @@ def _print_report(report: Report, options: Options) -> None:
 
 
 def code_version() -> str:
-    """Which isles this is, down to the commit if it runs from a checkout."""
+    """Return the isles version, with the commit when running from a checkout."""
     text = f"isles {version('isles')}"
     command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--abbrev=12"]
     with suppress(OSError, subprocess.SubprocessError):
@@ -218,7 +212,7 @@ def code_version() -> str:
 
 @contextmanager
 def _progress(num_seeds: int, began: float, *, is_shown: bool) -> Iterator[Callable[[_Tally], None]]:
-    """A line that moves on a terminal, and one after the other in a file."""
+    """Report progress as a bar on a terminal, and as periodic lines when output is redirected."""
     advances: list[Callable[[_Tally], None]] = []
     with ExitStack() as stack:
         if is_shown and sys.stderr.isatty():
@@ -234,14 +228,14 @@ def _progress(num_seeds: int, began: float, *, is_shown: bool) -> Iterator[Calla
 
 
 def _lines(began: float) -> Callable[[_Tally], None]:
-    said_at = began
+    printed_at = began
 
     def advance(tally: _Tally) -> None:
-        nonlocal said_at
+        nonlocal printed_at
         now = time.monotonic()
-        if now >= said_at + LINE_SECONDS:
-            said_at = now
-            click.echo(f"so far {tally.words(now - began)}")
+        if now >= printed_at + LINE_SECONDS:
+            printed_at = now
+            click.echo(f"so far {tally.summary(now - began)}")
 
     return advance
 

@@ -1,4 +1,4 @@
-"""`isles status`: what a broker knows of its run, as tables or as JSON. Exit code 0 exactly if it answered."""
+"""`isles status`: show a run's state as tables or JSON."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.options import Patience
+from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_reach, key_option
 from isles.ops.terminal.alerts import concern_lines
 from isles.ops.terminal.format import amount, brief, bytes_text, counted, make_table, percent, rate, seconds_text, show
@@ -21,44 +21,42 @@ if TYPE_CHECKING:
 
     from isles.proto.messages import Status
 
-FIGURES_SHOWN: Final = 5
+METRICS_SHOWN: Final = 5
 
 
 def build(name: str) -> click.Command:
-    """The command."""
 
     @click.command(name)
-    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Whom to ask.  [default: {DEFAULT_BROKER}]")
+    @click.option("--broker", default=None, metavar="ADDRESS", help=f"Broker address.  [default: {DEFAULT_BROKER}]")
     @click.option(
         "--run-dir",
         default=None,
         type=click.Path(path_type=Path),
         metavar="DIR",
-        help="Ask the broker of the `isles up` that is running in this folder.",
+        help="Query the broker of the `isles up` running there.",
     )
     @click.option(
-        "--timeout", default=5.0, type=Patience(), show_default=True, metavar="SECONDS", help="How long to wait."
+        "--timeout", default=5.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of tables.")
     def status(broker: str | None, key: Path | None, run_dir: Path | None, timeout: float, is_json: bool) -> int:
-        """Show what a broker knows of its run.
+        """Show the progress, learners and alerts of a run.
 
-        What it warns of, learners by region with when they were last seen, relays, fragments with their versions,
-        leases, pending contributions, totals, and the newest figures. Ends with 0 if the broker answered within the
-        timeout, else with 5.
+        Also lists relays, fragment versions, leases, pending contributions and the latest metrics. Exits with 0 if the
+        broker replies within the timeout, otherwise with 5.
         """
         from isles.ops.monitor.status_poller import watch
 
-        reach = find_reach(broker, key, run_dir)
-        seen = watch(reach, wants_newest=True)
+        endpoint = find_reach(broker, key, run_dir)
+        poller = watch(endpoint, wants_newest=True)
         try:
-            answer = seen.wait(timeout, address=reach.address)
+            answer = poller.wait(timeout, address=endpoint.address)
         finally:
-            seen.close()
+            poller.close()
         if is_json:
             click.echo(json.dumps(as_json(answer, time.time()), indent=2))
         else:
-            show(render(answer, time.time(), reach.address))
+            show(render(answer, time.time(), endpoint.address))
         return 0
 
     status.params.insert(1, key_option())
@@ -66,7 +64,7 @@ def build(name: str) -> click.Command:
 
 
 def as_json(status: Status, unix: float) -> dict[str, Any]:
-    """The status as plain values; ages in seconds, learners grouped by region."""
+    """Convert a status to JSON values, with ages in seconds and learners grouped by region."""
     regions: dict[str, list[dict[str, Any]]] = {}
     for learner in status.learners:
         entry = learner.model_dump(mode="json", exclude={"region"})
@@ -114,7 +112,7 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
 
 
 def render(status: Status, unix: float, address: str) -> list[RenderableType]:
-    """The status as a person reads it."""
+    """Render a status for the terminal."""
     from rich.text import Text
 
     if not status.run:
@@ -134,10 +132,10 @@ def render(status: Status, unix: float, address: str) -> list[RenderableType]:
         f"{totals.rejected} rejected, {totals.expired} expired\n"
         f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down"
     )
-    concerns = [Text(line, style="yellow") for line in concern_lines(status)]
+    alerts = [Text(line, style="yellow") for line in concern_lines(status)]
     relays = [_relay_table(status, unix)] if status.relays else []
     tables = [_learner_table(status, unix), *relays, _fragment_table(status, unix)]
-    return [head, *concerns, *tables, *_figures(status, unix)]
+    return [head, *alerts, *tables, *_metric_lines(status, unix)]
 
 
 def _settings_line(epoch: int) -> str:
@@ -165,15 +163,15 @@ def _learner_table(status: Status, unix: float) -> Table:
 def _relay_table(status: Status, unix: float) -> Table:
     table = make_table(("region", "relay", "state"), ("clients", "round trip", "holds", "cache", "last seen"))
     for one in sorted(status.relays, key=lambda one: (one.facts.region, one.relay)):
-        facts = one.facts
+        stats = one.facts
         table.add_row(
-            facts.region,
+            stats.region,
             one.relay,
             "[green]linked[/]" if one.is_live else "[yellow]no link[/]",
-            amount(facts.num_clients),
-            brief(facts.round_trip_seconds) if facts.round_trip_seconds and one.is_live else "",
-            f"{amount(facts.num_waiting)}, {bytes_text(facts.waiting_bytes)}" if facts.num_waiting else "nothing",
-            bytes_text(facts.cache_bytes),
+            amount(stats.num_clients),
+            brief(stats.round_trip_seconds) if stats.round_trip_seconds and one.is_live else "",
+            f"{amount(stats.num_waiting)}, {bytes_text(stats.waiting_bytes)}" if stats.num_waiting else "nothing",
+            bytes_text(stats.cache_bytes),
             seconds_text(max(0.0, unix - one.last_seen_unix)),
         )
     return table
@@ -200,11 +198,11 @@ def _fragment_table(status: Status, unix: float) -> Table:
     return table
 
 
-def _figures(status: Status, unix: float) -> list[RenderableType]:
+def _metric_lines(status: Status, unix: float) -> list[RenderableType]:
     from rich.text import Text
 
     lines: list[RenderableType] = []
-    for report in sorted(status.reports, key=lambda one: one.seq)[-FIGURES_SHOWN:]:
+    for report in sorted(status.reports, key=lambda one: one.seq)[-METRICS_SHOWN:]:
         age = seconds_text(max(0.0, unix - report.unix))
         lines.append(
             Text(f"{report.name} {report.value:.4f} at {amount(report.tokens)} tokens, by {report.reporter}, {age} ago")

@@ -1,4 +1,4 @@
-"""One start of a run on one machine: its processes from their command lines to the summary."""
+"""Launch a run's processes on one machine, supervise them and write the summary."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from isles.ops.admin.reconfigure import Changes, words
-from isles.ops.cli.up import all_times
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.report import RunFailedError, tell, write_summary
 from isles.ops.launcher.restart_policy import End, Role, Supervision
+from isles.ops.launcher.run_config import all_times
 from isles.ops.launcher.run_dir import RunFolder, State, write_whole
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import Reach
@@ -38,43 +38,43 @@ if TYPE_CHECKING:
     from isles.ops.chaos.launcher_hook import Disturbance
     from isles.ops.chaos.plan import Plan
 
-EXIT_BROKEN: Final = 1
-"""After a run with faults that did not keep its promises."""
+EXIT_CHECK_FAILED: Final = 1
+"""Exit code when fault injection finds a violated guarantee."""
 
 
 @dataclass(frozen=True)
-class Start:
-    """One start of a run whose folder is locked and whose settings are settled; `run` does it all."""
+class Launch:
+    """One launch of a run. The folder must be locked and the configuration final."""
 
     folder: RunFolder
     state: State
     config: Config
     record: RunRecord | None
-    """With the changes; None in a run that has not begun."""
+    """The run record with `changes` applied, or None for a new run."""
     changes: Changes
     plan: Plan | None
-    """Of faults."""
+    """Faults to inject."""
     budget: Budget
     is_json: bool
 
     def run(self) -> int:
-        """Runs to the end and returns the exit code. Raises RunFailedError with the reason for which the run failed."""
+        """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
         logger = self._begin()
         settings = self.config.section("up", UpSettings)
         names = settings.relay_names
         relays = {worker: names[region] for worker, region in settings.worker_ids.items() if region in names}
         operator = make_run_keys(self.folder.keys, settings.worker_ids, relays)
-        seen = watch(Reach(self.state.address, operator))
+        poller = watch(Reach(self.state.address, operator))
         with Signals() as signals:
             try:
-                end, culprit, disturbance = self._supervise(seen, logger, signals)
+                end, culprit, chaos = self._supervise(poller, logger, signals)
             finally:
-                seen.close()
-            text = self._sum_up(end, culprit, seen, logger)
-            is_kept = disturbance is None or disturbance.conclude(is_silent=self.is_json)
+                poller.close()
+            text = self._summarize(end, culprit, poller, logger)
+            has_passed = chaos is None or chaos.conclude(is_silent=self.is_json)
         if end.status == "failed":
             raise RunFailedError(text)
-        return end.exit_code if is_kept else EXIT_BROKEN
+        return end.exit_code if has_passed else EXIT_CHECK_FAILED
 
     @property
     def _task(self) -> str:
@@ -87,7 +87,7 @@ class Start:
         return ["--model-output", str(self.folder.model_dir), *model_flags(self.config)]
 
     def _begin(self) -> Logger:
-        """Writes down what the run is now, and says so in its log."""
+        """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
         write_whole(folder.config, config.to_toml(derived_keys(config)))
@@ -101,8 +101,8 @@ class Start:
             logger.info("run.changed", settings_epoch=len(self.record.past_sync), changes=self.changes)
         return logger
 
-    def _supervise(self, seen: StatusWatch, logger: Logger, signals: Signals) -> tuple[End, str, Disturbance | None]:
-        """Runs all processes to the end: how the run ended, the child to blame if it failed, what disturbed it."""
+    def _supervise(self, poller: StatusWatch, logger: Logger, signals: Signals) -> tuple[End, str, Disturbance | None]:
+        """Supervise all processes. Return the outcome, the child that caused a failure, and the chaos session."""
         settings, clock = self.config.section("up", UpSettings), SystemClock()
         children = commands(self.folder, self.config, self.state)
         supervision = Supervision.of(
@@ -111,25 +111,25 @@ class Start:
             stall_seconds=settings.stall_seconds,
         )
         lines = {name: line for name, (_, line) in children.items()}
-        disturbance = self._disturb(lines, supervision)
+        chaos = self._chaos_session(lines, supervision)
         supervisor = Supervisor(
             supervision,
             lines,
             child_environment(len(settings.worker_ids)),
             folder=self.folder,
             state=self.state,
-            watch=seen,
+            watch=poller,
             view=self._view(supervision, clock.now()),
             display=make_display(make_console(), is_silent=self.is_json),
             logger=logger,
             clock=clock,
             signals=signals,
-            faults=disturbance,
+            faults=chaos,
             export_flags=self._export_flags,
         )
-        with disturbance or nullcontext():
+        with chaos or nullcontext():
             end = supervisor.run()
-        return end, supervision.culprit, disturbance
+        return end, supervision.culprit, chaos
 
     def _view(self, supervision: Supervision, now: float) -> View:
         view = View(
@@ -145,8 +145,8 @@ class Start:
             view.note(now, f"changed: {words(self.changes)}")
         return view
 
-    def _disturb(self, lines: dict[str, list[str]], supervision: Supervision) -> Disturbance | None:
-        """What carries out a plan of faults while the run is under way."""
+    def _chaos_session(self, lines: dict[str, list[str]], supervision: Supervision) -> Disturbance | None:
+        """Create the session that injects the planned faults, if there is a plan."""
         if self.plan is None:
             return None
         from isles.ops.chaos.launcher_hook import Disturbance
@@ -161,13 +161,13 @@ class Start:
             is_ending=lambda: supervision.status is not None,
         )
 
-    def _sum_up(self, end: End, culprit: str, seen: StatusWatch, logger: Logger) -> str:
-        """Writes and tells what came of the run; returns why it ended."""
+    def _summarize(self, end: End, culprit: str, poller: StatusWatch, logger: Logger) -> str:
+        """Write and print the summary. Return the reason why the run ended."""
         summary = write_summary(
             self.folder,
             end,
-            seen.status,
-            seen.curve,
+            poller.status,
+            poller.curve,
             wall_seconds=self.state.wall_seconds,
             starts=self.state.num_starts,
             restarts=self.state.restarts,
@@ -185,7 +185,7 @@ class Start:
 
 
 def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple[Role, list[str]]]:
-    """Child -> role and command line, in the order in which they start."""
+    """Return each child's role and command line by name, in start order."""
     settings = config.section("up", UpSettings)
 
     def command(role: str, name: str, *own: str, config: Path = folder.config) -> list[str]:

@@ -1,8 +1,8 @@
-"""Settings in layers: defaults, then a TOML file, then ISLES_* variables, then flags; the later one wins.
+"""Load layered settings: defaults, a TOML file, ISLES_* variables and flags, in increasing precedence.
 
-A section is a frozen model owned by the component that it configures; this file knows none of them but `run`. Every
-way of setting a value ends in the same validation, every unknown key is refused, and it is remembered which settings
-somebody gave on purpose: those must equal the run's, the others may be adopted from it.
+Each section is a frozen model owned by the component it configures; only `run` is defined here. All sources share one
+validation, and unknown keys are rejected. Explicit overrides are tracked because they must match the run record, while
+other settings may be adopted from it.
 
     TOML      [worker]  step_seconds = 0.1
     variable  ISLES_WORKER__STEP_SECONDS=0.1
@@ -16,7 +16,7 @@ import json
 import re
 import tomllib
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
 from pathlib import Path
@@ -30,17 +30,25 @@ from isles.proto.run_record import BUDGET_MAX, Budget
 
 VARIABLE_PREFIX: Final = "ISLES_"
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
-"""Settings that files of earlier releases name and that mean nothing: a run folder with one of them goes on."""
+"""Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
+RENAMED_SETTINGS: Final[Mapping[str, str]] = {
+    "sync.accounting": "sync.books",
+    "sync.max_staleness": "sync.horizon_versions",
+    "sync.sync_requests": "sync.has_cues",
+    "outer.max_token_rate_ratio": "outer.claim_factor",
+    "outer.max_negative_cosine": "outer.opposition_max",
+    "outer.max_consecutive_clips": "outer.clips_max",
+}
+"""Documented key -> key of the model field. Both are accepted; digests, logs and written files use the field's key."""
 CONFIG_BYTES_MAX: Final = 1 << 20
-"""Longest settings file: all settings with comments are under 20 KB; more is some other file."""
+"""Size limit of a settings file. All settings with comments take under 20 KB."""
 TOML_FAULTS: Final = (ValueError, RecursionError)
-"""What reading text that is no TOML raises: also for numbers of thousands of digits, and for thousands of brackets."""
+"""Exceptions raised by invalid TOML, including huge numbers and deep nesting."""
 HUGE: Final = 2**53
-"""A bound from here on says what a field of the wire holds, which is of no use to a person."""
+"""Bounds this large only reflect the wire format and are left out of messages."""
 DEFAULT_RUN: Final = "main"
-"""Name of a run to which nobody gave one."""
 DEFAULT_TOKENS: Final = 1_600_000
-"""Budget of a run to which nobody gave one."""
+"""Token budget of a run that sets no budget."""
 COUNT_SUFFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 _COUNT: Final = re.compile(r"([+-]?[0-9]{1,30}(?:\.[0-9]{1,30})?(?:e[+-]?[0-9]{1,2})?) *([kmbgt]?)")
@@ -48,16 +56,16 @@ _Section = TypeVar("_Section", bound=BaseModel)
 
 
 class RunSettings(BaseModel):
-    """Which run this is, what it trains and when it is finished; used by whoever starts the run."""
+    """Identity, task and budget of a run, set by the process that creates it."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    id: Name = Field(default=DEFAULT_RUN, description="name of the run: a process of another run is refused")
+    id: Name = Field(default=DEFAULT_RUN, description="name of the run; processes of other runs are refused")
     seed: Annotated[int, Field(ge=0, lt=2**63)] = Field(
-        default=1, description="of the initial parameters and of the order of the data"
+        default=1, description="random seed for the initial parameters and the data order"
     )
     task: Annotated[str, Field(min_length=1, max_length=256)] = Field(
-        default="gpt", description="what is trained: gpt, hf (implied by --model), or a custom module:function"
+        default="gpt", description="training task: gpt, hf (implied by --model), or a custom module:function"
     )
     tokens: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
         default=None,
@@ -89,21 +97,27 @@ class RunSettings(BaseModel):
 
 
 class FreeSettings(BaseModel):
-    """The section `task` of a task of one's own: any key, checked by the task itself."""
+    """The `task` section of a custom task. Accepts any key; the task validates it."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 
 
 @dataclass(frozen=True, slots=True)
 class Stated:
-    """One value that somebody gave, and how a message calls the place where they did."""
+    """An explicitly set value, with a description of its source for error messages."""
 
     key: str
     """Dotted: section.name."""
     value: Any
     source: str
     is_text: bool = True
-    """Variables and flags are text that is still to be parsed; a TOML value has its type already."""
+    """True for unparsed text from variables and flags. TOML values are already typed."""
+    alias: str = ""
+    """The key as given, if `resolve` translated it through `RENAMED_SETTINGS`."""
+
+    @property
+    def given_key(self) -> str:
+        return self.alias or self.key
 
 
 @dataclass(frozen=True)
@@ -112,16 +126,16 @@ class Config:
 
     sections: Mapping[str, BaseModel]
     stated: Mapping[str, Stated]
-    """What was given on purpose, by dotted key; of several sources the one that won."""
+    """Explicit overrides by dotted field key, each from the source with the highest precedence."""
 
     def section(self, name: str, model: type[_Section]) -> _Section:
-        """The settings of one section. Raises KeyError for a section that was not among the models."""
+        """Return one section. Raises KeyError if it was not resolved."""
         settings = self.sections[name]
         assert isinstance(settings, model), name
         return settings
 
     def stated_in(self, name: str) -> dict[str, Any]:
-        """The settings of one section that were given on purpose, without its name, parsed."""
+        """Return the parsed overrides of one section, by field name."""
         dumped = self.sections[name].model_dump(mode="json")
         return {key: value for key, value in dumped.items() if f"{name}.{key}" in self.stated}
 
@@ -139,11 +153,11 @@ def resolve(
     environment: Mapping[str, str] | None = None,
     flags: Iterable[Stated] = (),
 ) -> Config:
-    """The configuration out of all sources.
+    """Merge and validate settings from all sources.
 
-    `models` are all sections that exist, so that a misspelt key is found wherever it stands; only those in `known`
-    (all if empty) are built and validated. `earlier` is a layer below the file. Raises ConfigError, whose one sentence
-    names the source, the key, what is wrong and what is allowed.
+    `models` holds every section, so misspelt keys are detected anywhere. Only sections in `known` (all if empty) are
+    built and validated. `earlier` is a layer below the file. Raises ConfigError naming the source, the key, the problem
+    and the allowed values.
     """
     given = [
         *earlier,
@@ -152,7 +166,7 @@ def resolve(
         *flags,
     ]
     stated: dict[str, Stated] = {}
-    for one in given:
+    for one in map(_with_field_key, given):
         _check_key(one, models)
         stated[one.key] = one
     wanted = set(known) or set(models)
@@ -161,7 +175,7 @@ def resolve(
 
 
 def from_assignment(text: str) -> Stated:
-    """Reads `section.key=value`, dashes allowed in the key. Raises ConfigError for any other form."""
+    """Parse `section.key=value`, allowing dashes in the key. Raises ConfigError for any other form."""
     key, equals, value = text.partition("=")
     key = key.strip()
     if not equals or "." not in key:
@@ -178,19 +192,24 @@ def parse_count(text: str) -> int | None:
     return int(count) if count.denominator == 1 else None
 
 
+def public_key(key: str) -> str:
+    """Return the documented spelling of a field's dotted key."""
+    return next((new for new, old in RENAMED_SETTINGS.items() if old == key), key)
+
+
 def variable_name(key: str) -> str:
-    """The environment variable of a dotted key."""
+    """Return the environment variable for a dotted key."""
     return VARIABLE_PREFIX + key.replace(".", "__").upper()
 
 
 def flag_name(key: str, own_section: str) -> str:
-    """The flag of a dotted key: short in the command's own section."""
+    """Return the flag for a dotted key, without the prefix in the command's own section."""
     section, _, name = key.partition(".")
     return f"--{name if section == own_section else key}".replace("_", "-")
 
 
 def property_schema(model: type[BaseModel], name: str) -> dict[str, Any]:
-    """The JSON schema of one setting, `null` left out; for texts about what it may be."""
+    """Return the JSON schema of one setting, without its `null` alternative."""
     schema: dict[str, Any] = _properties(model).get(name, {})
     choices = [choice for choice in schema.get("anyOf", []) if choice.get("type") != "null"]
     return choices[0] if len(choices) == 1 else schema
@@ -198,13 +217,13 @@ def property_schema(model: type[BaseModel], name: str) -> dict[str, Any]:
 
 @cache
 def _properties(model: type[BaseModel]) -> dict[str, Any]:
-    """The JSON schemas of all settings of a model: made once, since a help text asks for each of them several times."""
+    """Return the schemas of all fields. Cached because help generation reads each several times."""
     properties: dict[str, Any] = model.model_json_schema()["properties"]
     return properties
 
 
 def allowed_values(model: type[BaseModel], name: str) -> str:
-    """What a setting may be, in words: `a whole number from 1 to 4096`."""
+    """Describe a setting's valid values, such as `a whole number from 1 to 4096`."""
     schema = property_schema(model, name)
     if families := [choice for choice in schema.get("anyOf", []) if "title" in choice]:  # names, and families of names
         names = ["one of " + ", ".join(_choices(schema))] if _choices(schema) else []
@@ -221,7 +240,7 @@ def allowed_values(model: type[BaseModel], name: str) -> str:
     if schema.get("format") in ("path", "directory-path", "file-path"):
         return "a path"
     if kind == "string" and NAME_PATTERN in schema.get("pattern", ""):
-        text = "up to 64 lower-case letters, digits, dots, dashes and underscores, beginning and ending without a mark"
+        text = "up to 64 lower-case letters, digits, dots, dashes and underscores, with a letter or digit at each end"
         return f"{text}, or empty" if schema["pattern"].startswith("^$") else text
     if kind == "string" and schema.get("pattern", "").startswith("^tcp://"):
         return "tcp:// and a host, without a port"
@@ -256,11 +275,11 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Stated
     except OSError as error:
         raise ConfigError(f"the settings file {path} cannot be read: {error.strerror or error}") from error
     if len(data) > CONFIG_BYTES_MAX:
-        raise ConfigError(f"{path} is no settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
+        raise ConfigError(f"{path} is not a settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
     try:
         tree = tomllib.loads(data.decode())
     except TOML_FAULTS as error:
-        raise ConfigError(f"{path} is no TOML file: {str(error).rstrip('.')}") from error
+        raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     stated = []
     for section, table in tree.items():
         if section not in models:
@@ -270,6 +289,7 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Stated
             raise ConfigError(f"{path}: {section} is a section: write [{section}] and its settings below it")
         given = [Stated(f"{section}.{name}", value, str(path), is_text=False) for name, value in table.items()]
         stated += [one for one in given if one.key not in FORMER_SETTINGS]
+    _check_aliases(stated)
     return stated
 
 
@@ -280,14 +300,32 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
             continue
         section, separator, name = variable.removeprefix(VARIABLE_PREFIX).lower().partition("__")
         model = models.get(section)
+        key = f"{section}.{name}"
+        name = RENAMED_SETTINGS.get(key, key).partition(".")[2]
         if not separator or model is None or not _takes(model, name):
-            variables = [variable_name(f"{s}.{n}") for s, m in models.items() for n in m.model_fields]
-            hint = _did_you_mean(variable, variables, "they are named ISLES_<SECTION>__<KEY>, as `--help` lists them")
-            raise ConfigError(f"the variable {variable} sets nothing that exists: {hint}")
+            variables = [variable_name(public_key(f"{s}.{n}")) for s, m in models.items() for n in m.model_fields]
+            hint = _did_you_mean(variable, variables, "use ISLES_<SECTION>__<KEY> with a setting from `--help-all`")
+            raise ConfigError(f"the variable {variable} is not a known setting: {hint}")
         # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
         if environment[variable] or (section != "task" and _may_be_empty(property_schema(model, name))):
-            stated.append(Stated(f"{section}.{name}", environment[variable], f"the variable {variable}"))
+            stated.append(Stated(key, environment[variable], f"the variable {variable}"))
+    _check_aliases(stated)
     return stated
+
+
+def _with_field_key(one: Stated) -> Stated:
+    return replace(one, key=RENAMED_SETTINGS[one.key], alias=one.key) if one.key in RENAMED_SETTINGS else one
+
+
+def _check_aliases(layer: Iterable[Stated]) -> None:
+    """Reject conflicting values for both spellings of a setting in one layer, where neither has precedence."""
+    given = {one.key: one for one in layer}
+    for new, old in RENAMED_SETTINGS.items():
+        if new in given and old in given and given[new].value != given[old].value:
+            raise ConfigError(
+                f"{given[new].source}: {new} = {shown(given[new].value)} conflicts with its old spelling "
+                f"{old} = {shown(given[old].value)}. Remove one of them."
+            )
 
 
 def _may_be_empty(schema: Mapping[str, Any]) -> bool:
@@ -312,7 +350,8 @@ def _check_key(one: Stated, models: Mapping[str, type[BaseModel]]) -> None:
         hint = _did_you_mean(section, models, f"the sections are {', '.join(models)}")
         raise ConfigError(f"{one.source}: there is no section {section}; {hint}")
     if not _takes(model, name):
-        hint = _did_you_mean(name, model.model_fields, f"{section} has {', '.join(model.model_fields)}")
+        names = [public_key(f"{section}.{field}").partition(".")[2] for field in model.model_fields]
+        hint = _did_you_mean(name, names, f"{section} has {', '.join(names)}")
         raise ConfigError(f"{one.source}: there is no setting {one.key}; {hint}")
 
 
@@ -325,16 +364,18 @@ def _did_you_mean(text: str, known: Iterable[str], otherwise: str) -> str:
 
 
 def _build(name: str, model: type[BaseModel], stated: Mapping[str, Stated]) -> BaseModel:
-    mine = {key.partition(".")[2]: one for key, one in stated.items() if key.partition(".")[0] == name}
-    for field, one in mine.items():
+    overrides = {key.partition(".")[2]: one for key, one in stated.items() if key.partition(".")[0] == name}
+    for field, one in overrides.items():
         _check_type(one, model, field)
     is_free = model.model_config.get("extra") == "allow"
-    values = {field: _scalar(one) if is_free else _normalise(one.value, model, field) for field, one in mine.items()}
+    values = {
+        field: _scalar(one) if is_free else _normalise(one.value, model, field) for field, one in overrides.items()
+    }
     try:
         return model.model_validate(values)
     except ValidationError as error:
         fault = error.errors(include_url=False)[0]
-        raise ConfigError(_sentence(name, model, fault["loc"], fault["msg"], mine)) from error
+        raise ConfigError(_error_message(name, model, fault["loc"], fault["msg"], overrides)) from error
 
 
 def _normalise(value: Any, model: type[BaseModel], field: str) -> Any:
@@ -356,7 +397,7 @@ def _normalise(value: Any, model: type[BaseModel], field: str) -> Any:
 
 
 def _scalar(one: Stated) -> Any:
-    """A value for which there is no model: read as TOML reads it, else as text."""
+    """Parse an untyped value as a TOML scalar, falling back to a string."""
     if not one.is_text:
         return one.value
     try:
@@ -367,7 +408,7 @@ def _scalar(one: Stated) -> Any:
 
 
 def _check_type(one: Stated, model: type[BaseModel], field: str) -> None:
-    """TOML has types of its own: `steps = true` and `steps = "8"` are mistakes, whatever could be made of them."""
+    """Reject TOML values of the wrong type, such as `steps = true` or `steps = "8"`, instead of coercing them."""
     if one.is_text:
         return
     kind = property_schema(model, field).get("type")
@@ -380,28 +421,28 @@ def _check_type(one: Stated, model: type[BaseModel], field: str) -> None:
         "string": isinstance(value, str),
     }
     if not is_right.get(str(kind), True):
-        raise ConfigError(f"{one.source}: {one.key} = {shown(value)} must be {allowed_values(model, field)}")
+        raise ConfigError(f"{one.source}: {one.given_key} = {shown(value)} must be {allowed_values(model, field)}")
 
 
-def _sentence(
-    name: str, model: type[BaseModel], location: tuple[int | str, ...], text: str, mine: Mapping[str, Stated]
+def _error_message(
+    name: str, model: type[BaseModel], location: tuple[int | str, ...], text: str, overrides: Mapping[str, Stated]
 ) -> str:
     text = text.removeprefix("Value error, ")
     if not location:
-        # Of the whole section: blame what the text names, not whatever else was set in it.
-        named = [one for field, one in mine.items() if re.search(rf"\b{re.escape(field)}\b", text)]
+        # A section-level error: cite only the sources of the settings that it mentions.
+        named = [one for field, one in overrides.items() if re.search(rf"\b{re.escape(field)}\b", text)]
         sources = list(dict.fromkeys(one.source for one in named))
         return f"{text} (from {', '.join(sources)})" if sources else text
     field = str(location[0])
-    one = mine.get(field)
+    one = overrides.get(field)
     if one is None:
         return f"{name}.{field}: {text[:1].lower()}{text[1:]}; it must be {allowed_values(model, field)}"
     given = shown(one.value)
     if "finite" in text:
-        return f"{one.source}: {one.key} = {given} must be finite"
+        return f"{one.source}: {one.given_key} = {given} must be finite"
     if text.startswith(("Input should", "String should", "Input must")) or "unable to parse" in text:
-        return f"{one.source}: {one.key} = {given} must be {allowed_values(model, field)}"
-    return f"{one.source}: {one.key} = {given}: {text}"
+        return f"{one.source}: {one.given_key} = {given} must be {allowed_values(model, field)}"
+    return f"{one.source}: {one.given_key} = {given}: {text}"
 
 
 # ------------------------------------------------------------------------------------------------------------- writing
@@ -421,7 +462,7 @@ def _section_lines(name: str, settings: BaseModel, unset: Container[str]) -> str
 
 
 def toml_value(value: Any) -> str:
-    """A JSON-like value as TOML writes it. Raises TypeError for what settings cannot hold."""
+    """Format a JSON-like value as TOML. Raises TypeError for unsupported types."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):

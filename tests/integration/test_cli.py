@@ -1,4 +1,4 @@
-"""The command line in processes of its own: help for everything, one sentence for every mistake, quick to start."""
+"""The command line in subprocesses: help, error messages and start-up time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from safetensors.torch import save_file
 from isles.ops.cli.main import COMMANDS
 from isles.ops.cli.options import SHORT_FLAGS
 from isles.ops.settings import section_models
-from isles.proto.config.loader import flag_name
+from isles.proto.config.loader import flag_name, public_key
 from isles.workers.tasks.discovery import load_task
 
 ISLES = Path(sys.executable).with_name("isles")
@@ -38,7 +38,7 @@ def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedP
 
 
 def complaint(result: subprocess.CompletedProcess[str]) -> str:
-    """The one sentence on standard error."""
+    """Return the one-line error on standard error."""
     assert "Traceback" not in result.stderr
     lines = [line for line in result.stderr.splitlines() if not line.startswith("{")]
     assert len(lines) == 1, result.stderr
@@ -90,10 +90,10 @@ def test_the_help_of_a_command_needs_no_tensor_library(command: str) -> None:
 def test_the_help_of_a_command_explains_every_setting(
     command: str, own: str, others: tuple[str, ...], tmp_path: Path
 ) -> None:
-    text = " ".join(isles(command, "--help", cwd=tmp_path).stdout.split())
+    text = " ".join(isles(command, "--help-all", cwd=tmp_path).stdout.split())
     for section in (own, *others):
         for name, field in section_models()[section].model_fields.items() if section in section_models() else ():
-            flag = SHORT_FLAGS.get(f"{section}.{name}") or flag_name(f"{section}.{name}", own)
+            flag = SHORT_FLAGS.get(f"{section}.{name}") or flag_name(public_key(f"{section}.{name}"), own)
             assert f" {flag} " in text or f" {flag}, " in text, flag
             assert field.description
             assert field.description[1:30] in text
@@ -104,7 +104,7 @@ def test_every_command_is_listed_and_called_without_arguments_shows_help(tmp_pat
     assert all(f"  {name} " in shown for name in COMMANDS)
     bare = isles(cwd=tmp_path)
     assert bare.returncode == 2
-    assert "Commands:" in bare.stderr
+    assert bare.stderr == shown
 
 
 def test_the_version_is_told(tmp_path: Path) -> None:
@@ -121,8 +121,8 @@ def test_the_version_is_told(tmp_path: Path) -> None:
         (["worker", "--broker", "localhost"], {}, "is no broker address"),
         (["worker", "--config", "none.toml"], {}, "none.toml cannot be read: No such file"),
         (["worker"], {"ISLES_WORKER__THREDS": "3"}, "did you mean ISLES_WORKER__THREADS?"),
-        (["broker"], {"ISLES_WORKERS__X": "3"}, "the variable ISLES_WORKERS__X sets nothing that exists"),
-        (["broker", "--set", "sync.quorum=2"], {}, "takes no setting of the section sync, only of broker, log"),
+        (["broker"], {"ISLES_WORKERS__X": "3"}, "the variable ISLES_WORKERS__X is not a known setting"),
+        (["broker", "--set", "sync.quorum=2"], {}, "does not use the section sync. Its sections are broker, log"),
         (["broker", "--port", "70000"], {}, "the flag --port: broker.port = '70000' must be a whole number from 0"),
         (["outer"], {"ISLES_OUTER__BROKER": "x"}, "the variable ISLES_OUTER__BROKER: outer.broker = 'x'"),
         (["worker", "--tokens", "5", "--rounds", "5"], {}, "run.tokens and run.rounds are two budgets"),
@@ -143,7 +143,7 @@ def test_the_version_is_told(tmp_path: Path) -> None:
         (["up", "--task", "nomod:fn"], {}, "task nomod:fn: there is no module nomod"),
         (["worker", "--task", "nomod:fn"], {}, "task nomod:fn: there is no module nomod"),
         (["export", "--output", "x"], {}, "give either --broker or --run-dir"),
-        (["export", "--output", "x", "--run-dir", "none"], {}, "none is no run folder"),
+        (["export", "--output", "x", "--run-dir", "none"], {}, "none is not a run folder"),
         (["sample"], {}, "there is no file runs/demo/model.safetensors"),
         (["history"], {}, "name either a run folder or a broker"),
         (["history", "none"], {}, "none is no run folder: it has no store"),
@@ -151,14 +151,14 @@ def test_the_version_is_told(tmp_path: Path) -> None:
         (["replay"], {}, "name either a run folder or a broker"),
         (["replay", "none"], {}, "none is no run folder: it has no store"),
         (["change", "--set", "sync.quorum=3"], {}, "Missing option '--store'"),
-        (["change", "--store", "none"], {}, "none is no store with a run"),
+        (["change", "--store", "none"], {}, "No run found in none"),
         (["change", "--store", "none", "--set", "run.seed=3"], {}, "run.seed cannot be changed"),
         (["change", "--store", "none", "--set", "sync.qourum=1"], {}, "there is no setting sync.qourum"),
         (["init", "--run-dir", "x"], {}, "Missing option '--from'"),
         (["init", "--from", "none"], {}, "give either --run-dir or --broker"),
         (["init", "--from", "none", "--run-dir", "x"], {}, "there is no file none"),
         (["status", "--timeout", "soon"], {}, "Invalid value for '--timeout'"),
-        (["history", "--timeout", "0", "x"], {}, "is no number of seconds above 0"),
+        (["history", "--timeout", "0", "x"], {}, "is not a number of seconds above 0"),
     ],
 )
 def test_a_mistake_of_the_person_at_the_keyboard_is_one_sentence_and_exit_code_2(
@@ -181,7 +181,7 @@ def test_a_file_that_is_no_model_is_refused_by_sample(tmp_path: Path) -> None:
     path.write_bytes(b"\x08\0\0\0\0\0\0\0{}      ")
     result = isles("sample", "--model", str(path), cwd=tmp_path)
     assert result.returncode == 2
-    assert "is no safetensors file that isles wrote" in complaint(result)
+    assert "is not a safetensors file written by isles" in complaint(result)
 
 
 # ------------------------------------------------------------------------------------------------------ a real process

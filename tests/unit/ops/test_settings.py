@@ -1,4 +1,4 @@
-"""The operator's own settings, and that every section can be had without a tensor library."""
+"""Operator settings, and loading every section without a tensor library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`isles keys`, run where a test may look at what it did."""
+"""Fixture that runs `isles keys` in a temporary folder."""
 
 from __future__ import annotations
 

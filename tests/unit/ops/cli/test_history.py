@@ -1,4 +1,4 @@
-"""What `isles history` and `isles replay` tell, and that they read a store without trusting it."""
+"""Output of `isles history` and `isles replay`, including for damaged stores."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from isles.ops.cli.history import (
     rejection_lines,
     render,
 )
-from isles.ops.cli.replay import exit_code, sentence
+from isles.ops.cli.replay import exit_code, format_result
 from isles.ops.monitor.client import Reach
 from isles.ops.monitor.history_reader import StoreTape, check_index, index_snapshot, open_tape, store_of
 from isles.ops.monitor.rejections import find_rejections
@@ -154,7 +154,7 @@ def test_the_tables_fit_and_keep_every_figure(width: int, store: Path) -> None:
     text = text_of(found_in(store), width)
     assert max(map(len, text.splitlines())) <= width
     for part in (
-        "fragment 0", "beginning", "2: eu-0 us-0", "1,000", "0.25", "1.5 s", "0.5 s", "checkpoint", "tape",
+        "fragment 0", "beginning", "2: eu-0 us-0", "1,000", "0.25", "1.5 s", "0.5 s", "checkpoint", "inputs",
         "settings 0", "settings 1", "interval_steps 48 -> 9", "codec_up step1.5 -> int8", "20,000",
     ):  # fmt: skip
         assert part in text, part
@@ -236,7 +236,7 @@ def test_whose_contributions_were_scaled_down_is_said() -> None:
     described = [describe(RECORD, info) for info in versions]
     assert [one["clipped"] for one in described] == [{}, {"b": 0.25}, {"b": 0.25}]
     [_, line] = clip_lines([{"versions": described}])
-    assert line.endswith("contributions of: b 2")
+    assert line.endswith("unusually large norm: b 2")
     assert list(clip_lines([{"versions": described[:1]}])) == []
 
 
@@ -423,7 +423,7 @@ def test_blobs_that_are_missing_or_too_long_are_refused(store: Path) -> None:
     ],
 )
 def test_what_came_of_a_fragment_is_one_sentence(result: Replayed, text: str) -> None:
-    assert sentence(result) == text
+    assert format_result(result) == text
 
 
 def test_the_exit_code_tells_a_difference_from_damage_and_both_from_a_tape_that_was_too_fast() -> None:

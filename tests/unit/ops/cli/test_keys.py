@@ -1,4 +1,4 @@
-"""What `isles keys` does to a key folder, and what it says about it."""
+"""Effects and output of `isles keys`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_first_key_makes_the_folder_and_says_what_to_do_with_what(isles: Isl
     for part in (
         "made      keys/broker.key",
         "wrote     keys/west-0.key",
-        "let in    keys/allowed.toml  west-0 as worker",
+        "allowed   keys/allowed.toml  west-0 as worker",
     ):
         assert part in said
     assert "isles worker --broker ADDRESS --key keys/west-0.key" in said
@@ -90,7 +90,7 @@ def test_a_list_names_everybody_as_a_table_and_as_json(isles: Isles) -> None:
     isles("rotate", "west-0")
     Path("keys/west-1.key").rename("elsewhere.key")
     table = isles("list")
-    assert "4 keys let in" in table
+    assert "4 keys allowed" in table
     assert [table.count(word) for word in ("west-0", "west-1", "boss", "earlier key", "elsewhere")] == [2, 1, 1, 1, 1]
     found: dict[str, Any] = json.loads(isles("list", "--json"))
     assert found["broker"] == read_broker_key(Path("keys")).public
@@ -161,7 +161,7 @@ def test_the_brokers_next_key_is_known_beside_the_present_one_until_that_is_reti
     isles("revoke", "broker", "--old")
     for name in ("west-0", "west-1"):
         assert read_client_key(Path(f"keys/{name}.key")).broker == (new.public,)
-    assert "knows only the broker's present key" in isles("revoke", "broker", "--old")
+    assert "lists only the broker's current key" in isles("revoke", "broker", "--old")
 
 
 def test_the_key_that_the_broker_has_is_never_pushed_out_of_the_client_files(isles: Isles) -> None:

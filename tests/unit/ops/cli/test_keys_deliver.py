@@ -1,4 +1,4 @@
-"""What `isles keys deliver` leaves behind: each key where its process looks for it, however often it is called."""
+"""`isles keys deliver` copies each key to its client and is idempotent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line ends with one sentence and the exit code of what went wrong, never with a traceback."""
+"""Commands report failures as a one-line error and an exit code, without a traceback."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_a_mistake_of_ours_is_logged_with_its_traceback_and_told_in_a_sentence(
     log, sentence = capsys.readouterr().err.splitlines()
     assert '"event": "process.failed"' in log
     assert "Traceback" in log
-    assert sentence == "isles: unexpected LookupError: no such thing (a mistake of isles: see the log)"
+    assert sentence == "isles: unexpected LookupError: no such thing (internal error; see the log)"
 
 
 def test_a_mistake_that_was_logged_already_is_not_logged_twice(
@@ -130,7 +130,8 @@ def test_no_flag_takes_a_number_that_nothing_can_hold() -> None:
     assert len(bounded) > 5
     for option in bounded:
         context = click.Context(main.isles)
-        assert option.type.convert("1", option, context) == 1
+        valid = 2 if option.name == "context" else 1
+        assert option.type.convert(str(valid), option, context) == valid
         for text in ("-1", "x", "1.5", str(10**23), "9" * 5000):
             with pytest.raises(click.BadParameter):
                 option.type.convert(text, option, context)

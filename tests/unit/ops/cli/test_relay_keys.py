@@ -1,4 +1,4 @@
-"""Keys that name relays: made, followed when a relay's key changes, and delivered."""
+"""Creation, rotation and delivery of key files that list relays."""
 
 from __future__ import annotations
 
@@ -131,8 +131,8 @@ def test_a_key_that_is_there_can_be_given_a_relay(isles: Isles, tmp_path: Path) 
     isles("new", "relay-us", "--role", "relay")
     isles("new", "us-0", "--role", "worker")
     again = ("new", "us-0", "--role", "worker", "--relay", "relay-us", "--if-missing")
-    assert "names relay-us" in isles(*again)
-    assert "names relay-us" not in isles(*again)
+    assert "now lists relay-us" in isles(*again)
+    assert "now lists relay-us" not in isles(*again)
     keys = KeyFolder(Path("keys"))
     assert relays(keys, "us-0") == (public(keys, "relay-us"),)
 
@@ -140,15 +140,15 @@ def test_a_key_that_is_there_can_be_given_a_relay(isles: Isles, tmp_path: Path) 
 @pytest.mark.parametrize("role", ["outer", "relay"])
 def test_only_who_may_come_through_a_relay_is_given_one(isles: Isles, role: str) -> None:
     isles("new", "relay-us", "--role", "relay")
-    assert "dials the broker" in isles("new", "x", "--role", role, "--relay", "relay-us", code=2)
-    assert "dials the broker" in isles("deliver", f"x={role}@relay-us", code=2)
+    assert "connects directly to the broker" in isles("new", "x", "--role", role, "--relay", "relay-us", code=2)
+    assert "connects directly to the broker" in isles("deliver", f"x={role}@relay-us", code=2)
 
 
 def test_a_rotated_relay_says_which_files_come_first(isles: Isles) -> None:
     isles("new", "relay-us", "--role", "relay")
     isles("new", "us-0", "--role", "worker", "--relay", "relay-us")
     said = isles("rotate", "relay-us")
-    assert "keys/us-0.key  names it" in said
+    assert "keys/us-0.key  lists the new key" in said
     assert "restart the relay" in said
 
 

@@ -1,4 +1,4 @@
-"""Which files of parameters a model takes and which it does not, and how a text is printed."""
+"""Parameter loading and output of `isles sample`."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ def test_a_file_of_another_model_is_refused_by_name() -> None:
     tensors = exported(model)
     with pytest.raises(UsageError, match=r"lacks '2\.weight'"):
         load_parameters(model, {name: one for name, one in tensors.items() if name != "2.weight"}, FILE)
-    with pytest.raises(UsageError, match=r"has 'odd' besides"):
+    with pytest.raises(UsageError, match=r"has the unexpected tensor 'odd'"):
         load_parameters(model, {**tensors, "odd": torch.ones(1)}, FILE)
-    with pytest.raises(UsageError, match="of another model"):
+    with pytest.raises(UsageError, match="does not match the model"):
         load_parameters(model, {**tensors, "2.weight": torch.ones(2)}, FILE)
 
 

@@ -1,4 +1,4 @@
-"""How a process is called in its log."""
+"""Naming, settings and signal handling of the service commands."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_task_of_ones_own_is_given_its_settings_by_assignments() -> None:
 
 
 def test_an_assignment_to_a_section_that_a_process_does_not_have_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"--set sync\.quorum=2: this command takes no setting of the section sync"):
+    with pytest.raises(ConfigError, match=r"--set sync\.quorum=2: this command does not use the section sync"):
         load_config(["broker", "log"], file=None, stated=[], assignments=["sync.quorum=2"])
 
 

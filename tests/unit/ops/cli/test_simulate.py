@@ -1,4 +1,4 @@
-"""The command `isles simulate`: what it prints, and how it ends."""
+"""Output and exit codes of `isles simulate`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `isles status` prints: tables for a person, plain values for a program."""
+"""Table and JSON output of `isles status`."""
 
 from __future__ import annotations
 

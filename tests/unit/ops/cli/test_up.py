@@ -1,4 +1,4 @@
-"""What a run folder settles, and when."""
+"""Validation of settings and run folders by `isles up`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.store import Store
 from isles.ops.cli import main
 from isles.ops.cli.options import load_config
-from isles.ops.cli.up import _merge
+from isles.ops.launcher.run_config import merge_with_stored
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, RunSettings, Stated
@@ -26,7 +26,7 @@ def test_a_run_that_no_worker_has_begun_may_still_train_something_else(tmp_path:
     with RunFolder(tmp_path) as folder:
         mistaken = asked_for(run__task="my:mistake", run__rounds="5", up__workers="one=1", task__size="3")
         folder.config.write_text(mistaken.to_toml())
-        config = _merge(folder, asked_for(run__task="gpt", run__tokens="100"), None)
+        config = merge_with_stored(folder, asked_for(run__task="gpt", run__tokens="100"), None)
     assert config.section("run", RunSettings).task == "gpt"
     assert config.section("run", RunSettings).budget.tokens == 100
     assert config.section("up", UpSettings).workers == "one=1", "what does not belong to the run is kept"
@@ -61,7 +61,7 @@ def test_a_finished_run_whose_store_is_gone_is_not_told_again(
     (tmp_path / "summary.json").write_text('{"status": "finished"}')
     for more in ([], ["--rounds", "9"]):
         assert main.run(["up", "--run-dir", str(tmp_path), *more]) == 2
-        assert "has no run any more: put the store back" in capsys.readouterr().err
+        assert "contains no run. Restore the store" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -86,4 +86,4 @@ def test_a_finished_run_says_what_nothing_would_come_of(
     (tmp_path / "config.toml").write_text(asked_for(run__rounds="9").to_toml())
     (tmp_path / "summary.json").write_text('{"status": "finished"}')
     assert main.run(["up", "--run-dir", str(tmp_path), *more]) == 2
-    assert f"nothing would come of {vain}: give it a larger budget" in capsys.readouterr().err
+    assert f"so {vain} would have no effect. Also raise the budget" in capsys.readouterr().err

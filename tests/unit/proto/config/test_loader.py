@@ -1,4 +1,4 @@
-"""Settings come from four layers, and whatever is wrong with one is said in one sentence that names the place."""
+"""Precedence, validation and TOML output of layered settings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.ids import Name, NameOrNone
 from isles.proto.run_record import SyncSettings
 
-NAME_TEXT = "up to 64 lower-case letters, digits, dots, dashes and underscores, beginning and ending without a mark"
+NAME_TEXT = "up to 64 lower-case letters, digits, dots, dashes and underscores, with a letter or digit at each end"
 
 
 class KilnSettings(BaseModel):
@@ -229,12 +229,12 @@ def test_a_name_is_described_in_words_rather_than_by_a_pattern() -> None:
         (
             "ISLES_KILN__SHELVSE",
             "3",
-            "the variable ISLES_KILN__SHELVSE sets nothing that exists: did you mean ISLES_KILN__SHELVES?",
+            "the variable ISLES_KILN__SHELVSE is not a known setting: did you mean ISLES_KILN__SHELVES?",
         ),
         (
             "ISLES_KILN_SHELVES",
             "3",
-            "the variable ISLES_KILN_SHELVES sets nothing that exists: did you mean ISLES_KILN__SHELVES?",
+            "the variable ISLES_KILN_SHELVES is not a known setting: did you mean ISLES_KILN__SHELVES?",
         ),
     ],
 )
@@ -254,8 +254,8 @@ def test_a_wrong_variable_is_named_with_what_is_allowed(variable: str, value: st
         ("[kiln]\nshelf = 3", "settings.toml: there is no setting kiln.shelf; did you mean shelves?"),
         ("[kilns]\nshelves = 3", "settings.toml: there is no section [kilns]; did you mean kiln?"),
         ("kiln = 3", "settings.toml: kiln is a section: write [kiln] and its settings below it"),
-        ("[kiln", "settings.toml is no TOML file: "),
-        ("x = 1\nx = 2", "settings.toml is no TOML file: "),
+        ("[kiln", "settings.toml is not valid TOML: "),
+        ("x = 1\nx = 2", "settings.toml is not valid TOML: "),
     ],
 )
 def test_a_wrong_file_is_named_with_what_is_allowed(write: Write, text: str, part: str) -> None:
@@ -282,13 +282,13 @@ def test_a_file_that_is_not_there_is_said_to_be_missing(tmp_path: Path) -> None:
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(b"\xff\xfe\x00")
-    assert "is no TOML file" in complaint(file=path)
+    assert "is not valid TOML" in complaint(file=path)
 
 
 def test_a_huge_file_is_not_read(tmp_path: Path) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(b"#" * (2 << 20))
-    assert "is no settings file" in complaint(file=path)
+    assert "is not a settings file" in complaint(file=path)
 
 
 @pytest.mark.parametrize("text", ["quorum=3", "sync.quorum", "=", ""])

@@ -1,0 +1,187 @@
+"""Merge requested settings with those stored in a run folder, and fill in its addresses and paths."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from isles.brokers.settings import BrokerSettings
+from isles.ops.admin.reconfigure import (
+    check_budget,
+    stated_by,
+)
+from isles.ops.launcher.prepare import absolute, with_absolute_paths
+from isles.ops.launcher.relays import choose_relay_addresses
+from isles.ops.launcher.run_dir import RunFolder, State, choose_address
+from isles.ops.monitor.client import OPERATOR_NAME
+from isles.ops.settings import UpSettings, section_models
+from isles.outer.settings import OuterSettings
+from isles.proto.auth.key_files import client_file
+from isles.proto.config.loader import Config, RunSettings, Stated, resolve
+from isles.proto.config.timeouts import times_of
+from isles.proto.errors import ConfigError
+from isles.proto.run_record import Budget, RunRecord
+from isles.proto.transport.address import Address
+from isles.workers.comm.run_record import task_name
+from isles.workers.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS
+from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, PER_WORKER
+
+FIXED_SECTIONS: Final = ("run", "task")
+"""Sections that are fixed once the run has started."""
+SECTIONS_WITH_TIMES: Final = frozenset({"broker", "evaluator", "outer", "sync", "up", "worker"})
+"""Sections with interdependent timeouts. `task` is excluded because a custom task may use any key."""
+BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds", "run.epochs"})
+"""Exceptions to the fixed sections: the budget may grow."""
+PER_WORKER_TASK_SETTINGS: Final = frozenset({"batch_size", "data"})
+"""Task settings that `--set worker.NAME.KEY=VALUE` gives to one worker."""
+ANY_HOST: Final = frozenset({"0.0.0.0", "[::]", "*"})
+"""Wildcard addresses, valid for binding but not for connecting."""
+WORKER_KEY: Final = re.compile(r"^worker\.(?P<worker>[a-z0-9][a-z0-9._-]*)\.(?P<name>[a-z_-]+)=(?P<value>.*)$")
+
+
+def merge_with_stored(folder: RunFolder, requested: Config, record: RunRecord | None) -> Config:
+    """Apply the requested settings over the stored ones. Raises ConfigError if a fixed setting would change."""
+    if not folder.config.exists() and record is None:
+        return requested
+    if not folder.config.exists():
+        raise ConfigError(
+            f"{folder.path} has a store with a run but no {folder.config.name}. Restore it, or use another --run-dir."
+        )
+    models = section_models(has_own_task=_task_of(folder) not in BUILT_IN_TASKS)
+    stored = resolve(models, file=folder.config)
+    changed_keys = dict(_fixed_setting_changes(stored, requested, record))
+    if record is None:
+        return _merge_unstarted(stored, requested, is_changed=bool(changed_keys))
+    for key, (old, new) in changed_keys.items():
+        raise ConfigError(
+            f"{requested.stated[key].source}: {key} is {old!r} in the run of {folder.path} and cannot become {new!r} "
+            "there: leave it out to resume that run, or start another one with another --run-dir"
+        )
+    check_budget(record, requested)
+    earlier = [one for key, one in stored.stated.items() if not key.startswith("sync.") and key not in BUDGET_KEYS]
+    return resolve(models, earlier=earlier, flags=[*stated_by(record, requested), *requested.stated.values()])
+
+
+def _fixed_setting_changes(
+    stored: Config, requested: Config, record: RunRecord | None
+) -> Iterator[tuple[str, tuple[Any, Any]]]:
+    """Yield the old and new value of each given setting that a started run cannot change."""
+    for key in requested.stated:
+        section, _, name = key.partition(".")
+        if section not in FIXED_SECTIONS or key in BUDGET_KEYS or key == "run.learners":
+            continue
+        old, new = (config.sections[section].model_dump(mode="json").get(name) for config in (stored, requested))
+        if section == "task" and record is not None:
+            is_built_in = record.task in BUILT_IN_TASKS
+            if name in (PER_WORKER - {"corpus"} if is_built_in else CUSTOM_PER_WORKER - record.task_settings.keys()):
+                continue  # model and data are compared by their digests
+            old = record.task_settings.get(name, old) if is_built_in else old
+        if old != new:
+            yield key, (old, new)
+
+
+def _merge_unstarted(stored: Config, requested: Config, *, is_changed: bool) -> Config:
+    """Merge after a start that failed before the run began.
+
+    A command that names what to train replaces the kept task. Any other command corrects it.
+    """
+    is_demo = task_name(stored) == BUILT_IN and "task.data" not in stored.stated
+    dropped = set(BUDGET_KEYS) if BUDGET_KEYS & requested.stated.keys() else set()
+    if "task.model" in requested.stated:
+        dropped |= {*FIXED_SECTIONS, "sync"}
+    elif is_changed and (is_demo or "run.task" in requested.stated):
+        dropped |= set(FIXED_SECTIONS)
+    earlier = [one for key, one in stored.stated.items() if dropped.isdisjoint((key, key.partition(".")[0]))]
+    models = section_models(has_own_task=task_name(requested if "run" in dropped else stored) not in BUILT_IN_TASKS)
+    return resolve(models, earlier=earlier, flags=requested.stated.values())
+
+
+def with_derived(requested: Config) -> Config:
+    """Let `--workers` and `--device` also replace what an earlier start derived from them."""
+    derived = []
+    if workers := requested.stated.get("up.workers"):
+        derived.append(Stated("run.learners", str(len(requested.section("up", UpSettings).worker_ids)), workers.source))
+    if device := requested.stated.get("worker.device"):
+        derived.append(replace(device, key="evaluator.device"))
+    models = {name: type(section) for name, section in requested.sections.items()}
+    return resolve(models, earlier=derived, flags=requested.stated.values())
+
+
+def with_token_budget(config: Config, budget: Budget) -> Config:
+    """Replace a budget in epochs by the same one in tokens, which is what the run record holds."""
+    stated = dict(config.stated)
+    stated["run.tokens"] = Stated("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
+    run = config.sections["run"].model_copy(update={"tokens": budget.tokens, "epochs": None})
+    return Config({**config.sections, "run": run}, stated)
+
+
+def check_saving(config: Config) -> None:
+    every = config.section("evaluator", EvaluatorSettings).save_every
+    if every and not config.section("up", UpSettings).has_evaluator:
+        raise ConfigError(f"--save-every {every} needs the evaluator, which writes the models. Keep it switched on.")
+
+
+def _task_of(folder: RunFolder) -> str:
+    models = section_models(has_own_task=True)
+    return resolve(models, known=["run"], file=folder.config).section("run", RunSettings).task
+
+
+def parse_worker_overrides(assignments: Sequence[str]) -> dict[str, str]:
+    """Parse per-worker assignments: `worker.us-1.step_seconds=2` becomes {"us-1.step_seconds": "2"}."""
+    found = [match for text in assignments if (match := WORKER_KEY.match(text))]
+    return {f"{match['worker']}.{match['name'].replace('-', '_')}": match["value"].strip() for match in found}
+
+
+def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dict[str, str]:
+    """Validate per-worker settings and make their data paths absolute. Raises ConfigError."""
+    workers = config.section("up", UpSettings).worker_ids
+    models = {name: section_models()[name] for name in ("worker", "task")}
+    for key, value in per_worker.items():
+        worker, _, name = key.rpartition(".")
+        source = f"--set worker.{key}={value}"
+        if worker not in workers:
+            raise ConfigError(f"{source}: there is no worker {worker}; this run has {', '.join(workers)}")
+        is_task = name in PER_WORKER_TASK_SETTINGS
+        resolve(models, flags=[Stated(f"{'task' if is_task else 'worker'}.{name}", value, source)])
+    return {key: absolute(value) if key.endswith(".data") else value for key, value in per_worker.items()}
+
+
+def bind_to_folder(folder: RunFolder, state: State, config: Config, *, has_port: bool) -> Config:
+    """Fill in the folder's addresses and paths, so that manually started workers can use the configuration too.
+
+    `has_port` means that the broker port was set for this start. Otherwise the previous port or a free one is used. The
+    chosen addresses are also recorded in `state`.
+    """
+    broker = config.section("broker", BrokerSettings)
+    host = "127.0.0.1" if broker.host in ANY_HOST else broker.host
+    is_fixed = has_port and broker.port
+    address = Address(host, *broker.ports) if is_fixed else choose_address(state.address, host)
+    state.address = str(address)
+    choose_relay_addresses(state, config.section("up", UpSettings), host)
+    keys = folder.keys.resolve()
+    updates: dict[str, dict[str, Any]] = {
+        "broker": {"port": address.control_port, "store": folder.store.resolve(), "keys": keys},
+        "worker": {"checkpoint_dir": folder.workers.resolve()},
+        "outer": {"id": config.section("outer", OuterSettings).id or "outer"},
+        "evaluator": {"save_dir": folder.intermediate_models.resolve()},
+        "operator": {"key": client_file(keys, OPERATOR_NAME)},
+    }
+    for client in ("worker", "outer", "evaluator"):
+        updates[client] |= {"broker": state.address, "key": client_file(keys, client)}
+    if "worker.device" in config.stated and "evaluator.device" not in config.stated:
+        updates["evaluator"]["device"] = config.section("worker", WorkerSettings).device
+    sections = {name: section.model_copy(update=updates.get(name, {})) for name, section in config.sections.items()}
+    return with_absolute_paths(replace(config, sections=sections))
+
+
+def all_times(config: Config) -> dict[str, float]:
+    """Collect all durations, in seconds, by dotted key."""
+    return {
+        name: seconds
+        for section, settings in config.sections.items()
+        if section in SECTIONS_WITH_TIMES
+        for name, seconds in times_of(section, settings).items()
+    }
