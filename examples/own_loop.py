@@ -1,7 +1,7 @@
-"""A training loop of one's own, and the five lines that make it one of many learners.
+"""A plain PyTorch training loop that joins a run through `Learner`.
 
 isles broker & isles outer &
-python examples/own_loop.py anna & python examples/own_loop.py bert
+python examples/own_loop.py us-0 & python examples/own_loop.py eu-0
 """
 
 from __future__ import annotations
@@ -15,29 +15,28 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from isles.proto.errors import IslesError
-from isles.proto.run_record import Budget, SyncSettings
-from isles.workers.learner import Learner
+from isles import Budget, IslesError, Learner, SyncSettings
 
 BATCH_SIZE = 256
 
 
 def main(name: str, broker: str, tokens: int) -> float:
-    """Learns a wave from points that only this learner has seen; returns how far the model is from it."""
+    """Fit a sine wave on this learner's own random points and return the mean squared error."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(1, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    own_data = torch.Generator()
-    # These steps take a millisecond: a round that waited for no longer than a few of them would have one learner in it.
+    generator = torch.Generator()
+    # Steps take about a millisecond, so rounds need a minimum grace window to include both learners.
     sync, budget = SyncSettings(num_fragments=3, grace_min_seconds=0.05), Budget(tokens=tokens)
 
-    learner = Learner(model, optimizer, broker=broker, learner=name, sync=sync, budget=budget,
-                      checkpoint_dir=Path("checkpoints", name))  # fmt: skip
-    with learner:
-        while not learner.has_enough:
-            # By the number of the step: after a restart it goes on, and does not begin with the same points again.
-            own_data.manual_seed(zlib.crc32(f"{name} {learner.num_steps}".encode()))
-            x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, generator=own_data)
+    folder = Path("checkpoints", name)
+    with Learner(
+        model, optimizer, broker=broker, learner=name, sync=sync, budget=budget, checkpoint_dir=folder
+    ) as learner:
+        while not learner.budget_reached:
+            # Seed from the step count, so that a restarted learner does not repeat its data.
+            generator.manual_seed(zlib.crc32(f"{name} {learner.num_steps}".encode()))
+            x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, generator=generator)
             error = functional.mse_loss(model(x), x.sin())
             error.backward()
             optimizer.step()
@@ -53,7 +52,7 @@ if __name__ == "__main__":
     torch.set_num_threads(1)  # the model is small, and there are several learners on this machine
     given = dict(enumerate(sys.argv[1:]))
     try:
-        last = main(given.get(0, "anna"), given.get(1, "tcp://127.0.0.1:7700"), int(given.get(2, 1_000_000)))
+        last = main(given.get(0, "us-0"), given.get(1, "tcp://127.0.0.1:7700"), int(given.get(2, 1_000_000)))
     except IslesError as error:
         sys.exit(f"{type(error).__name__}: {error}")
     print(f"error {last:.5f}")

@@ -1,4 +1,4 @@
-"""A task of one's own: which of two spirals does a point lie on?
+"""A custom task with its own batch stream: classify points on two spirals.
 
 isles up --task examples.own_task:make --run-dir runs/spirals --rounds 600 --set task.width=32
 """
@@ -17,16 +17,16 @@ from isles.workers.training.lr_schedule import LearningRateSchedule
 BATCH_SIZE = 64
 VALIDATION_POINTS = 2048
 SHARD_ITEMS = 1000
-"""Batches after which a data shard is given back for another one."""
+"""Batches to read from a shard before exchanging it."""
 
 
 def make(settings: Mapping[str, bool | int | float | str | None]) -> Spirals:
-    """The function to name: takes the section `task` of the settings."""
+    """Build the task from the `task` section of the settings."""
     return Spirals(width=int(settings.get("width") or 64))
 
 
 def points(seed: int, count: int) -> tuple[Tensor, Tensor]:
-    """Noisy points, float32 (count, 2), and which spiral each lies on, float32 (count,)."""
+    """Return noisy points of shape (count, 2) and their spiral labels of shape (count,)."""
     generator = torch.Generator().manual_seed(seed)
     spiral = torch.randint(2, (count,), generator=generator).float()
     radius = torch.rand(count, generator=generator).sqrt()
@@ -36,7 +36,7 @@ def points(seed: int, count: int) -> tuple[Tensor, Tensor]:
 
 
 class SpiralBatches:
-    """A batch is made out of the run's seed, its shard and its place there: endless data that no two learners share."""
+    """Endless batches, seeded by run, shard and cursor so that no two learners get the same data."""
 
     def __init__(self, shards: Mapping[int, int], seed: int) -> None:
         self._seed = seed
@@ -62,7 +62,7 @@ class SpiralBatches:
 
 
 class Spirals:
-    """What `isles.workers.tasks.base.Task` asks for."""
+    """An `isles.Task` that defines most of the optional members."""
 
     def __init__(self, width: int) -> None:
         self._width = width
@@ -91,8 +91,8 @@ class Spirals:
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
         device = next(model.parameters()).device
-        where, spiral = (values.to(device) for values in batch)
-        return functional.binary_cross_entropy_with_logits(model(where), spiral)
+        inputs, spiral = (values.to(device) for values in batch)
+        return functional.binary_cross_entropy_with_logits(model(inputs), spiral)
 
     @torch.no_grad()
     def validation_loss(self, model: nn.Module) -> float:
@@ -100,7 +100,7 @@ class Spirals:
 
     @torch.no_grad()
     def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
-        """`prompt` is a point, such as "0.3 0.1"; says which spiral it lies on."""
-        where = torch.tensor([[float(part) for part in prompt.split()]])
-        share = float(torch.sigmoid(model(where)))
-        return f" lies on spiral {int(share > 0.5)} ({max(share, 1 - share):.0%} sure)"
+        """Classify the point in `prompt`, such as "0.3 0.1"."""
+        inputs = torch.tensor([[float(part) for part in prompt.split()]])
+        probability = float(torch.sigmoid(model(inputs)))
+        return f" lies on spiral {int(probability > 0.5)} ({max(probability, 1 - probability):.0%} sure)"

@@ -1,4 +1,4 @@
-"""What the documentation says exists, and what it tells a person to type can be typed."""
+"""Check the links, names and commands in the documentation against the code."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Stated, from_assignment, resolve, variable_name
+from isles.proto.config.loader import RENAMED_SETTINGS, Stated, from_assignment, resolve, variable_name
 from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")])
 WRITTEN = [path for path in PAGES if path.parent.name != "reference"]
-"""Pages that a person wrote."""
+"""Pages that are not generated."""
 
 LEARNER_ATTRIBUTES = set(dir(Learner))
-"""What a guide calls `learner.<this>` is an attribute of a Learner, no event."""
+"""`learner.<name>` may be one of these attributes instead of a log event."""
 
 COMMAND_SETTINGS = {"goodput": Scenario, "plan": PlanSettings}
-"""Settings that have flags and stand in no file."""
+"""Settings that exist only as flags."""
 
 FILE_ENDINGS = {"json", "safetensors"}
-"""What a guide calls `state.<this>` is a file, no event."""
+"""Names with these endings are files, not log events."""
 
 
 class Snippet(NamedTuple):
@@ -53,7 +53,7 @@ class Snippet(NamedTuple):
 
 
 def snippets_of(path: Path) -> Iterator[Snippet]:
-    """All fenced blocks of a page, those of lists included."""
+    """Yield the fenced blocks of a page, including indented ones."""
     text = path.read_text(encoding="utf-8")
     for match in re.finditer(r"^( *)```(\w*)[^\n]*\n(.*?)^\1```$", text, re.MULTILINE | re.DOTALL):
         line = text.count("\n", 0, match.start()) + 1
@@ -68,12 +68,12 @@ def named(language: str) -> list[Snippet]:
 
 
 def prose(path: Path) -> str:
-    """A page without its fenced blocks."""
+    """Return a page without its fenced blocks."""
     return re.sub(r"^( *)```.*?^\1```$", "", path.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
 
 
 def commands(language: str) -> Iterator[tuple[str, list[str]]]:
-    """Each command of the shell blocks with its place, as words; continued lines joined, prompts and comments gone."""
+    """Yield the location and words of each command, without comments and leading variables."""
     for snippet in named(language):
         for line in snippet.text.replace("\\\n", " ").splitlines():
             words = shlex.split(line, comments=True)
@@ -88,7 +88,7 @@ def commands(language: str) -> Iterator[tuple[str, list[str]]]:
 
 @pytest.fixture(scope="module")
 def generator(root: Path) -> ModuleType:
-    """docs/generate.py, which is no package."""
+    """Import docs/generate.py by path."""
     spec = spec_from_file_location("generate", root / "docs" / "generate.py")
     assert spec is not None
     assert spec.loader is not None
@@ -115,7 +115,7 @@ def test_the_reference_has_no_page_that_nothing_writes(generator: ModuleType) ->
 
 
 def slug(heading: str) -> str:
-    """The anchor that GitHub gives a heading."""
+    """Return the anchor that GitHub gives a heading."""
     text = re.sub(r"[`*]|\[([^\]]*)\]\([^)]*\)", r"\1", heading).strip().lower()
     return re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
 
@@ -155,7 +155,7 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
 
 
 def code_words() -> Iterator[tuple[str, str]]:
-    """Everything between single backticks, with its page."""
+    """Yield each inline code span with its page."""
     for path in WRITTEN:
         for word in re.findall(r"`([^`\n]+)`", prose(path)):
             yield str(path.relative_to(ROOT)), word
@@ -168,13 +168,14 @@ def test_every_setting_in_the_prose_exists() -> None:
         match = re.match(r"([a-z]+)\.([a-z_]+)\b(?!\.|/)", word)
         if match is None or match[1] not in models or word in EVENTS or match[0].endswith((".py", ".toml")):
             continue
-        if match[2] not in models[match[1]].model_fields:
+        if match[2] not in models[match[1]].model_fields and match[0] not in RENAMED_SETTINGS:
             wrong.append(f"{page}: {word}")
     assert wrong == []
 
 
 def test_every_variable_in_the_docs_exists() -> None:
     known = {variable_name(f"{name}.{key}") for name, model in section_models().items() for key in model.model_fields}
+    known |= {variable_name(key) for key in RENAMED_SETTINGS}
     text = "\n".join(path.read_text(encoding="utf-8") for path in [*PAGES, ROOT / "docker-compose.yml"])
     assert set(re.findall(r"\bISLES_[A-Z]+__[A-Z_]+\b", text)) - known == set()
 
@@ -188,7 +189,7 @@ def test_every_event_in_the_prose_exists() -> None:
 
 
 def test_every_file_in_the_docs_exists() -> None:
-    folders = "proto|brokers|outer|workers|ops|tests|docs|benchmarks|examples"
+    folders = "isles|proto|brokers|outer|workers|ops|tests|docs|benchmarks|examples"
     mentioned = [(page, word) for page, word in code_words() if re.fullmatch(rf"(?:{folders})/[\w./-]*", word)]
     assert [(page, word) for page, word in mentioned if not (ROOT / word).exists()] == []
 
@@ -222,7 +223,7 @@ def test_every_settings_file_and_every_plan_in_the_docs_is_accepted(snippet: Sni
 
 
 def typed(words: list[str]) -> list[Stated]:
-    """Parses an `isles` command line as the command itself does; returns the settings in it."""
+    """Parse an `isles` command line and return its settings."""
     top = click.Context(isles, info_name="isles")
     if words[1:2] in (["--help"], ["--version"]):
         return []
@@ -281,14 +282,16 @@ def test_every_compose_service_in_the_docs_exists() -> None:
 
 
 def bare(text: str) -> str:
-    """Code without comments, white space and trailing commas, so that its layout does not matter."""
+    """Strip comments, white space and trailing commas, so that its layout does not matter."""
     return re.sub(r"\s+", "", re.sub(r"  #.*", "", text)).replace(",)", ")")
 
 
 def test_the_loop_in_the_docs_is_the_tested_example() -> None:
     example = bare((ROOT / "examples" / "own_loop.py").read_text(encoding="utf-8"))
-    for path in (ROOT / "README.md", ROOT / "docs" / "guides" / "own-loop.md"):
-        loops = [snippet for snippet in snippets_of(path) if snippet.text.startswith("learner = Learner(")]
+    example = re.sub(r"(withLearner\(model,optimizer)(?:,\w+=\w+)*", r"\1", example)  # the docs use the defaults
+    for path in (ROOT / "README.md", ROOT / "docs" / "guides" / "training-loop.md"):
+        loops = [snippet for snippet in snippets_of(path) if "with Learner(" in snippet.text]
         assert loops, path.name
         for snippet in loops:
-            assert [part for part in snippet.text.split("...") if bare(part) not in example] == [], snippet.place
+            parts = snippet.text.removeprefix("from isles import Learner\n").split("...")
+            assert [part for part in parts if bare(part) not in example] == [], snippet.place

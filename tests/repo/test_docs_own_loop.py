@@ -1,4 +1,4 @@
-"""The example of a training loop of one's own runs as the guide says, with real processes."""
+"""Run the example training loop with real processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RUN_SECONDS = 100.0
 
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
-    """A broker and an outer, as somebody would start them by hand."""
+    """Start a broker and an outer, and yield the broker's address."""
     address = choose_address("")
     port = str(address.control_port)
     commands = [["broker", "--store", "store", "--port", port], ["outer", "--broker", str(address)]]
@@ -42,7 +42,7 @@ def test_the_example_loop_finishes_with_two_learners(address: str, root: Path, t
     program = [sys.executable, str(root / "examples" / "own_loop.py")]
     learners = [
         subprocess.Popen([*program, name, address, "400000"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
-        for name in ("anna", "bert")
+        for name in ("us-0", "eu-0")
     ]
     try:
         printed = [learner.communicate(timeout=RUN_SECONDS)[0] for learner in learners]

@@ -1,4 +1,4 @@
-"""The guide's tables of tensors say what the code does: each row is tried with a tensor of its kind."""
+"""Check each row of the tensor tables in the models guide against the code."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import nn
 from isles.proto.errors import ManifestError
 from isles.workers.tensors.inspection import describe
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/own-model.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/models.md"
 
 
 class Holder(nn.Module):
@@ -80,11 +80,11 @@ REFUSED: dict[str, list[Callable[[], nn.Module]]] = {
     "parameters that overlap without being the same": [lambda: shared(1)],
     "a frozen and a trainable parameter that are the same": [lambda: shared(0, is_frozen=True)],
 }
-"""Making a quantised tensor warns that there will be none soon; the unit tests of `describe` have one."""
+"""Creating a quantised tensor raises a deprecation warning, so the unit tests cover that row."""
 
 
 def rows(heading: str) -> list[list[str]]:
-    """The rows of the table whose first heading this is, as stripped cells."""
+    """Return the cells of the table whose first column is `heading`."""
     text = GUIDE.read_text(encoding="utf-8")
     table = re.search(rf"^\| {heading} \|.*?\n((?:\|.*\n)+)", text, re.MULTILINE)
     assert table is not None
@@ -92,7 +92,7 @@ def rows(heading: str) -> list[list[str]]:
 
 
 def test_each_kind_of_tensor_has_the_role_that_the_guide_says() -> None:
-    table = rows("tensor")
+    table = rows("Tensor")
     assert [kind for kind, *_ in table] == list(KINDS)
     for kind, role, _ in table:
         for model in KINDS[kind]:
@@ -101,7 +101,7 @@ def test_each_kind_of_tensor_has_the_role_that_the_guide_says() -> None:
 
 
 def test_what_the_guide_says_is_refused_is_refused_in_these_words() -> None:
-    table = rows("refused")
+    table = rows("Refused")
     assert [kind for kind, *_ in table] == list(REFUSED)
     for kind, because, _ in table:
         for build in REFUSED[kind]:

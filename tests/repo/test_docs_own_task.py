@@ -1,4 +1,4 @@
-"""The example of a task of one's own is a task, and learns."""
+"""Check that the example task is reproducible, tracks its shards and learns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page about presets says what the code does."""
+"""Check the preset tables in the tuning guide against the code."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import re
 from pathlib import Path
 from typing import get_args
 
+from isles.proto.config.loader import RENAMED_SETTINGS
 from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.run_record import SyncSettings
 
 
 def written_table(page: str) -> list[list[str]]:
-    """Cells of the table whose first column is `setting`, marks removed."""
-    lines = page[page.index("| setting |") :].splitlines()
+    """Return the cells of the preset table, without backticks."""
+    lines = page[page.index("| Setting | `decoupled` |") :].splitlines()
     table = [line for line in lines[: lines.index("")] if not line.startswith("|---")]
     return [[cell.strip().strip("`") for cell in line.strip("|").split("|")] for line in table]
 
@@ -24,13 +25,14 @@ def as_written(value: object) -> str:
 
 
 def test_the_table_of_presets_has_every_value_that_a_preset_sets(root: Path) -> None:
-    page = (root / "docs" / "concepts" / "presets.md").read_text(encoding="utf-8")
+    page = (root / "docs" / "guides" / "tuning.md").read_text(encoding="utf-8")
     header, *rows = written_table(page)
     names: tuple[Preset, ...] = get_args(Preset)
-    assert header == ["setting", *names]
+    assert header == ["Setting", *names]
     settings = {preset: SyncSettings.model_validate({"preset": preset}) for preset in names}
+    renamed = {field: key.removeprefix("sync.") for key, field in RENAMED_SETTINGS.items()}
     wanted = [
-        [name, *(as_written(getattr(settings[preset], name)) for preset in names)]
+        [renamed.get(f"sync.{name}", name), *(as_written(getattr(settings[preset], name)) for preset in names)]
         for name in SyncSettings.model_fields
         if any(name in values for values in PRESETS.values())
     ]
@@ -38,6 +40,6 @@ def test_the_table_of_presets_has_every_value_that_a_preset_sets(root: Path) -> 
 
 
 def test_the_page_of_presets_describes_each_of_them(root: Path) -> None:
-    page = (root / "docs" / "concepts" / "presets.md").read_text(encoding="utf-8")
+    page = (root / "docs" / "guides" / "tuning.md").read_text(encoding="utf-8")
     described = set(re.findall(r"^\| `([a-z-]+)` \| [A-Za-z]", page, re.MULTILINE))
     assert set(PRESETS) <= described
