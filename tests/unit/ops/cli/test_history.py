@@ -295,7 +295,7 @@ def test_a_store_of_another_format_is_refused_by_whoever_opens_it_in_one_sentenc
         database.execute("UPDATE meta SET value = x'31' WHERE key = 'format'")
     said = set()
     for open_it in (StoreTape, read_record, Store.open):
-        with pytest.raises(StoreError, match="has format 1, and this build of isles knows only") as caught:
+        with pytest.raises(StoreError, match="has format 1, but this build of isles supports only") as caught:
             open_it(store)
         said.add(str(caught.value))
     assert len(said) == 1

@@ -64,9 +64,9 @@ def test_a_second_key_of_one_name_is_refused_unless_that_was_expected(isles: Isl
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("new", "broker", "--role", "worker"), "'broker' is the broker itself"),
-        (("new", "../west", "--role", "worker"), "cannot name a key"),
-        (("new", "West", "--role", "worker"), "cannot name a key"),
+        (("new", "broker", "--role", "worker"), "'broker' is reserved for the broker"),
+        (("new", "../west", "--role", "worker"), "Invalid key name"),
+        (("new", "West", "--role", "worker"), "Invalid key name"),
         (("new", "west", "--role", "king"), "'king' is not one of"),
         (("new", "west"), "--role"),
         (("list", "--keys", "elsewhere"), "there is no key folder at elsewhere"),
