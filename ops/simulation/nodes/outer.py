@@ -31,24 +31,24 @@ class _DirectConnection(Connection):
         self._outbox = outbox
 
     def deliver(self, message: Message, payload: bytes | None) -> None:
-        self._perform(self.client.handle(message, self._clock.now(), payload))
+        self._execute(self.client.handle(message, self._clock.now(), payload))
 
     def pass_time(self) -> None:
-        self._perform(self.client.tick(self._clock.now()))
+        self._execute(self.client.tick(self._clock.now()))
 
     def poll(self, timeout_seconds: float) -> list[News]:
-        news, self._news = self._news, []
-        return news
+        events, self._events = self._events, []
+        return events
 
     def wake(self) -> None:
         """Do nothing: `poll` never blocks."""
 
-    def _perform(self, instructions: list[Instruction]) -> None:
+    def _execute(self, instructions: list[Instruction]) -> None:
         for instruction in instructions:
             if isinstance(instruction, Send):
                 self._outbox.append(instruction)
             else:
-                self._news.append(instruction)
+                self._events.append(instruction)
 
 
 class _SimulatedExecutor(Executor):
