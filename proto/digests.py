@@ -1,8 +1,7 @@
-"""The digest by which isles names bytes and proves values: BLAKE3 with 256 bits, in lower-case hexadecimal.
+"""Content digests: 256-bit BLAKE3 in lower-case hexadecimal.
 
-Every payload is digested by whoever makes it and whoever keeps it, and every version by the outer and by each learner,
-so this is much of what they do besides arithmetic. On a processor at 2 GHz without instructions for SHA-256, BLAKE3
-reads 3 GB/s, and SHA-256 a tenth of that.
+Hashing is a major cost: every payload is hashed when produced and when stored, and every version by the outer and each
+learner. On a 2 GHz CPU without SHA extensions, BLAKE3 reaches 3 GB/s, ten times the speed of SHA-256.
 """
 
 from __future__ import annotations
@@ -12,14 +11,14 @@ from typing import TypeAlias
 from blake3 import blake3
 
 Digesting: TypeAlias = blake3
-"""A digest that grows with `update`, may be copied, and is told by `hexdigest`."""
+"""Incremental hasher with `update`, `copy` and `hexdigest`."""
 
 
 def digest_of(data: bytes | bytearray | memoryview) -> str:
-    """The digest of bytes: 64 lower-case hexadecimal digits. Other threads go on meanwhile."""
+    """Return the digest of `data` as 64 lower-case hexadecimal digits. Releases the GIL."""
     return blake3(data).hexdigest()
 
 
 def begin_digest() -> Digesting:
-    """The digest of nothing, to be updated piece by piece."""
+    """Return an empty incremental hasher."""
     return blake3()

@@ -1,26 +1,26 @@
-"""Every error that isles raises on purpose.
+"""Exception hierarchy of isles.
 
     IslesError
-    |-- UsageError            the person at the keyboard can mend it: a flag, a file, a model
-    |   |-- ConfigError       a setting is unknown, out of range, or contradicts another
-    |   |-- ManifestError     this model cannot be split as asked
-    |   `-- StoreLockedError  another broker owns the store folder
-    |-- RemoteDataError       a peer sent something that cannot be right
-    |   |-- MessageError      a header that is no valid message
-    |   |-- PayloadError      a payload that no codec of ours wrote, or that was damaged on its way
-    |   `-- ManifestMismatchError   a model that is not the run's model
-    |-- RefusedError          a broker refused this process for good; the text says why
-    |   |-- FencedError       a newer incarnation of this process exists
-    |   `-- QuarantinedError  too much of what this learner sent was rejected
-    |-- StoreError            the broker's disk did not keep its word, or its store is damaged
-    |   `-- StoreFullError    the disk under it is full: nothing is lost, and the broker can start again once it is not
-    |-- UnreachableError      nobody answered in the time that was given
-    |-- OutOfMemoryError      the model and its batches do not fit the device or the host
-    |-- NonFiniteError        this process computed NaN or infinity
-    `-- RangeError            this process computed values that the chosen codec cannot represent
+    |-- UsageError                  invalid flag, file or model
+    |   |-- ConfigError
+    |   |-- ManifestError
+    |   `-- StoreLockedError
+    |-- RemoteDataError             invalid data from a peer
+    |   |-- MessageError
+    |   |-- PayloadError
+    |   `-- ManifestMismatchError
+    |-- RefusedError                the broker refused this process
+    |   |-- FencedError
+    |   `-- QuarantinedError
+    |-- StoreError                  disk failure or corrupt store
+    |   `-- StoreFullError
+    |-- UnreachableError
+    |-- OutOfMemoryError
+    |-- NonFiniteError
+    `-- RangeError
 
-A message says whose fault it is, what happened, where, and what to do about it. Commands print it as one sentence and
-exit with the class's `exit_code`.
+Each exception takes one argument: a message stating the failure, the offending value and the remedy. Commands print it
+and exit with the class's `exit_code`.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from collections.abc import Iterable
 
 
 class IslesError(Exception):
-    """The root of the tree; never raised itself."""
+    """Base class of all isles errors; never raised directly.
+
+    Takes the error message as its only argument. `exit_code` is the exit status of a command that fails with the error.
+    """
 
     exit_code = 1
 
 
 class UsageError(IslesError, ValueError):
-    """Something a person can mend before starting again."""
+    """A flag, file or model is invalid and must be fixed before retrying."""
 
     exit_code = 2
 
@@ -45,7 +48,7 @@ class ConfigError(UsageError):
 
 
 class ManifestError(UsageError):
-    """This model cannot be split into fragments as asked."""
+    """The model cannot be split into fragments as requested."""
 
 
 class StoreLockedError(UsageError):
@@ -53,69 +56,72 @@ class StoreLockedError(UsageError):
 
 
 class RemoteDataError(IslesError):
-    """A peer sent something that cannot be right; nothing of it was used."""
+    """A peer sent invalid data, which was discarded."""
 
 
 class MessageError(RemoteDataError):
-    """A header that is no valid message."""
+    """A message header is malformed."""
 
 
 class PayloadError(RemoteDataError):
-    """A payload that no codec of ours wrote, or that was damaged on its way."""
+    """A payload is malformed or was corrupted in transit."""
 
 
 class ManifestMismatchError(RemoteDataError):
-    """A model that is not the run's model."""
+    """The local model does not match the run's model."""
 
     exit_code = 2
 
 
 class RefusedError(IslesError):
-    """A broker refused this process for good; starting it again unchanged would be refused again."""
+    """The broker refused this process. Restarting it unchanged will not help."""
 
     exit_code = 3
 
 
 class FencedError(RefusedError):
-    """A newer incarnation of this process exists; this one must end."""
+    """A newer incarnation of this process exists, so this one must exit."""
 
     exit_code = 4
 
 
 class QuarantinedError(RefusedError):
-    """Too many contributions of this learner in a row were rejected: it may come later, or once it is pardoned."""
+    """Too many consecutive contributions of this learner were rejected.
+
+    It can rejoin when the quarantine expires or an operator lifts it.
+    """
 
     exit_code = 9
 
 
 def refusal_error(code: str) -> type[RefusedError]:
-    """The exception that ends a process which a broker refused with this code."""
+    """Return the exception class for the broker's refusal `code`."""
     return {"fenced": FencedError, "quarantined": QuarantinedError}.get(code, RefusedError)
 
 
 class StoreError(IslesError):
-    """The broker's disk did not keep its word, or its store cannot be read."""
+    """A disk operation failed on the broker, or its store is unreadable."""
 
     exit_code = 6
 
 
 class StoreFullError(StoreError):
-    """The disk under the store is full: nothing that was acknowledged is lost, and nothing else was acknowledged."""
+    """The store's disk is full. No acknowledged data is lost, and the broker can restart once space is freed."""
 
     exit_code = 7
 
 
 class UnreachableError(IslesError):
-    """Nobody answered in the time that was given."""
+    """A peer did not respond before the timeout."""
 
     exit_code = 5
 
 
 def unanswered(address: object, timeout_seconds: float) -> UnreachableError:
-    """The exception of a process that no broker at `address` answered in the time that it was given."""
+    """Build the error for a broker at `address` that did not respond within `timeout_seconds`."""
     return UnreachableError(
-        f"no broker answered at {address} within {timeout_seconds:g} s: is it running there, and do its three ports "
-        f"reach it from this machine? `isles doctor --broker {address}` examines the way"
+        f"No broker answered at {address} within {timeout_seconds:g} s. Check that it is running and that its three "
+        f"ports are reachable, or run `isles doctor --broker {address}`."
     )
 
 
@@ -138,17 +144,17 @@ class RangeError(IslesError, ArithmeticError):
 
 
 def shown(value: object) -> str:
-    """A value that somebody gave, for a sentence: its beginning, if it is long."""
+    """Return the repr of `value` for an error message, truncated to 80 characters."""
     try:
         return f"{value!r:.80}"
-    except ValueError:  # written in hexadecimal, numbers may be longer than Python writes out
+    except ValueError:  # a hexadecimal literal can exceed Python's limit for decimal conversion
         return "a number of thousands of digits"
 
 
 def place_of(keys: Iterable[int | str]) -> str:
-    """The place that these keys lead to, such as `faults.3.kind`, fit for a sentence.
+    """Join `keys` into a dotted path such as `faults.3.kind` for an error message.
 
-    Whoever wrote the tree chose them, so each is escaped and cut to 64 characters.
+    Keys are untrusted, so each is escaped and truncated to 64 characters.
     """
     texts = (text if (text := str(key)).isprintable() else ascii(text)[1:-1] for key in keys)
     return ".".join(text[:64] for text in texts)

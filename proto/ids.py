@@ -1,4 +1,4 @@
-"""Names and numbers that identify things, and the rules that a name from a peer must pass."""
+"""Identifier types and their validation rules."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ NAME_LENGTH_MAX: Final = 64
 """Longest name of a run, learner or region: fits a log line and a metric label."""
 
 NAME_PATTERN: Final = r"^[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?$"
-"""Lower case, digits, dot, dash and underscore, no leading or trailing mark: safe in a path, a label and a shell."""
+"""Lower-case letters and digits, with inner dots, dashes or underscores. Safe in paths, labels and commands."""
 
 DIGEST_PATTERN: Final = r"^[0-9a-f]{64}$"
 TOKEN_PATTERN: Final = r"^[0-9a-f]{8,64}$"
 
 FRAGMENTS_MAX: Final = 4096
-"""Most fragments of a run; the published runs use 24."""
+"""Maximum fragments per run. The published runs use 24."""
 
 Name = Annotated[str, StringConstraints(pattern=NAME_PATTERN)]
-"""A name that a person or a process gave: run, learner, outer, region."""
+"""Name of a run, learner, outer or region."""
 
 NameOrNone = Annotated[str, StringConstraints(pattern=rf"^$|{NAME_PATTERN}")]
-"""A name, or empty where there is none yet."""
+"""A name, or empty if not yet assigned."""
 
 Digest = Annotated[str, StringConstraints(pattern=DIGEST_PATTERN)]
-"""Of some bytes, by `isles.proto.digests`: lower-case hexadecimal."""
+"""A 256-bit BLAKE3 digest in lower-case hexadecimal."""
 
 Token = Annotated[str, StringConstraints(pattern=TOKEN_PATTERN)]
 """Random lower-case hexadecimal: an incarnation, a session, a commit id."""
@@ -38,7 +38,7 @@ Version = Annotated[int, Field(ge=0, lt=2**53)]
 
 
 class ContributionId(NamedTuple):
-    """Names one payload for ever; the number is drawn by the training thread and grows within an incarnation."""
+    """Permanent ID of one payload. The training thread assigns `number`, which increases within an incarnation."""
 
     learner: Name
     fragment: FragmentId
@@ -50,5 +50,5 @@ class ContributionId(NamedTuple):
 
 
 def is_name(text: str) -> bool:
-    """Whether `text` may name a run, a learner or a region."""
+    """Return whether `text` is a valid run, learner or region name."""
     return re.fullmatch(NAME_PATTERN, text) is not None

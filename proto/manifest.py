@@ -1,11 +1,10 @@
-"""The tensor manifest: every tensor of a model, what is done with it, and which fragment carries it.
+"""The tensor manifest: a model's tensors, their roles and their assignment to fragments.
 
-All processes of a run hold the same manifest; its digest is compared before anything is sent. Tensors are keyed by
-name and sorted by it, so that neither the order of registration nor a frozen parameter in between moves a value.
-A fragment's values travel as one flat vector: its tensors, flattened, one after the other in manifest order. The
-parameters make up P fragments; buffers that are merged make up one more, the last.
+All processes of a run hold the same manifest and compare its digest before sending data. Tensors are sorted by name, so
+offsets do not depend on registration order or on frozen parameters.
 
-What is done with the tensors of a model, in few words, for people who read logs.
+A fragment is sent as one flat vector of its tensors, concatenated in manifest order. The parameters form P fragments.
+Merged buffers form one additional, last fragment.
 """
 
 from __future__ import annotations
@@ -28,37 +27,37 @@ from isles.proto.ids import FRAGMENTS_MAX
 from isles.proto.run_record import MANIFEST_CHARACTERS_MAX, SyncSettings
 
 Role = Literal["parameter", "embedding", "frozen", "buffer_average", "buffer_maximum", "buffer_skip"]
-"""What is done with a tensor.
+"""How a tensor is synchronised.
 
-A `parameter` is synchronised, and so is an `embedding`: a parameter of which a step touches few rows, merged by plain
-mean whatever the merge rule. A `frozen` one is equal everywhere and is not sent. Of the buffers some are merged by
-weighted mean (`buffer_average`), some by the largest advance (`buffer_maximum`), and the others are each learner's own.
+A `parameter` is merged by the run's merge rule. An `embedding`, of which a step updates few rows, is always merged by
+mean. A `frozen` tensor is identical on all learners and never sent. Buffers are merged by weighted mean
+(`buffer_average`) or largest increase (`buffer_maximum`), or stay local (`buffer_skip`).
 """
 
 PARAMETER_ROLES: Final[frozenset[Role]] = frozenset({"parameter", "embedding"})
 BUFFER_ROLES: Final[frozenset[Role]] = frozenset({"buffer_average", "buffer_maximum"})
-"""Of buffers that are merged."""
+"""Roles of the buffers that are merged."""
 
 FORMAT_VERSION: Final = 2
-"""1 had no embeddings, did not merge buffers, and did not compare frozen values."""
+"""Format 1 had no embeddings, did not merge buffers, and did not compare frozen values."""
 
 BUFFER_CODEC: Final[CodecName] = "fp32"
-"""Both ways: buffers are few, and a variance must not be rounded below zero."""
+"""Buffers are lossless in both directions: they are small, and a variance must not be rounded below zero."""
 
 VALUES_DIGEST_CHARACTERS: Final = 16
-"""Hexadecimal digits that tell the values of frozen tensors apart: 64 bits, against accidents, not malice."""
+"""Hexadecimal digits in a frozen tensor's digest. 64 bits detect accidents, not attacks."""
 
 TENSORS_MAX: Final = 50_000
-"""Most tensors and aliases of a model, each: the text of that many fits a message."""
+"""Maximum number of tensors, and of aliases, so that the manifest fits in one message."""
 
 NAME_CHARACTERS_MAX: Final = 256
 """Longest tensor name; module paths of real models stay under 150."""
 
 DIMENSIONS_MAX: Final = 16
-"""Most dimensions of a tensor; more have no use in a model."""
+"""Maximum tensor rank, above what real models use."""
 
 VALUES_MAX: Final = 1 << 42
-"""Most values of a tensor and of a model: above the largest model there is, far below what overflows an offset."""
+"""Maximum values per tensor and per model: above any existing model, and far below offset overflow."""
 
 FLOAT_DTYPES: Final = frozenset({"float16", "bfloat16", "float32", "float64"})
 """Types that a parameter may have; it is synchronised in float32 whatever its type."""
@@ -80,14 +79,14 @@ _ROLES: Final = frozenset(get_args(Role))
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One tensor as the model owns it. Raises ManifestError for what no manifest may hold."""
+    """Description of one model tensor. Raises ManifestError if a field is invalid."""
 
     name: str
     shape: tuple[int, ...]
     dtype: str
     role: Role
     values_digest: str = ""
-    """Of the values of a frozen tensor, which must be equal everywhere; "" = not known, or not frozen."""
+    """Digest of a frozen tensor's values, which all learners must share. Empty if unknown or not frozen."""
 
     def __post_init__(self) -> None:
         _check_name(self.name)
@@ -99,16 +98,16 @@ class TensorSpec:
             raise ManifestError(f"tensor {self.name!r} has {self.num_values} values, {VALUES_MAX} is the limit")
         if self.dtype not in DTYPES:
             raise ManifestError(
-                f"tensor {self.name!r} has type {self.dtype!r:.80}; known are {', '.join(sorted(DTYPES))}"
+                f"tensor {self.name!r} has type {self.dtype!r:.80}; expected one of {', '.join(sorted(DTYPES))}"
             )
         if self.role not in _ROLES:
             raise ManifestError(
-                f"tensor {self.name!r} has role {self.role!r:.80}; known are {', '.join(sorted(_ROLES))}"
+                f"tensor {self.name!r} has role {self.role!r:.80}; expected one of {', '.join(sorted(_ROLES))}"
             )
         mergeable = INTEGER_DTYPES if self.role == "buffer_maximum" else FLOAT_DTYPES
         if self.role in PARAMETER_ROLES | BUFFER_ROLES and self.dtype not in mergeable:
             raise ManifestError(
-                f"tensor {self.name!r} of type {self.dtype} cannot be merged as {self.role}, that takes one of "
+                f"tensor {self.name!r} of type {self.dtype} cannot be merged as {self.role}, which requires one of "
                 f"{', '.join(sorted(mergeable))}; freeze it or keep it as a buffer that is skipped"
             )
         if type(self.values_digest) is not str or not (
@@ -126,26 +125,26 @@ class TensorSpec:
 
     @property
     def is_synchronised(self) -> bool:
-        """Whether some fragment of parameters carries it: a trainable tensor that has values."""
+        """Whether the tensor belongs in a parameter fragment: it is trainable and not empty."""
         return self.role in PARAMETER_ROLES and self.num_values > 0
 
     @property
     def is_merged_buffer(self) -> bool:
-        """Whether the fragment of buffers carries it."""
+        """Whether the tensor belongs in the buffer fragment."""
         return self.role in BUFFER_ROLES and self.num_values > 0
 
 
 class Codecs(NamedTuple):
-    """In what form a fragment's values travel."""
+    """The uplink and downlink codecs of a fragment."""
 
     up: CodecName
-    """Of contributions."""
+    """Codec for contributions."""
     down: CodecName
-    """Of updates."""
+    """Codec for updates."""
 
 
 def codecs_of(part: Fragment | TensorSlice, sync: SyncSettings) -> Codecs:
-    """The codecs of a fragment, or of any tensor in it, under the settings of a run."""
+    """Return the codecs for a fragment, or one of its tensors, under the run's settings."""
     return Codecs(BUFFER_CODEC, BUFFER_CODEC) if part.is_buffers else Codecs(sync.codec_up, sync.codec_down)
 
 
@@ -157,12 +156,12 @@ class Fragment:
     tensor_names: tuple[str, ...]
     num_values: int
     is_buffers: bool = False
-    """Whether these are the buffers that are merged; else they are parameters."""
+    """Whether the fragment holds merged buffers instead of parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorSlice:
-    """Where a tensor lies in its fragment's flat vector: values `start` to `stop`, to be viewed as `shape`."""
+    """Position of a tensor in its fragment's flat vector: `start:stop`, viewed as `shape`."""
 
     name: str
     start: int
@@ -172,17 +171,21 @@ class TensorSlice:
 
     @property
     def is_buffers(self) -> bool:
-        """Whether it lies in the fragment of buffers."""
+        """Whether the tensor belongs in the buffer fragment."""
         return self.role in BUFFER_ROLES
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """All tensors of a model sorted by name, the fragments that carry them, and which names are the same storage.
+    """A model's tensors and their assignment to fragments.
 
-    `aliases` maps a second name of a tied tensor to the one name that owns it; only owners are tensors here.
-    Constructing checks everything, above all that every value of every parameter is in exactly one fragment of
-    parameters and every value of every merged buffer in the last fragment, and raises ManifestError.
+    Args:
+        tensors: All tensors, sorted by name. Tied tensors appear once.
+        fragments: All fragments in ID order. Each parameter is in exactly one, and merged buffers in the last.
+        aliases: Maps each additional name of a tied tensor to its name in `tensors`.
+
+    Raises:
+        ManifestError: If the arguments are inconsistent or exceed a limit.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -199,18 +202,16 @@ class Manifest:
 
     @classmethod
     def build(cls, specs: Iterable[TensorSpec], aliases: Mapping[str, str], num_fragments: int) -> Self:
-        """Splits a model's parameters into `num_fragments` fragments of nearly equal size.
+        """Split the parameters deterministically into `num_fragments` fragments of similar size.
 
-        Equal models give equal manifests. If there are buffers to merge, they make up one more fragment, the last.
-
-        Greedy bin packing: the largest tensor left goes to the emptiest fragment (Graham's longest-processing-time
-        rule). A tensor of at least a fair share, as an embedding often is, ends up by itself, since the emptiest
-        fragment is never one that already holds a fair share. Raises ManifestError, with what to change.
+        Merged buffers form one additional fragment. The largest remaining tensor goes to the smallest fragment
+        (Graham's longest-processing-time rule), so a tensor of at least the average fragment size, often an embedding,
+        gets a fragment to itself. Raises ManifestError if the model cannot be split.
         """
         tensors = tuple(sorted(specs, key=lambda spec: spec.name))
         synchronised = [spec for spec in tensors if spec.is_synchronised]
         if not synchronised:
-            raise ManifestError("the model has no trainable parameter with values; unfreeze what it shall learn")
+            raise ManifestError("the model has no trainable parameters; unfreeze at least one non-empty parameter")
         if not 1 <= num_fragments <= min(len(synchronised), FRAGMENTS_MAX):
             raise ManifestError(
                 f"{len(synchronised)} trainable tensors cannot be split into {num_fragments} fragments; set the number "
@@ -226,21 +227,21 @@ class Manifest:
 
     @cached_property
     def digest(self) -> str:
-        """Of the canonical text."""
+        """Digest of the canonical text."""
         return digest_of(self.to_text().encode())
 
     @property
     def num_values(self) -> int:
-        """Trainable values: those of all fragments of parameters."""
+        """Number of trainable values in all parameter fragments."""
         return sum(fragment.num_values for fragment in self.fragments if not fragment.is_buffers)
 
     @property
     def num_parameter_fragments(self) -> int:
-        """P: fragments without the one of buffers, which has the number P if there is one."""
+        """Number of parameter fragments, P. The buffer fragment, if any, has ID P."""
         return sum(not fragment.is_buffers for fragment in self.fragments)
 
     def slices(self, fragment_id: int) -> tuple[TensorSlice, ...]:
-        """Where the tensors of a fragment lie in its flat vector, in its order. Raises ManifestError."""
+        """Return the positions of a fragment's tensors, in order. Raises ManifestError for an unknown ID."""
         if not 0 <= fragment_id < len(self.fragments):
             raise ManifestError(f"there is no fragment {fragment_id}, the manifest has 0..{len(self.fragments) - 1}")
         slices, start = [], 0
@@ -251,35 +252,37 @@ class Manifest:
         return tuple(slices)
 
     def difference(self, other: Manifest) -> str | None:
-        """One sentence about the first thing in which `other` differs, by tensor name; None if the two are equal."""
+        """Describe the first difference from `other`, in tensor name order. Return None if they are equal."""
         for name in sorted(self._by_name.keys() | other._by_name.keys()):
             ours, theirs = self._by_name.get(name), other._by_name.get(name)
             if ours is None or theirs is None:
                 only = other._by_name[name] if ours is None else self._by_name[name]
-                return f"tensor {name!r} ({only.role}) is only in the {'other' if ours is None else 'own'} model"
+                return f"tensor {name!r} ({only.role}) is only in the {'other' if ours is None else 'local'} model"
             for what in ("shape", "dtype", "role"):
                 own_value, other_value = getattr(ours, what), getattr(theirs, what)
                 if own_value != other_value:
-                    return f"tensor {name!r} has {what} {own_value} in the own model and {other_value} in the other"
+                    return f"tensor {name!r} has {what} {own_value} in the local model and {other_value} in the other"
             if ours.values_digest != theirs.values_digest:
                 return (
-                    f"the frozen tensor {name!r} has other values in the own model than in the other: they are never "
-                    "sent, so every learner must load the same ones; a table that is computed can be a buffer"
+                    f"the frozen tensor {name!r} has different values in the two models. Frozen tensors are never "
+                    "sent: load the same values on every learner, or register a computed table as a buffer"
                 )
         for name in sorted(self.aliases.keys() | other.aliases.keys()):
             if self.aliases.get(name) != other.aliases.get(name):
                 own_owner, other_owner = self.aliases.get(name), other.aliases.get(name)
-                return f"tensor {name!r} is tied to {own_owner!r} in the own model and to {other_owner!r} in the other"
+                return (
+                    f"tensor {name!r} is tied to {own_owner!r} in the local model and to {other_owner!r} in the other"
+                )
         if self.num_parameter_fragments != other.num_parameter_fragments:
             own, others = self.num_parameter_fragments, other.num_parameter_fragments
-            return f"the own model has {own} fragments, the other {others}"
+            return f"the local model has {own} fragments, the other {others}"
         for name, fragment_id in self._fragment_of.items():
             if other._fragment_of[name] != fragment_id:
                 return f"tensor {name!r} is in fragment {fragment_id} here and {other._fragment_of[name]} in the other"
         return None
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data for msgpack or JSON, the tensors as rows of name, shape, type, role, fragment or None, digest."""
+        """Return data for msgpack or JSON. Tensor rows are name, shape, dtype, role, fragment (or None) and digest."""
         return {
             "format": FORMAT_VERSION,
             "num_fragments": self.num_parameter_fragments,
@@ -288,29 +291,29 @@ class Manifest:
         }
 
     def to_text(self) -> str:
-        """The canonical text: ASCII JSON of `to_dict` without spaces; equal manifests have equal texts."""
+        """Return the canonical text: `to_dict` as compact ASCII JSON. Equal manifests give equal text."""
         return self._text
 
     @classmethod
     def from_dict(cls, data: object) -> Self:
-        """Reads what `to_dict` of a peer made; raises MessageError for anything else."""
+        """Parse a peer's `to_dict` output. Raises MessageError if it is invalid."""
         try:
             return cls(*_parse(data))
         except ManifestError as error:
-            raise MessageError(f"a peer's manifest was refused: {error}") from error
+            raise MessageError(f"a peer's manifest is invalid: {error}") from error
 
     @classmethod
     def from_text(cls, text: str) -> Self:
-        """Reads the canonical text of a peer's manifest; raises MessageError for anything else."""
+        """Parse a peer's canonical text. Raises MessageError if it is invalid."""
         if len(text) > MANIFEST_CHARACTERS_MAX:
             raise MessageError(f"a peer's manifest has {len(text)} characters, {MANIFEST_CHARACTERS_MAX} is the limit")
         try:
             data = json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise MessageError(f"a peer's manifest is no JSON ({error})") from error
+            raise MessageError(f"a peer's manifest is not JSON ({error})") from error
         manifest = cls.from_dict(data)
         if manifest.to_text() != text:
-            raise MessageError("a peer's manifest is not in its canonical form, so its digest would mean nothing")
+            raise MessageError("a peer's manifest is not in canonical form, so its digest cannot be compared")
         return manifest
 
     @cached_property
@@ -331,7 +334,7 @@ def _row(spec: TensorSpec) -> list[Any]:
 
 
 def _fragments(tensors: tuple[TensorSpec, ...], fragment_of: Mapping[str, int]) -> tuple[Fragment, ...]:
-    """The fragments that carry `tensors`, each in the order of `tensors`; ids must be 0 and up."""
+    """Group `tensors` into fragments, preserving their order. Fragment IDs must start at 0."""
     members: list[list[TensorSpec]] = [[] for _ in range(max(fragment_of.values(), default=-1) + 1)]
     for spec in tensors:
         if spec.name in fragment_of:
@@ -374,9 +377,9 @@ def _check_aliases(aliases: Mapping[str, str], names: set[str]) -> None:
     for alias, owner in aliases.items():
         _check_name(alias)
         if alias in names:
-            raise ManifestError(f"{alias!r} is both a tensor and an alias of {owner!r}; one storage has one owner")
+            raise ManifestError(f"{alias!r} is both a tensor and an alias of {owner!r}; list tied tensors only once")
         if owner not in names:
-            raise ManifestError(f"alias {alias!r} is tied to {owner!r}, which is no tensor of the model")
+            raise ManifestError(f"alias {alias!r} is tied to {owner!r}, which is not a tensor of the model")
 
 
 def _check_fragments(fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec, ...]) -> None:
@@ -388,11 +391,11 @@ def _check_fragments(fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec,
             raise ManifestError(f"fragment {fragment.fragment_id} is empty")
         for name in fragment.tensor_names:
             if name in fragment_of:
-                raise ManifestError(f"tensor {name!r} is twice in fragments, in {fragment_of[name]} and again")
+                raise ManifestError(f"tensor {name!r} is assigned twice, first to fragment {fragment_of[name]}")
             fragment_of[name] = fragment.fragment_id
     _check_coverage(fragments, tensors, fragment_of)
     if [fragment.fragment_id for fragment in fragments] != list(range(len(fragments))):
-        raise ManifestError("fragments are not numbered 0 and up, in order")
+        raise ManifestError("fragments are not numbered consecutively from 0")
     if fragments != _fragments(tensors, fragment_of):
         raise ManifestError("a fragment's tensors are out of the manifest's order, or its number of values is wrong")
 
@@ -400,17 +403,17 @@ def _check_fragments(fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec,
 def _check_coverage(
     fragments: tuple[Fragment, ...], tensors: tuple[TensorSpec, ...], fragment_of: Mapping[str, int]
 ) -> None:
-    """Parameters are in the first fragments, merged buffers all in the last one, and nothing else is anywhere."""
+    """Check that the fragments hold exactly the parameters and merged buffers, with the buffers alone in the last."""
     buffers = {spec.name for spec in tensors if spec.is_merged_buffer}
     carried = {spec.name for spec in tensors if spec.is_synchronised} | buffers
     for name in sorted(carried ^ fragment_of.keys()):
-        what = "is in no fragment" if name in carried else "is in a fragment but is no parameter with values"
+        what = "is in no fragment" if name in carried else "is in a fragment but is not a non-empty parameter"
         raise ManifestError(f"tensor {name!r} {what}")
     for name, fragment_id in sorted(fragment_of.items()):
         if (name in buffers) != (bool(buffers) and fragment_id == fragments[-1].fragment_id):
             raise ManifestError(
-                f"tensor {name!r} is in fragment {fragment_id}: buffers that are merged have the last fragment for "
-                "themselves"
+                f"tensor {name!r} is in fragment {fragment_id}, but the last fragment must hold exactly the merged "
+                "buffers"
             )
     if len(fragments) == bool(buffers):
         raise ManifestError("no fragment has parameters")
@@ -434,11 +437,11 @@ def _parse(data: object) -> tuple[tuple[TensorSpec, ...], tuple[Fragment, ...], 
             raise ManifestError("a tensor is not a row of name, shape, type, role, fragment and digest")
         name, shape, dtype, role, fragment_id, digest = row
         if type(dtype) is not str or type(role) is not str:
-            raise ManifestError(f"the type or the role of tensor {name!r:.80} is no text")
+            raise ManifestError(f"the type or the role of tensor {name!r:.80} is not a string")
         tensors.append(TensorSpec(name, tuple(shape), dtype, role, digest))  # type: ignore[arg-type]  # checked by TensorSpec
         if fragment_id is not None:
             if type(fragment_id) is not int or not 0 <= fragment_id < FRAGMENTS_MAX:
-                raise ManifestError(f"tensor {name!r:.80} has fragment {fragment_id!r:.80}")
+                raise ManifestError(f"tensor {name!r:.80} has invalid fragment {fragment_id!r:.80}")
             fragment_of[name] = fragment_id
     fragments = _fragments(tuple(tensors), fragment_of)
     count = sum(not fragment.is_buffers for fragment in fragments)
@@ -448,18 +451,18 @@ def _parse(data: object) -> tuple[tuple[TensorSpec, ...], tuple[Fragment, ...], 
 
 
 NAMES_MAX: Final = 3
-"""Buffers named for each thing that is done with them; the manifest has all."""
+"""Maximum buffer names logged per role."""
 
 BUFFERS: Final[Mapping[str, Role]] = {
     "averaged": "buffer_average",
     "maximum": "buffer_maximum",
     "skipped": "buffer_skip",
 }
-"""What is done with buffers, in the words of the log, and the role."""
+"""Buffer roles by log field name."""
 
 
 def policy(manifest: Manifest) -> dict[str, Any]:
-    """The fields of the log event `model.described`: counts, and the first names of the buffers."""
+    """Return the fields of the `model.described` log event: counts by role and the first buffer names."""
     names: dict[Role, list[str]] = {}
     for spec in manifest.tensors:
         names.setdefault(spec.role, []).append(spec.name)

@@ -1,9 +1,9 @@
-"""The whole wire: every message that crosses a socket, in one file.
+"""Wire protocol: all message types and their serialisation.
 
 A message is a msgpack array `[tag, {field: value}]`, validated strictly by the frozen model of its tag. Payload bytes
-never stand inside it: they follow as a frame of their own, and only CHUNK has one.
+follow in a separate frame, and only CHUNK has one.
 
-Evolution: tags never change and are never used again; a new field has a default; an unknown field is ignored; a new
+Compatibility: tags never change and are never reused; a new field has a default; an unknown field is ignored; a new
 tag needs a higher minor protocol version. Golden byte vectors in `tests/conformance` pin all of this.
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
@@ -11,9 +11,9 @@ tag needs a higher minor protocol version. Golden byte vectors in `tests/conform
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
                                   SHARDS_LEASED DONE STATUS RELAY_ALIVE ERROR
-    relay -> client, control          RECEIPT, and all that a broker says
+    relay -> client, control          RECEIPT, and all broker replies
     both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
-    broker -> everybody, events   HINT: a lost one costs latency, never correctness
+    broker -> all clients, events HINT: a lost one costs latency, never correctness
 """
 
 from __future__ import annotations
@@ -34,38 +34,39 @@ PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 0
 
 HEADER_BYTES_MAX: Final = 8 << 20
-"""Longest header: a run record with the manifest of a model of 50,000 tensors fits."""
+"""Maximum header size. Fits a run record with a manifest of 50,000 tensors."""
 
 CHUNK_BYTES: Final = 1 << 20
-"""Payload bytes of one CHUNK, unless WELCOME says otherwise."""
+"""Default payload size of a CHUNK. WELCOME may override it."""
 
 CHUNK_BYTES_MAX: Final = 16 << 20
-"""Longest CHUNK that a broker may be set to: a socket holds a whole one of every connection."""
+"""Maximum configurable CHUNK size. A socket buffers a whole chunk per connection."""
 
 HEADER_VALUES_MAX: Final = 1 << 20
-"""Most values in one header, a map counted as MAP_VALUES: a LISTING or HISTORY of the longest kind has under 500,000.
-A byte may stand for a value that takes 60 in memory, so 8 MiB alone would not keep a header from filling it."""
+"""Maximum values per header, with MAP_VALUES added for each map. The largest LISTING or HISTORY has under 500,000. One
+encoded byte can take 60 bytes in memory, so the 8 MiB size limit alone is not enough.
+"""
 MAP_VALUES: Final = 4
-"""What a map counts besides what it holds: even an empty one takes as much memory as some numbers do."""
+"""Overhead counted for each map, since even an empty one takes the memory of several numbers."""
 ARRAY_VALUES_MAX: Final = 4096
-"""Longest array in a header: something of every learner or fragment."""
+"""Maximum array length in a header: one entry per learner or fragment."""
 MAP_ENTRIES_MAX: Final = 4096
-"""Longest map in a header: a cursor over all shards, or something of every fragment."""
+"""Maximum map size in a header: one entry per shard or fragment."""
 
 SHARDS_MAX: Final = 4096
 LEARNERS_MAX: Final = 4096
 RELAYS_MAX: Final = 256
-"""Relays that one broker knows: one or two for each place."""
+"""Maximum relays per broker, with one or two per site."""
 
 Role = Literal["worker", "outer", "evaluator", "operator", "relay"]
 RowState = Literal["pending", "merged", "rejected"]
 COUNT_MAX: Final = 2**53 - 1
-"""Exact in a float, too; sums of counts stop here."""
+"""Largest count, exactly representable in float64. Sums saturate here."""
 
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
-"""Data shard -> number of items taken from it since the beginning of the run."""
+"""Maps each data shard to the number of items consumed from it since the run began."""
 
 
 class Channel(StrEnum):
@@ -75,19 +76,19 @@ class Channel(StrEnum):
     BULK = "bulk"
     EVENTS = "events"
 
-    __hash__ = str.__hash__  # that of an Enum is written in Python, and each message is looked up by its channel
+    __hash__ = str.__hash__  # Enum's hash runs in Python, and every message needs a channel lookup
 
 
 _new, _set = object.__new__, object.__setattr__
 
 
 class Part(BaseModel):
-    """A value inside messages."""
+    """Base class of messages and their nested values."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False)
 
     def changed(self, **fields: Any) -> Self:
-        """`model_copy` with other fields, which are not checked either, in half the time: all that is sent needs it."""
+        """Copy with `fields` replaced, without validation. Twice as fast as `model_copy`, and used on every send."""
         copied = _new(type(self))
         _set(copied, "__dict__", {**self.__dict__, **fields})
         _set(copied, "__pydantic_fields_set__", self.__pydantic_fields_set__.union(fields))
@@ -97,16 +98,16 @@ class Part(BaseModel):
 
 
 class Message(Part):
-    """What all messages have."""
+    """Base class with the fields common to all messages."""
 
     tag: ClassVar[int] = 0
     request: Count = 0
-    """Drawn by the asker; the reply repeats it; 0 = nobody asked."""
+    """Request ID, chosen by the sender and echoed in the reply. 0 for an unsolicited message."""
     session: Annotated[str, Field(max_length=64)] = ""
-    """Set by clients: the token of their WELCOME; empty in HELLO and in everything a broker sends."""
+    """The client's session token from WELCOME. Empty in HELLO and in all broker messages."""
 
     def addressed(self, *, request: int, session: str = "") -> Self:
-        """This message with another number and session, as it is sent."""
+        """Return a copy with the request ID and session set for sending."""
         return self.changed(request=request, session=session)
 
 
@@ -114,14 +115,14 @@ class Message(Part):
 
 
 class BlobRef(Part):
-    """Some stored bytes."""
+    """Reference to a content-addressed blob."""
 
     digest: Digest
     size_bytes: Count
 
 
 class Contribution(Part):
-    """A delta with its books; the payload itself is the blob."""
+    """Metadata of a learner's delta for one fragment. `blob` refers to the encoded delta."""
 
     id: ContributionId
     base_version: Version
@@ -130,10 +131,12 @@ class Contribution(Part):
     tokens: Count
     steps: Count
     seconds: NotNegative
-    """Time the learner spent on this work: tokens / seconds is the rate behind the fraction f."""
+    """Training time behind the delta. The rate tokens / seconds determines the round's fraction f."""
     cursor: Cursor = {}
     since_version: Version | None = None
-    """On which the oldest of this work was done: after a long absence far older than the base. None = the base."""
+    """Version on which the oldest included work was done, far behind the base after a long absence. None means the base
+    version.
+    """
 
     @property
     def first_version(self) -> int:
@@ -142,12 +145,12 @@ class Contribution(Part):
 
 
 class Proof(Part):
-    """Shows the home broker who made a message that a relay hands over (`isles.proto.auth.proofs`)."""
+    """Authenticates the sender of a relayed message to the home broker (`isles.proto.auth.proofs`)."""
 
     public: Annotated[str, Field(max_length=KEY_LENGTH)]
-    """Public key (z85) of its maker."""
+    """The sender's public key (z85)."""
     tags: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=BROKER_KEYS_MAX)]
-    """One for each public key of the home broker that the maker knows: one of them is the present one."""
+    """One HMAC tag per home broker key known to the sender. One of those keys is current."""
 
 
 class KeyInfo(Part):
@@ -159,20 +162,23 @@ class KeyInfo(Part):
 
 
 class Row(Part):
-    """The store's permanent entry of one (learner, fragment): its last accepted contribution and what became of it."""
+    """Contribution status: the last accepted contribution of one learner to one fragment, and its outcome.
+
+    The store keeps it permanently.
+    """
 
     id: ContributionId
     state: RowState
     settled_in: Version | None = None
-    """The version that contains it; set exactly if merged."""
+    """Version that contains the contribution. Set if and only if it was merged."""
     reason: Text = ""
-    """Why it was rejected."""
+    """Rejection reason."""
     cursor: Cursor = {}
     tokens: Count = 0
 
 
 class Ingredient(Part):
-    """One merged contribution as a recipe records it."""
+    """Merge input: one contribution as listed in a merge record (`Recipe`)."""
 
     id: ContributionId
     digest: Digest
@@ -181,13 +187,13 @@ class Ingredient(Part):
     steps: Count
     weight: NotNegative
     clip: NotNegative = 1.0
-    """Factor on the delta before the merge; 1 = as it came."""
+    """Clipping factor applied to the delta before merging. 1 means unclipped."""
     size_bytes: Count = 0
-    """Of the payload, so that whoever recomputes the version can fetch it."""
+    """Payload size, needed to fetch it when recomputing the version."""
 
 
 class Averages(Part):
-    """Exponential moving averages behind the grace window, in seconds; carried from version to version."""
+    """Exponential moving averages, in seconds, that determine the grace window. Carried across versions."""
 
     step_seconds: NotNegative = 0.0
     quorum_seconds: NotNegative = 0.0
@@ -195,71 +201,73 @@ class Averages(Part):
 
 
 class Habit(Part):
-    """What a learner's last merged contribution to a fragment was like: what the next ones of all are compared with."""
+    """Learner statistics: its last merged contribution to a fragment, used as a baseline for outlier detection."""
 
     learner: Name
     version: Version
-    """The one that it is in."""
+    """Version that contains the contribution."""
     norm: NotNegative = 0.0
-    """L2 norm of its delta as merged, counters left out; 0 = was not measured."""
+    """L2 norm of the delta as merged, excluding counters. 0 if not measured."""
     steps: Count = 0
     weight: NotNegative = 0.0
     rate: NotNegative = 0.0
-    """Tokens per second by its own word; 0 = not known."""
+    """Self-reported tokens per second. 0 if unknown."""
     tokens: Count = 0
-    """Of all contributions of this learner to this fragment since it has had habits."""
+    """Total tokens that the learner contributed to this fragment since these statistics began."""
     clips: Count = 0
-    """How many in a row, this one the last, were scaled down among contributions that could tell the odd one out."""
+    """Consecutive clipped contributions up to this one, counting those with enough peers to identify an outlier."""
 
 
 class Conduct(Part):
-    """What the next contributions to a fragment are judged by; carried from version to version."""
+    """Screening statistics: a fragment's outlier detection state. Carried across versions."""
 
     habits: Annotated[tuple[Habit, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
-    """Of the learners merged last, in order of their names."""
+    """Statistics of the most recently merged learners, sorted by name."""
     usual_tokens: NotNegative = 0.0
-    """What a learner of the median rate can have done since version 0."""
+    """Baseline token total: what a learner at the median rate could have processed since version 0."""
     seen_unix: NotNegative = 0.0
     """The broker's time when this version was planned."""
 
 
 class Recipe(Part):
-    """What a version was made from: with the payloads, enough to recompute it bit by bit."""
+    """Merge record: the inputs and settings of a version. With the payloads, it reproduces the version bit for bit."""
 
     ingredients: Annotated[tuple[Ingredient, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
-    """In sorted id order, which is the order of the sums."""
+    """Merge inputs sorted by ID, which is also the summation order."""
     fraction: Share
     merge_rule: Annotated[str, Field(max_length=32)]
     settings_digest: Digest
     learning_rate: NotNegative | None = None
-    """Of this outer step; None = the constant one of the settings."""
+    """Learning rate of this outer step. None means the constant rate in the settings."""
     averages: Averages = Averages()
     grace_seconds: NotNegative = 0.0
     waited_seconds: NotNegative = 0.0
     conduct: Conduct = Conduct()
 
     def digest(self) -> str:
-        """Of the packed fields, those left out that have their default: a newer field changes no old digest."""
+        """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""
         packed: bytes = msgpack.packb(self.model_dump(mode="python", exclude_defaults=True))
         return digest_of(packed)
 
 
 class VersionInfo(Part):
-    """One version of one fragment. Blobs that retention has removed are None.
+    """One version of a fragment. Pruned blobs are None.
 
-    A version that was checkpointed also has its whole state: `parameters`, and `momentum` and `remainder` unless they
-    are zeros.
+    A checkpointed version also has its full state: `parameters` and, unless they are zero, `momentum` and `remainder`
+    (the downlink quantisation residual). `recipe` is the merge record.
     """
 
     fragment: FragmentId
     version: Version
     epoch: Count = 0
     parameters_digest: Digest
-    """Of the fp32 little-endian bytes of the flat parameters."""
+    """Digest of the flat parameters as little-endian float32."""
     optimizer_digest: Digest | None = None
-    """Of the fp32 little-endian bytes of the momentum, then of the remainder; a part that is left out has none."""
+    """Digest of the momentum followed by the downlink residual, as little-endian float32. Omitted parts
+    add no bytes.
+    """
     tokens_total: Count = 0
-    """Tokens in this version since version 0."""
+    """Tokens merged since version 0."""
     num_participants: Count = 0
     update: BlobRef | None = None
     parameters: BlobRef | None = None
@@ -267,12 +275,14 @@ class VersionInfo(Part):
     remainder: BlobRef | None = None
     recipe: Recipe | None = None
     recipe_digest: Digest | None = None
-    """Of the recipe as it was committed: the whole of it may not come along, and it may be damaged in the store."""
+    """Digest of the merge record as committed. The record itself may be sent only in part, or be corrupt
+    in the store.
+    """
     committed_unix: NotNegative = 0.0
 
 
 class Head(Part):
-    """The newest version of a fragment, in short."""
+    """Summary of a fragment's latest version."""
 
     fragment: FragmentId
     version: Version
@@ -280,7 +290,7 @@ class Head(Part):
 
 
 class LearnerInfo(Part):
-    """What the broker knows of a learner."""
+    """A learner's state as seen by the broker."""
 
     learner: Name
     region: Name
@@ -294,21 +304,21 @@ class LearnerInfo(Part):
     step_seconds: NotNegative = 0.0
     num_shards: Count = 0
     is_draining: bool = False
-    """Hands in what it has left and takes no further step, so a round need not wait for it."""
+    """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
 
 
 class LeaseInfo(Part):
-    """Who merges a fragment."""
+    """An outer's lease to merge a fragment."""
 
     fragment: FragmentId
     holder: Name
     epoch: Count
     expires_seconds: float
-    """From now; negative = expired."""
+    """Time until expiry. Negative if expired."""
 
 
 class ReportInfo(Part):
-    """One figure that a subscriber found out, such as the evaluator's loss."""
+    """A reported metric, such as the evaluator's loss."""
 
     seq: Count
     name: Annotated[str, Field(max_length=64)]
@@ -326,7 +336,7 @@ class Totals(Part):
     tokens_merged: NotNegative = 0.0
     """Mean over fragments."""
     tokens_produced: Count = 0
-    """Sum of the learners' own counters of tokens to their last PROGRESS; of each at least what was accepted of it."""
+    """Sum of the learners' token counters at their last PROGRESS, each at least that learner's accepted tokens."""
     merged: Count = 0
     rejected: Count = 0
     expired: Count = 0
@@ -343,51 +353,51 @@ class Totals(Part):
 
 
 class WarningInfo(Part):
-    """Something that is wrong with a run although every process works, for as long as it lasts."""
+    """An active alert: a problem with the run that is not a process failure."""
 
     name: Annotated[str, Field(max_length=64)]
-    """Of the log event that it began with."""
+    """Name of the log event that raised the alert."""
     subject: Annotated[str, Field(max_length=64)] = ""
-    """The learner, or the part of the store, that it is about; empty = the run."""
+    """Affected learner or part of the store. Empty for the whole run."""
     text: Text
-    """What is wrong and what to do, for people."""
+    """Human-readable description and remedy."""
     since_unix: NotNegative
 
 
 class StoreInfo(Part):
-    """How full a broker's store is."""
+    """Disk usage of a broker's store."""
 
     stored_bytes: Count
-    """Of all payloads."""
+    """Total size of all payloads."""
     stored_bytes_max: Count | None = None
-    """None = only the disk bounds them."""
+    """Payload quota. None if limited only by the disk."""
     disk_free_bytes: Count
     disk_free_bytes_min: Count = 0
-    """With less than that free, uploads wait."""
+    """Uploads pause when free space falls below this."""
 
 
 class RelayFacts(Part):
-    """What a relay tells of itself."""
+    """Relay statistics, reported by the relay in the `facts` field."""
 
     region: Name = "local"
     num_clients: Count = 0
-    """Processes with an open session that it speaks for."""
+    """Clients with an open session through the relay."""
     num_waiting: Count = 0
-    """Contributions that it has and the home broker has not."""
+    """Contributions in the outbox that have not reached the home broker."""
     waiting_bytes: Count = 0
     waiting_bytes_max: Count = 0
     cache_bytes: Count = 0
     cache_bytes_max: Count = 0
     round_trip_seconds: NotNegative = 0.0
-    """Of the last beat before this one; 0 = there was none."""
+    """Round-trip time of the previous heartbeat. 0 if there was none."""
     bytes_up: Count = 0
     """Payload bytes sent to the home broker since this relay started."""
     bytes_down: Count = 0
-    """Payload bytes fetched from the home broker since then."""
+    """Payload bytes fetched from the home broker since this relay started."""
 
 
 class RelayInfo(Part):
-    """What the home broker knows of a relay."""
+    """A relay's state as seen by the home broker."""
 
     relay: Name
     is_live: bool
@@ -399,11 +409,11 @@ class Workload(Part):
     """The run's work as the broker counts it for one learner. Tokens are sums over the trained fragments."""
 
     tokens_merged: Count = 0
-    """In the newest versions."""
+    """Tokens in the latest versions."""
     tokens_own: Count = 0
-    """Reported by this learner and in no version yet."""
+    """Unmerged tokens reported by this learner."""
     tokens_peers: Count = 0
-    """The same of the other live learners. A learner whose last contribution was rejected does not count."""
+    """Unmerged tokens of the other live learners, except any whose last contribution was rejected."""
     num_peers: Count = 0
     """Other live learners."""
     num_training: Count = 0
@@ -413,11 +423,11 @@ class Workload(Part):
 
 
 class Limits(Part):
-    """What the broker asks of its clients."""
+    """Transfer limits and timeouts that the broker sets for its clients."""
 
     chunk_bytes: Annotated[int, Field(ge=4096, le=CHUNK_BYTES_MAX)] = CHUNK_BYTES
     credit_chunks: Annotated[int, Field(ge=1, le=1024)] = 8
-    """CHUNKs that may be under way in one transfer."""
+    """Maximum CHUNKs in flight per transfer."""
     heartbeat_seconds: Annotated[float, Field(gt=0)] = 1.0
     learner_lease_seconds: Annotated[float, Field(gt=0)] = 10.0
     outer_lease_seconds: Annotated[float, Field(gt=0)] = 3.0
@@ -427,31 +437,31 @@ class Limits(Part):
 
 
 class Hello(Message):
-    """Client -> broker: who I am. Makes the incarnation current; older ones of the same id are fenced from then on.
+    """Client -> broker: open a session, or replace one that the broker has lost.
 
-    Also the way to a new session after the broker forgot the old one.
+    Makes this incarnation current and fences older ones with the same ID.
     """
 
     tag = 1
     protocol_min: tuple[Count, Count] = (PROTOCOL_MAJOR, 0)
     protocol_max: tuple[Count, Count] = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
     run: Annotated[str, Field(max_length=64)] = ""
-    """Empty = whichever run this broker serves."""
+    """Run name. Empty accepts any run."""
     role: Role
     id: NameOrNone
-    """Empty = a worker with a key asks for an id; the answer tells it, and with what to come back."""
+    """Client ID. A worker with a key may leave it empty to be assigned an ID and a rejoin token."""
     incarnation: Token
     region: Name = "local"
     manifest_digest: Annotated[str, Field(max_length=64)] = ""
-    """Empty = has no model yet and will build it from the run record."""
+    """Empty if the client has no model yet and will build it from the run record."""
     stated: dict[Annotated[str, Field(max_length=128)], Scalar] = {}
-    """Settings this process was given on purpose, dotted; each must equal the run's."""
+    """Overrides: explicitly set settings by dotted name. Each must match the run's value."""
     store: Annotated[str, Field(max_length=64)] = ""
-    """The store that this process's state is of, as WELCOME named it; empty = it has none. Another one is refused."""
+    """Store ID from an earlier WELCOME, or empty if the client has no state. A mismatch is refused."""
     rejoin: Annotated[str, Field(max_length=64)] = ""
-    """What WELCOME told with an id that the broker gave: only with it is such an id taken again."""
+    """Rejoin token from WELCOME, required to reuse a broker-assigned ID."""
     proof: Proof | None = None
-    """Needed where a relay hands it over to a broker with keys."""
+    """Required when a relay forwards the message to a broker that uses keys."""
 
 
 class Welcome(Message):
@@ -462,21 +472,21 @@ class Welcome(Message):
     protocol: tuple[Count, Count]
     broker_incarnation: Token
     seq: Count
-    """Of the last hint: later ones have higher numbers."""
+    """Sequence number of the latest notification (HINT)."""
     limits: Limits
     run_record: RunRecord | None = None
-    """None = this run has no parameters yet: the first worker's INIT gives them."""
+    """None until the first worker's INIT provides the initial parameters."""
     heads: Annotated[tuple[Head, ...], Field(max_length=4096, fail_fast=True)] = ()
     rows: Annotated[tuple[Row, ...], Field(max_length=4096, fail_fast=True)] = ()
-    """The asking learner's own rows."""
+    """This learner's contribution status for each fragment."""
     shards: Cursor = {}
-    """The data shards the asking learner holds, with their cursors."""
+    """Data shards leased to this learner, with their cursors."""
     store: Annotated[str, Field(max_length=64)] = ""
-    """Random name of the store, drawn once: tells two runs of one name apart."""
+    """Random, permanent store ID that distinguishes runs with the same name."""
     learner: NameOrNone = ""
-    """The asking worker's id, which the broker gives if HELLO has none."""
+    """The worker's ID, assigned by the broker if HELLO had none."""
     rejoin: Annotated[str, Field(max_length=64)] = ""
-    """With an id that the broker gave: the token that HELLO needs from now on; else empty."""
+    """Token that later HELLOs need to reuse a broker-assigned ID. Empty for other IDs."""
 
 
 class Init(Message):
@@ -491,7 +501,10 @@ class Init(Message):
 
 
 class Initialised(Message):
-    """Broker -> its sender: the run exists; `is_mine` says whose INIT it was. Say HELLO again to learn its state."""
+    """Broker -> client: the run exists, and `is_mine` tells whether this INIT created it.
+
+    Send HELLO again to read its state.
+    """
 
     tag = 4
     is_mine: bool
@@ -504,27 +517,27 @@ class Progress(Message):
     steps: Count = 0
     tokens: Count = 0
     step_seconds: NotNegative = 0.0
-    """Moving average of one inner step."""
+    """Moving average of the inner step time."""
     is_draining: bool = False
-    """The learner is taking no steps and hands in what is left. It may resume."""
+    """The learner has stopped training and is submitting its remaining work. It may resume."""
     unmerged: Annotated[tuple[tuple[Version, Count], ...], Field(max_length=4096, fail_fast=True)] = ()
     """For each trained fragment: the version held, and this learner's tokens that are not in it."""
 
 
 class Alive(Message):
-    """Broker -> client: PROGRESS was heard."""
+    """Broker -> client: acknowledges PROGRESS."""
 
     tag = 6
     typical_step_seconds: NotNegative = 0.0
-    """Median of one inner step over the live learners that have told theirs; 0 = none has."""
+    """Median inner step time of the live learners that reported one. 0 if none did."""
     has_lost_shards: bool = False
-    """The asker was silent beyond its lease, so its data shards may be others' by now: it is to ask for some again."""
+    """The learner's lease expired and its data shards may have been reassigned. It must request shards again."""
     workload: Workload | None = None
     """Set if PROGRESS had `unmerged`."""
 
 
 class Leave(Message):
-    """Client -> broker: I am going; my leases are free. Answered by DONE."""
+    """Client -> broker: end the session and release its leases. Answered by DONE."""
 
     tag = 7
 
@@ -533,16 +546,16 @@ class Leave(Message):
 
 
 class Offer(Message):
-    """Worker -> broker: may I send this? Repeated with the same bytes until answered by more than GRANT."""
+    """Worker -> broker: submit a contribution. Retried unchanged until a final reply follows GRANT."""
 
     tag = 10
     contribution: Contribution
     proof: Proof | None = None
-    """Needed where a relay hands it over to a broker with keys."""
+    """Required when a relay forwards the message to a broker that uses keys."""
 
 
 class Grant(Message):
-    """Broker -> client: send CHUNKs of the asked-for upload from `offset`, at most `credit_chunks` unanswered."""
+    """Broker -> client: upload CHUNKs from `offset`, with at most `credit_chunks` unacknowledged."""
 
     tag = 11
     transfer: Count
@@ -551,14 +564,17 @@ class Grant(Message):
 
 
 class Accepted(Message):
-    """Broker -> worker: durable here; will be merged, or rejected by screening."""
+    """Broker -> worker: the contribution is durable and will be merged, or rejected by screening."""
 
     tag = 12
     id: ContributionId
 
 
 class Expired(Message):
-    """Broker -> worker: the base is too far behind the head; never stored, the work stays in the learner's account."""
+    """Broker -> worker: the base version is too stale.
+
+    Nothing was stored, and the work stays in the learner's pending delta.
+    """
 
     tag = 13
     id: ContributionId
@@ -566,7 +582,7 @@ class Expired(Message):
 
 
 class Merged(Message):
-    """Broker -> worker, in answer to a repeated OFFER: it is in `version`."""
+    """Broker -> worker, in reply to a repeated OFFER: the contribution was merged into `version`."""
 
     tag = 14
     id: ContributionId
@@ -574,7 +590,7 @@ class Merged(Message):
 
 
 class Rejected(Message):
-    """Broker -> worker: failed the screen; is in no version."""
+    """Broker -> worker: the contribution failed screening and was not merged."""
 
     tag = 15
     id: ContributionId
@@ -582,14 +598,14 @@ class Rejected(Message):
 
 
 class Fenced(Message):
-    """Broker -> client: a newer incarnation of you exists (or, for COMMIT and SETTLE, a newer epoch)."""
+    """Broker -> client: a newer incarnation of this client exists or, for COMMIT and SETTLE, a newer epoch."""
 
     tag = 16
     epoch: Count = 0
 
 
 class RetryAfter(Message):
-    """Broker -> client: not now (disk, quota); ask again then. Nothing was lost."""
+    """Broker -> client: temporarily unavailable (disk space, quota). Retry after `seconds`; nothing was lost."""
 
     tag = 17
     seconds: Annotated[float, Field(gt=0, le=3600)]
@@ -597,7 +613,7 @@ class RetryAfter(Message):
 
 
 class Upload(Message):
-    """Who says INIT, COMMIT or CHECKPOINT -> broker: a blob that it will refer to. Answered by GRANT, later STORED."""
+    """Client -> broker: upload a blob for a later INIT, COMMIT or CHECKPOINT. Answered by GRANT, then STORED."""
 
     tag = 18
     blob: BlobRef
@@ -622,7 +638,7 @@ class Chunk(Message):
 
 
 class Credit(Message):
-    """Bulk, both directions: the receiver of CHUNKs has taken everything below `offset` and may be sent more."""
+    """Bulk, both directions: acknowledges all bytes below `offset` and allows more CHUNKs."""
 
     tag = 21
     transfer: Count
@@ -630,7 +646,7 @@ class Credit(Message):
 
 
 class Fetch(Message):
-    """Client -> broker, bulk: CHUNKs of this blob from `offset`; the asker chooses the transfer number."""
+    """Client -> broker, bulk: download a blob from `offset`. The client chooses the transfer ID."""
 
     tag = 22
     transfer: Count
@@ -638,14 +654,14 @@ class Fetch(Message):
     offset: Count = 0
     credit_chunks: Annotated[int, Field(ge=1, le=1024)] = 8
     size_bytes: Count = 0
-    """Of the whole blob, for a relay, which asks for it once and has no books; 0 = not told."""
+    """Total blob size, for relays, which fetch each blob once and have no metadata for it. 0 if not given."""
 
 
 # ----------------------------------------------------------------------------------------------------------- versions
 
 
 class AskVersion(Message):
-    """Worker or evaluator -> broker: bring me from `base_version` (None = I have nothing) to the head."""
+    """Worker or evaluator -> broker: request the updates from `base_version` (None if it has none) to the head."""
 
     tag = 30
     fragment: FragmentId
@@ -653,28 +669,28 @@ class AskVersion(Message):
 
 
 class VersionReply(Message):
-    """Broker -> worker: the way to the head, and the asker's own row, read in the same transaction.
+    """Broker -> worker: the update chain and the worker's contribution status (`row`), read in one transaction.
 
-    `updates` lead from the base, or from the whole parameters of the older version `snapshot`, to the head, in order.
-    There are none if that is the head already.
+    Applying `updates` in order to the base version, or to the full parameters of `snapshot`, gives the head. The list
+    is empty if the starting point is the head.
     """
 
     tag = 31
     head: VersionInfo
     updates: Annotated[tuple[BlobRef, ...], Field(max_length=4096, fail_fast=True)] = ()
     snapshot: VersionInfo | None = None
-    """A checkpointed version to begin with; None = begin with the base."""
+    """Checkpointed version to start from. None means the base version."""
     row: Row | None = None
 
 
 class AskHeads(Message):
-    """Client -> broker, now and then: all heads and the asker's rows, so that no correctness rests on hints."""
+    """Client -> broker, periodically: poll heads and contribution statuses, since notifications can be lost."""
 
     tag = 32
 
 
 class Heads(Message):
-    """Broker -> client."""
+    """Broker -> client: the head of every fragment, and the client's contribution statuses (`rows`)."""
 
     tag = 33
     broker_incarnation: Token
@@ -684,7 +700,7 @@ class Heads(Message):
 
 
 class AskHistory(Message):
-    """Anybody -> broker: the versions of one fragment from `first`, with recipes; at most `num_max` of them."""
+    """Client -> broker: request up to `num_max` versions of a fragment from `first`, with their merge records."""
 
     tag = 34
     fragment: FragmentId
@@ -693,7 +709,7 @@ class AskHistory(Message):
 
 
 class History(Message):
-    """Broker -> anybody: contiguous versions in order."""
+    """Broker -> client: consecutive versions in order."""
 
     tag = 35
     versions: Annotated[tuple[VersionInfo, ...], Field(max_length=256, fail_fast=True)]
@@ -703,16 +719,16 @@ class History(Message):
 
 
 class Lease(Message):
-    """Outer -> broker: let me merge these fragments, or renew. Granted are those that are free or mine already."""
+    """Outer -> broker: acquire or renew fragment leases. Grants those that are free or already held by the sender."""
 
     tag = 40
     fragments: Annotated[tuple[FragmentId, ...], Field(max_length=4096, fail_fast=True)]
     num_required: Annotated[int, Field(ge=0, le=LEARNERS_MAX)] = 0
-    """Live learners without which I merge nothing; for whoever asks for the status."""
+    """Live learners that the outer requires before merging. Reported in STATUS."""
 
 
 class Leased(Message):
-    """Broker -> outer: fragment -> epoch of those that are yours; the others are somebody else's for now."""
+    """Broker -> outer: the epoch of each granted fragment. Other outers hold the rest."""
 
     tag = 41
     epochs: dict[FragmentId, Count]
@@ -720,7 +736,7 @@ class Leased(Message):
 
 
 class List(Message):
-    """Outer -> broker: everything one round needs."""
+    """Outer -> broker: request the state needed for one round."""
 
     tag = 42
     fragment: FragmentId
@@ -733,25 +749,26 @@ class Listing(Message):
     head: VersionInfo
     pending: Annotated[tuple[Contribution, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
     learners: Annotated[tuple[LearnerInfo, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
-    """Those that matter to a round: not who is gone and has nothing pending."""
+    """Learners relevant to a round. Omits departed learners with nothing pending."""
     checkpoint: VersionInfo | None = None
-    """The newest version whose whole state is in the store, without its recipe; those after it are recomputed."""
+    """Latest version with its full state stored, without its merge record. Later versions are recomputed from it."""
     is_cut_off: bool = False
-    """No undamaged way leads to the head: whoever is behind it waits for a checkpoint of it."""
+    """No intact update chain reaches the head, so clients that are behind need a checkpoint of it."""
 
 
 class Rejection(Part):
-    """One contribution that failed the screen."""
+    """A contribution that failed screening."""
 
     id: ContributionId
     reason: Text
     kind: Annotated[str, Field(max_length=32)] = ""
-    """The reason in one word: books, payload, finite, norm, direction, claim or step, which are the learner's fault;
-    lost, which is not; empty = not known."""
+    """Rejection category, or empty if unknown. `books` (invalid metadata), `payload`, `finite`, `norm`, `direction`,
+    `claim` (implausible reported tokens) and `step` count against the learner; `lost` does not.
+    """
 
 
 class Settle(Message):
-    """Outer -> broker: these failed the screen; a transaction of its own that needs no version."""
+    """Outer -> broker: reject contributions that failed screening, in a transaction that creates no version."""
 
     tag = 44
     fragment: FragmentId
@@ -760,17 +777,17 @@ class Settle(Message):
 
 
 class Settled(Message):
-    """Broker -> outer."""
+    """Broker -> outer: the rejections in SETTLE were recorded."""
 
     tag = 45
     fragment: FragmentId
 
 
 class Commit(Message):
-    """Outer -> broker: version `base_version + 1`, by compare-and-set in one transaction.
+    """Outer -> broker: create version `base_version + 1` by atomic compare-and-set.
 
-    Holds if the head is `base_version` and every ingredient's row is pending with that id. The answer is COMMITTED
-    (also for a repeated commit id), STALE, or FENCED if the epoch is old.
+    Succeeds if the head is `base_version` and every input in the merge record (`recipe`) is still pending. Answered by
+    COMMITTED (also for a repeated commit ID), STALE, or FENCED if the epoch is outdated.
     """
 
     tag = 46
@@ -791,11 +808,11 @@ class Committed(Message):
     fragment: FragmentId
     version: Version
     is_repeat: bool = False
-    """This commit id was committed before: the answer to the first one was lost."""
+    """This commit ID was already committed, and the first reply was lost."""
 
 
 class Stale(Message):
-    """Broker -> outer: the head or a row is not what the commit says; LIST again."""
+    """Broker -> outer: the head or a contribution status no longer matches the commit. Send LIST again."""
 
     tag = 48
     fragment: FragmentId
@@ -804,9 +821,10 @@ class Stale(Message):
 
 
 class Checkpoint(Message):
-    """Outer -> broker: the whole state of a committed version, uploaded before. Answered by DONE, or FENCED.
+    """Outer -> broker: register the uploaded full state of a committed version. Answered by DONE or FENCED.
 
-    From then on a new outer begins there, and what only served to recompute older versions may go.
+    Recovery then starts from this version, and data needed only to recompute older ones may be pruned. `remainder` is
+    the downlink quantisation residual.
     """
 
     tag = 49
@@ -822,7 +840,7 @@ class Checkpoint(Message):
 
 
 class Shards(Message):
-    """Worker -> broker: I want to hold `num_wanted` data shards and give these back with their cursors."""
+    """Worker -> broker: request a total of `num_wanted` data shards, and release `returned` with their cursors."""
 
     tag = 50
     num_wanted: Annotated[int, Field(ge=0, le=SHARDS_MAX)]
@@ -832,14 +850,14 @@ class Shards(Message):
 
 
 class ShardsLeased(Message):
-    """Broker -> worker: all shards that are yours now, with their cursors; perhaps fewer than wanted."""
+    """Broker -> worker: all shards now leased to the worker, with their cursors. May be fewer than requested."""
 
     tag = 51
     shards: Cursor
 
 
 class Report(Message):
-    """Evaluator -> broker: a figure about the global parameters at these versions. Answered by DONE."""
+    """Evaluator -> broker: a metric of the global parameters at these versions. Answered by DONE."""
 
     tag = 52
     name: Annotated[str, Field(max_length=64)]
@@ -849,36 +867,36 @@ class Report(Message):
 
 
 class Done(Message):
-    """Broker -> client: it is in the store."""
+    """Broker -> client: the request was applied and stored."""
 
     tag = 53
 
 
 class AskStatus(Message):
-    """Anybody -> broker: what there is to see. Needs no session."""
+    """Client -> broker: request the run's status. Needs no session."""
 
     tag = 54
     reports_after: Count = 0
-    """Only reports with a higher seq."""
+    """Return only reports with a higher `seq`."""
     wants_newest: bool = False
-    """Of more reports than one answer holds, the newest; else the oldest, and the asker goes on after them."""
+    """If the reports do not fit in one reply, return the newest. Otherwise the oldest come first, for pagination."""
     wants_record: bool = False
-    """Whether the run record is wanted, too."""
+    """Include the run record."""
 
 
 class Status(Message):
-    """Broker -> anybody."""
+    """Broker -> client: the status of the run."""
 
     tag = 55
     run: Annotated[str, Field(max_length=64)]
-    """Empty = not initialised yet."""
+    """Run name, or empty before initialisation."""
     broker_incarnation: Token
     uptime_seconds: NotNegative
     progress: Share
-    """The global step as a share of the budget."""
+    """Completed fraction of the budget."""
     num_parameters: Count = 0
     settings_epoch: Count = 0
-    """How often the settings of the synchronisation were changed since the run began."""
+    """Number of changes to the sync settings since the run began."""
     learners: Annotated[tuple[LearnerInfo, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     fragments: Annotated[tuple[VersionInfo, ...], Field(max_length=4096, fail_fast=True)] = ()
     num_pending: dict[FragmentId, Count] = {}
@@ -886,23 +904,23 @@ class Status(Message):
     reports: Annotated[tuple[ReportInfo, ...], Field(max_length=4096, fail_fast=True)] = ()
     totals: Totals = Totals()
     warnings: Annotated[tuple[WarningInfo, ...], Field(max_length=256, fail_fast=True)] = ()
-    """What lasts now, the oldest first."""
+    """Active alerts, oldest first."""
     unix: NotNegative = 0.0
-    """The broker's clock, in seconds since 1970; 0 = not told."""
+    """The broker's Unix time in seconds. 0 if not given."""
     version: Annotated[str, Field(max_length=64)] = ""
-    """Of the broker's isles; empty = not told."""
+    """The broker's isles version. Empty if not given."""
     limits: Limits | None = None
     store: StoreInfo | None = None
     num_required: Count = 0
-    """Live learners without which the outer merges nothing; 0 = any number will do."""
+    """Live learners that the outer requires before merging. 0 means no minimum."""
     relays: Annotated[tuple[RelayInfo, ...], Field(max_length=RELAYS_MAX, fail_fast=True)] = ()
-    """Heard since the broker started, in order of their names."""
+    """Relays seen since the broker started, sorted by name."""
     run_record: RunRecord | None = None
-    """If it was asked for, and there is one."""
+    """Set if requested and the run is initialised."""
 
 
 class Pardon(Message):
-    """Operator -> broker: this learner's contributions are welcome again. Answered by DONE, also if they were."""
+    """Operator -> broker: end a learner's quarantine. Answered by DONE, even if it was not quarantined."""
 
     tag = 56
     learner: Name
@@ -912,9 +930,9 @@ class Pardon(Message):
 
 
 class Receipt(Message):
-    """Relay -> worker, in answer to OFFER: all bytes are durable here, so they need not be sent again.
+    """Relay -> worker, in reply to OFFER: the payload is durable at the relay and need not be resent.
 
-    It is not ACCEPTED: the contribution stays open until the home broker has it, and the final answer comes later.
+    Unlike ACCEPTED, this is not final. The contribution stays open until the home broker replies.
     """
 
     tag = 70
@@ -922,36 +940,36 @@ class Receipt(Message):
 
 
 class RelayBeat(Message):
-    """Relay -> broker, every heartbeat: that it is there. Answered by RELAY_ALIVE."""
+    """Relay -> broker: heartbeat with relay statistics. Answered by RELAY_ALIVE."""
 
     tag = 71
     facts: RelayFacts = RelayFacts()
     keys_digest: Annotated[str, Field(max_length=64)] = ""
-    """Of the allow-list that the relay has; empty = none."""
+    """Digest of the relay's copy of the allow-list. Empty if it has none."""
 
 
 class RelayAlive(Message):
-    """Broker -> relay: RELAY_BEAT was heard; and whom to let in, if that has changed."""
+    """Broker -> relay: acknowledges RELAY_BEAT, and carries the allow-list if it has changed."""
 
     tag = 72
     keys_digest: Annotated[str, Field(max_length=64)] = ""
-    """Of the allow-list; empty = the broker has no keys and lets everybody in."""
+    """Digest of the allow-list. Empty if the broker does not authenticate clients."""
     keys: Annotated[tuple[KeyInfo, ...], Field(max_length=ALLOWED_MAX, fail_fast=True)] | None = None
-    """The whole allow-list; None = it is the one that the relay has."""
+    """The full allow-list, or None if the relay's copy is current."""
 
 
-# ----------------------------------------------------------------------------------------------------- hints and errors
+# --------------------------------------------------------------------------------------------- notifications and errors
 
 
 class Hint(Message):
-    """Broker -> everybody, events: something happened; ask if it matters to you.
+    """Broker -> all clients, events channel: a best-effort notification. Interested clients request the details.
 
-    contribution: a row of `fragment` is pending on head `version` (for learners this is the cue)
-    version: `version` of `fragment` is the head now
-    settled: some contribution of `fragment` was rejected
-    initialised: the run has a record now
-    report: a figure came in
-    beat: nothing new; sent every few seconds so that a gap in `seq` is seen
+    contribution: a contribution to `fragment` is pending on head `version` (a sync request for learners)
+    version: `version` is the new head of `fragment`
+    settled: a contribution to `fragment` was rejected
+    initialised: the run record was created
+    report: a metric was reported
+    beat: keepalive, sent every few seconds so that gaps in `seq` are detected
     """
 
     tag = 60
@@ -964,31 +982,31 @@ class Hint(Message):
 
 
 ErrorCode = Literal[
-    "bad-message",  # the frame is no message, or no message for this channel or role
-    "unknown-session",  # say HELLO (again)
-    "unknown-upload",  # `request` is the CHUNK's transfer: repeat the ask that it belongs to
-    "not-initialised",  # the run has no record yet: wait, or INIT
+    "bad-message",  # malformed message, or not allowed on this channel or for this role
+    "unknown-session",  # no such session: send HELLO
+    "unknown-upload",  # no such transfer (its ID is in `request`): repeat the request that started the upload
+    "not-initialised",  # the run has no record yet: wait, or send INIT
     "not-found",  # no such blob, fragment or version
-    "conflict",  # this id names other bytes already
-    "damaged",  # the bytes do not have the digest that was announced, or an entry of the store is not what was written
-    "broken-rule",  # a peer that follows the protocol cannot have sent this
-    "too-large",  # over a limit that the text names
+    "conflict",  # the ID is already used for different content
+    "damaged",  # digest mismatch, or a corrupt store entry
+    "broken-rule",  # protocol violation
+    "too-large",  # exceeds the limit given in the text
     "protocol",  # no common protocol version
-    "run",  # another run is served here
-    "manifest",  # another model
-    "settings",  # a stated setting is not the run's
-    "denied",  # the asker's key does not open this
+    "run",  # the broker serves a different run
+    "manifest",  # the model does not match the run's
+    "settings",  # an explicitly set setting differs from the run's
+    "denied",  # the client's key does not authorise the request
     "quarantined",  # too many contributions of this learner were rejected in a row
-    "retired",  # the incarnation that made what a relay hands over was replaced
-    "internal",  # the broker's own fault
+    "retired",  # a relayed message comes from an incarnation that has been replaced
+    "internal",  # internal broker error
 ]
 
 REFUSALS: Final = frozenset({"protocol", "run", "manifest", "settings", "denied", "quarantined"})
-"""Codes that end a client: asking again unchanged cannot succeed."""
+"""Error codes that are fatal to a client, since an unchanged retry cannot succeed."""
 
 
 class Error(Message):
-    """Broker -> client: what was wrong, where, and what to do."""
+    """Broker -> client: a request failed. `text` gives the cause and the remedy."""
 
     tag = 61
     code: ErrorCode
@@ -1011,19 +1029,16 @@ MESSAGES: Final[dict[int, type[Message]]] = {
 
 
 def pack(message: Message) -> bytes:
-    """The header bytes of a message. Fields that have their default are left out."""
+    """Serialise a message header, omitting fields that have their default value."""
     packed: bytes = msgpack.packb([message.tag, message.model_dump(mode="python", exclude_defaults=True)])
     return packed
 
 
 def unpack(header: bytes | memoryview) -> Message:
-    """The message of some header bytes.
-
-    Raises MessageError, with one sentence that names the fault, for any bytes that are no valid message.
-    """
+    """Parse and validate a message header. Raises MessageError for any invalid input."""
     if len(header) > HEADER_BYTES_MAX:
         raise MessageError(f"a header of {len(header)} bytes is over the limit of {HEADER_BYTES_MAX}")
-    tally = _Tally()
+    tally = _ValueCounter()
     try:
         outer: Any = msgpack.unpackb(
             header,
@@ -1036,20 +1051,20 @@ def unpack(header: bytes | memoryview) -> Message:
             object_hook=tally.take_map,
         )
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise MessageError(f"a header of {len(header)} bytes is no msgpack: {type(error).__name__}") from error
+        raise MessageError(f"a header of {len(header)} bytes is not valid msgpack: {type(error).__name__}") from error
     if not (isinstance(outer, tuple) and len(outer) == 2 and type(outer[0]) is int and isinstance(outer[1], dict)):
         raise MessageError("a header is not the pair (tag, fields)")
     cls = MESSAGES.get(outer[0])
     if cls is None:
-        raise MessageError(f"tag {outer[0]} is no message of protocol {PROTOCOL_MAJOR}.{PROTOCOL_MINOR}")
+        raise MessageError(f"tag {outer[0]} is unknown in protocol {PROTOCOL_MAJOR}.{PROTOCOL_MINOR}")
     try:
         return cls.model_validate(outer[1], strict=True)
     except (ValidationError, RecursionError) as error:
         raise MessageError(f"{cls.__name__}: {_first_fault(error)}") from error
 
 
-class _Tally:
-    """Counts the values of a header while it is read, and stops that before they fill the memory."""
+class _ValueCounter:
+    """Counts values while a header is parsed, and aborts before they can exhaust memory."""
 
     def __init__(self) -> None:
         self._num_values = 0

@@ -1,13 +1,13 @@
-"""Named sets of synchronisation settings: the published relatives of this project's method. Pure.
+"""Sync setting presets for published training methods.
 
-A preset only gives other defaults: what somebody states wins over it, and a run's record holds the resolved values. The
-interval H and the codecs belong to none, since they depend on the length of a run and on its links.
+A preset only changes defaults: explicit settings override it, and the run record stores the resolved values. No preset
+sets the interval H or the codecs, which depend on run length and network links.
 
-    decoupled    Decoupled DiLoCo, arXiv 2604.21428: rounds of whoever is there, as this project has tuned them
-    diloco       DiLoCo, arXiv 2311.08105: the whole model at once, everybody in every round
-    streaming    Streaming DiLoCo, arXiv 2501.18512: fragments in turn, everybody in every round, half the way back
-    local-sgd    Local SGD, arXiv 1805.09767: the plain average of everybody
-    async        asynchronous local SGD, arXiv 2401.09135: each contribution is a round of its own
+    decoupled    Decoupled DiLoCo, arXiv 2604.21428: rounds of the available learners, with this project's tuning
+    diloco       DiLoCo, arXiv 2311.08105: the whole model at once, all learners in every round
+    streaming    Streaming DiLoCo, arXiv 2501.18512: fragments in turn, all learners, equal local/global blend
+    local-sgd    Local SGD, arXiv 1805.09767: plain average of all learners
+    async        asynchronous local SGD, arXiv 2401.09135: one round per contribution
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Any, Final, Literal
 Preset = Literal["decoupled", "diloco", "streaming", "local-sgd", "async"]
 
 QUORUM_MAX: Final = 100_000
-"""More learners than any fleet has. A round waits for at most those that are live, so this quorum means all of them."""
+"""Quorum that means all learners: it exceeds any fleet, and a round waits only for live learners."""
 
-_EVERYBODY: Final[dict[str, Any]] = {"quorum": QUORUM_MAX, "has_cues": True, "merge_rule": "mean"}
+_ALL_LEARNERS: Final[dict[str, Any]] = {"quorum": QUORUM_MAX, "has_cues": True, "merge_rule": "mean"}
 
 PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
     {
         "decoupled": {},
         "diloco": {
-            **_EVERYBODY,
+            **_ALL_LEARNERS,
             "num_fragments": 1,
             "apply_rule": "rebase",
             "books": "exact",
@@ -35,7 +35,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             "outer_momentum": 0.9,
         },
         "streaming": {
-            **_EVERYBODY,
+            **_ALL_LEARNERS,
             "num_fragments": 4,
             "apply_rule": "blend",
             "blend_alpha": 0.5,
@@ -44,7 +44,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             "outer_momentum": 0.9,
         },
         "local-sgd": {
-            **_EVERYBODY,
+            **_ALL_LEARNERS,
             "num_fragments": 1,
             "apply_rule": "rebase",
             "books": "exact",
@@ -65,4 +65,4 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
         },
     }
 )
-"""Preset -> the settings that it gives, by name; all others keep their own defaults."""
+"""Settings that each preset changes. All others keep their defaults."""

@@ -1,0 +1,1 @@
+"""CURVE keys, key files, the allow-list and proofs for relayed messages."""

@@ -1,14 +1,11 @@
-"""Keys: who may talk to a broker, and how a process proves which key it has. Pure; `key_files.py` reads and writes.
+"""Data models for CURVE keys and the broker's allow-list. File I/O is in `key_files.py`.
 
-A key is a pair of CURVE keys, each written as 40 characters of z85. The public half is a name for its owner; the
-secret half never leaves its file. One folder, made by `isles keys`, holds what a broker needs:
+Each half of a key pair is 40 characters of z85. The public key identifies its owner; the secret key is never sent.
+`isles keys` creates a folder of TOML files:
 
-    broker.key      the broker's own pair; readable by its owner alone
-    allowed.toml    the allow-list: name, role and public key of everybody who is let in
-    NAME.key        for the process NAME, and the only file it needs: its pair, and the public keys of its broker, and
-                    of the relays through which it may talk to it
-
-Every file is TOML. A file that is missing, damaged, too long or open to others is one clear sentence, never a guess.
+    broker.key      the broker's key pair, readable only by its owner
+    allowed.toml    the allow-list: name, role and public key of each client
+    NAME.key        all that client NAME needs: its key pair and the public keys of its broker and relays
 """
 
 from __future__ import annotations
@@ -24,24 +21,24 @@ from isles.proto.errors import ConfigError, place_of
 from isles.proto.ids import Name
 
 KEY_LENGTH: Final = 40
-"""Characters of one key: z85 writes its 32 bytes as 8 groups of 5 characters."""
+"""Characters per key: z85 encodes 32 bytes as 8 groups of 5 characters."""
 Z85_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 """Digits of z85 in order of their value; none of them needs an escape in TOML."""
 BROKER_KEYS_MAX: Final = 4
-"""Public keys of its broker that one client file lists: the present one and the next one, and room for a mistake."""
+"""Maximum broker keys in a client file: the current key, the next key during rotation, and two spare."""
 RELAY_KEYS_MAX: Final = 8
-"""Public keys of relays that one client file lists: two relays of its region, each as its broker."""
+"""Maximum relay keys in a client file: BROKER_KEYS_MAX for each of two relays."""
 ALLOWED_MAX: Final = 4096
-"""Keys of one allow-list: as many as there may be learners."""
+"""Maximum allow-list entries, equal to the maximum number of learners."""
 KeyRole = Literal["worker", "outer", "relay", "operator"]
-"""What the owner of a key may be; an operator's key also serves an evaluator."""
+"""Role that a key authorises. Evaluators use an operator key."""
 KEY_ROLES: Final[tuple[KeyRole, ...]] = ("worker", "outer", "relay", "operator")
 RELAYED_ROLES: Final[tuple[KeyRole, ...]] = ("worker", "operator")
-"""Whose processes may dial a relay instead of the broker: workers, and with an operator's key an evaluator."""
+"""Key roles that may connect through a relay. The operator role is included for evaluators."""
 
 
 def is_key(text: str) -> bool:
-    """Whether `text` is one CURVE key in z85: 40 characters whose groups of five stay within 32 bits."""
+    """Check for a z85 CURVE key: 40 characters, with each group of five fitting in 32 bits."""
     if len(text) != KEY_LENGTH or any(character not in Z85_ALPHABET for character in text):
         return False
     for start in range(0, KEY_LENGTH, 5):
@@ -54,7 +51,7 @@ def is_key(text: str) -> bool:
 
 
 def key_bytes(text: str) -> bytes:
-    """The 32 bytes of a key for which `is_key` holds."""
+    """Decode a key that passed `is_key` into 32 bytes."""
     values = []
     for start in range(0, KEY_LENGTH, 5):
         value = 0
@@ -66,7 +63,7 @@ def key_bytes(text: str) -> bytes:
 
 def _check_key(text: str) -> str:
     if not is_key(text):
-        raise ValueError(f"is no key: a key is {KEY_LENGTH} characters of z85")
+        raise ValueError(f"is not a valid key: expected {KEY_LENGTH} characters of z85")
     return text
 
 
@@ -75,57 +72,54 @@ Z85Key = Annotated[str, AfterValidator(_check_key)]
 
 
 class Part(BaseModel):
-    """What stands in a file of keys; a message about it never repeats a value, which may be a secret."""
+    """Base model for key files. Validation errors omit input values, which may be secret."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
 
 
 class KeyPair(Part):
-    """A public key and the secret one that proves it."""
-
     public: Z85Key
     secret: Annotated[Z85Key, Field(repr=False)]
 
 
 class BrokerKey(KeyPair):
-    """The broker's own pair: what a client checks before it says anything."""
+    """The broker's key pair. Clients verify its public key before sending any message."""
 
     made_unix: Annotated[int, Field(ge=0)] = 0
 
 
 class ClientKey(KeyPair):
-    """What one process carries to talk to one broker."""
+    """A client's credentials for one broker."""
 
     name: Name
     role: KeyRole
     broker: Annotated[tuple[Z85Key, ...], Field(min_length=1, max_length=BROKER_KEYS_MAX)]
-    """Public keys of the broker, tried in turn: the present one, and the next one while it is being changed."""
+    """Public keys of the broker, tried in order: the current one and, during rotation, the next."""
     relays: Annotated[tuple[Z85Key, ...], Field(max_length=RELAY_KEYS_MAX)] = ()
-    """Public keys of the relays that this process may dial instead of its broker, tried in turn."""
+    """Public keys of the relays that this client may use, tried in order."""
     made_unix: Annotated[int, Field(ge=0)] = 0
     _path: str = PrivateAttr(default="")
     _is_for_relay: bool = PrivateAttr(default=False)
 
     @property
     def path(self) -> str:
-        """The file it was read from; empty if it came from none."""
+        """Path of the key file, or empty if the key was not loaded from one."""
         return self._path
 
     @property
     def is_for_relay(self) -> bool:
-        """Whether `broker` lists the keys of relays, since one of those is dialled in place of the broker."""
+        """Whether this is a copy made by `for_relay`, in which `broker` holds the relay keys."""
         return self._is_for_relay
 
     def for_relay(self) -> ClientKey:
-        """This key as a relay is dialled with it. Raises ConfigError if it names no relay."""
+        """Return a copy for connecting to a relay. Raises ConfigError if the key lists no relay."""
         if not self.relays:
             raise ConfigError(
-                f"the key of {self.role} {self.name} names no relay, so it opens none: where the broker runs, name its "
-                f"relay with `isles keys new {self.name} --role {self.role} --relay RELAY --if-missing`, and carry the "
-                "file over anew"
+                f"The key of {self.role} {self.name} names no relay. On the broker's machine, run `isles keys new "
+                f"{self.name} --role {self.role} --relay RELAY --if-missing`, then copy the key file again."
             )
         key = self.model_copy(update={"broker": self.relays})
-        key._is_for_relay = True  # noqa: SLF001 - of the copy
+        key._is_for_relay = True  # noqa: SLF001 - same class
         return key
 
 
@@ -139,7 +133,7 @@ class AllowedKey(Part):
 
 
 class AllowList(Part):
-    """Everybody whom a broker lets in. A name may have several keys at once, all of one role."""
+    """The clients that a broker accepts. A name may have several keys, all with the same role."""
 
     keys: Annotated[tuple[AllowedKey, ...], Field(max_length=ALLOWED_MAX)] = ()
 
@@ -148,9 +142,11 @@ class AllowList(Part):
         roles: dict[str, str] = {}
         for key in self.keys:
             if roles.setdefault(key.name, key.role) != key.role:
-                raise ValueError(f"{key.name} has two roles, {roles[key.name]} and {key.role}: a name has one")
+                raise ValueError(
+                    f"{key.name} has two roles, {roles[key.name]} and {key.role}. Use a separate name for each role."
+                )
         if len(self._by_public) != len(self.keys):
-            raise ValueError("one public key stands in it twice: remove one of the two entries")
+            raise ValueError("a public key is listed twice. Remove one of the entries.")
         return self
 
     @cached_property
@@ -158,44 +154,44 @@ class AllowList(Part):
         return {key.public: key for key in self.keys}
 
     def find(self, public: str) -> AllowedKey | None:
-        """The entry of a public key (z85); None = nobody we know."""
+        """Return the entry for a z85 public key, or None if it is not listed."""
         return self._by_public.get(public)
 
     @cached_property
     def digest(self) -> str:
-        """Hexadecimal digest of who is let in as what, whatever the order: tells whether two lists say the same."""
+        """Order-independent hexadecimal digest of the names, roles and public keys."""
         lines = sorted(f"{key.name} {key.role} {key.public}\n" for key in self.keys)
         return digest_of("".join(lines).encode())
 
     def of(self, name: str) -> tuple[AllowedKey, ...]:
-        """All keys of one name, the oldest first."""
+        """Return the keys of `name`, oldest first."""
         return tuple(sorted((key for key in self.keys if key.name == name), key=lambda key: key.made_unix))
 
     def with_key(self, key: AllowedKey) -> AllowList:
-        """This list and one more entry. Raises ConfigError if its name has another role, or it is there already."""
-        return validated(AllowList, {"keys": (*self.keys, key)}, "the allow-list")
+        """Return a copy with `key` added. Raises ConfigError for a duplicate key or a conflicting role."""
+        return validated(AllowList, {"keys": (*self.keys, key)}, "Invalid allow-list")
 
     def without(self, *keys: AllowedKey) -> AllowList:
-        """This list less some entries."""
+        """Return a copy with `keys` removed."""
         return AllowList(keys=tuple(key for key in self.keys if key not in keys))
 
-    def __iter__(self) -> Iterator[AllowedKey]:  # type: ignore[override]  # a list of keys is read as one
+    def __iter__(self) -> Iterator[AllowedKey]:  # type: ignore[override]  # yields keys instead of model fields
         return iter(self.keys)
 
 
 _Model = TypeVar("_Model", bound=Part)
 
 
-_FAULTS: Final = {"missing": "is missing", "extra_forbidden": "is no entry of such a file"}
-"""What is wrong with an entry, by Pydantic's name for it, where its own words do not help."""
+_ERROR_TEXTS: Final = {"missing": "is missing", "extra_forbidden": "is not a known field"}
+"""Replacements for unhelpful Pydantic messages, by error type."""
 
 
 def validated(model: type[_Model], values: Any, where: str) -> _Model:
-    """A part of the files of keys. Raises ConfigError, which says `where` and never repeats a value."""
+    """Validate key file contents. Raises ConfigError, prefixed with `where` and omitting the values."""
     try:
         return model.model_validate(values)
     except ValidationError as error:
         fault = error.errors(include_url=False, include_input=False, include_context=False)[0]
         place = place_of(fault["loc"])
-        text = _FAULTS.get(fault["type"], fault["msg"].removeprefix("Value error, "))
+        text = _ERROR_TEXTS.get(fault["type"], fault["msg"].removeprefix("Value error, "))
         raise ConfigError(f"{where}: {place}{' ' if place else ''}{text[:1].lower()}{text[1:]}") from None

@@ -1,12 +1,10 @@
-"""Proofs: who made a HELLO or an OFFER that a relay hands over to the home broker. Pure.
+"""End-to-end authentication of HELLO and OFFER messages that a relay forwards to the home broker.
 
-    words   what is proved: a msgpack array of everything that must not be changed on the way
-    tag     HMAC-SHA256 of the words, under the key that the maker's CURVE pair and the broker's have in common:
-            X25519 of one's secret half and the other's public half
+The authenticated data ("words" in this module's API) is a msgpack array of the fields that must not change in transit.
+The tag is its HMAC-SHA256 under the X25519 shared key of the sender and the broker, so only the home broker can verify
+it. Replays are harmless because the data includes single-use IDs and incarnations.
 
-Only the home broker can verify a tag, and nobody else needs to. A proof may be shown again: ids and incarnations, which
-are in the words, are used once. PyNaCl, which computes the common key, is loaded only where there is something to
-prove.
+PyNaCl computes the shared key and is imported only when a proof is needed.
 """
 
 from __future__ import annotations
@@ -23,25 +21,25 @@ from isles.proto.messages import Hello, Message, Offer, Proof
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-HELLO_WORDS: Final = "isles hello 1"
-OFFER_WORDS: Final = "isles offer 1"
-"""What words begin with: the kind of message, and the form of the words, so that none stand for two things."""
+HELLO_PREFIX: Final = "isles hello 1"
+OFFER_PREFIX: Final = "isles offer 1"
+"""Domain separation prefixes: message type and format version."""
 
 
 def hello_words(hello: Hello) -> bytes:
-    """What the proof of a HELLO is of."""
+    """Serialise the authenticated fields of a HELLO."""
     packed: bytes = msgpack.packb(
-        (HELLO_WORDS, hello.role, hello.id, hello.incarnation, hello.store, hello.rejoin, hello.manifest_digest)
+        (HELLO_PREFIX, hello.role, hello.id, hello.incarnation, hello.store, hello.rejoin, hello.manifest_digest)
     )
     return packed
 
 
 def offer_words(offer: Offer, store: str) -> bytes:
-    """What the proof of an OFFER is of; `store` as WELCOME named it, so that it is of no other run."""
+    """Serialise the authenticated fields of an OFFER. `store`, the store ID from WELCOME, binds it to one run."""
     contribution = offer.contribution
     packed: bytes = msgpack.packb(
         (
-            OFFER_WORDS,
+            OFFER_PREFIX,
             store,
             *contribution.id,
             contribution.base_version,
@@ -59,22 +57,24 @@ def offer_words(offer: Offer, store: str) -> bytes:
 
 
 class Prover:
-    """What one process proves its HELLOs and OFFERs with."""
+    """Attaches proofs to a client's HELLO and OFFER messages."""
 
     def __init__(self, key: ClientKey) -> None:
-        """Raises ConfigError without PyNaCl, or for a public key in the file that is none."""
+        """Derive the shared keys. Raises ConfigError if PyNaCl is missing or a broker key is invalid."""
         common = _load()
         self._public = key.public
         secret = key_bytes(key.secret)
         shared = [common(key_bytes(public), secret) for public in key.broker]
         if None in shared:
-            raise ConfigError(f"the key of {key.role} {key.name} lists a public key of its broker that is none")
+            raise ConfigError(
+                f"The key of {key.role} {key.name} lists an invalid broker public key. Copy the key file again."
+            )
         self._shared = tuple(one for one in shared if one is not None)
 
     def prove(self, message: Message, store: str) -> Message:
-        """A HELLO or an OFFER with a proof for each key that its broker may have; others need none, and stay as is.
+        """Return a HELLO or OFFER with one tag per known broker key, or any other message unchanged.
 
-        `store` is the one that this process's state is of.
+        `store` is the ID of the store that the client's state belongs to.
         """
         if isinstance(message, Hello):
             words = hello_words(message)
@@ -86,16 +86,16 @@ class Prover:
 
 
 class Verifier:
-    """Tells, for the owner of one key pair, whether a proof that was made for it is right."""
+    """Verifies proofs addressed to the owner of a key pair."""
 
     def __init__(self, pair: KeyPair) -> None:
-        """Raises ConfigError without PyNaCl."""
+        """Load PyNaCl. Raises ConfigError if it is missing."""
         self._common = _load()
         self._secret = key_bytes(pair.secret)
         self._shared: dict[str, bytes | None] = {}
 
     def verify(self, proof: Proof, words: bytes) -> bool:
-        """Whether the owner of `proof.public`, a key (z85) that stands in the allow-list, has proved these words."""
+        """Check that the owner of `proof.public`, which must be an allow-listed z85 key, authenticated `words`."""
         if proof.public not in self._shared:
             if len(self._shared) >= ALLOWED_MAX:
                 self._shared.clear()
@@ -108,7 +108,7 @@ class Verifier:
 
 
 def is_available() -> bool:
-    """Whether PyNaCl is installed."""
+    """Return whether PyNaCl is installed."""
     try:
         _load()
     except ConfigError:
@@ -121,19 +121,19 @@ def _tag(shared: bytes, words: bytes) -> str:
 
 
 def _load() -> Callable[[bytes, bytes], bytes | None]:
-    """What makes the common key, 32 bytes, of a public and a secret one; None of a public key that is none."""
+    """Return a function that derives the 32-byte shared key, or None for an invalid public key."""
     try:
         from nacl.bindings import crypto_box_beforenm
         from nacl.exceptions import CryptoError
     except ImportError:
         raise ConfigError(
-            "relays with keys need PyNaCl, which is not installed here: pip install 'isles[relay]'"
+            "Relays with keys need PyNaCl, which is not installed. Run `pip install '.[relay]'` in the isles checkout."
         ) from None
 
     def common(public: bytes, secret: bytes) -> bytes | None:
         try:
             return crypto_box_beforenm(public, secret)
-        except CryptoError:  # a point of low order: anybody could compute the same
+        except CryptoError:  # low-order point: the shared key would be predictable
             return None
 
     return common

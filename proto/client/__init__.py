@@ -1,0 +1,1 @@
+"""Client side of the broker protocol: sessions, retries, transfers and relay failover."""

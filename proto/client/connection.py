@@ -1,4 +1,4 @@
-"""The shell around `Client`: one thread's connection to its broker, over any transport."""
+"""I/O driver that runs the `Client` state machine over any transport."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack,
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 
-_News = TypeVar("_News", Welcomed, Answered)
+_Event = TypeVar("_Event", Welcomed, Answered)
 
 News = Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
 
 POLL_SECONDS_MAX: Final = 1.0
-"""Longest single wait: an answer to a stop request comes within it."""
+"""Maximum duration of one poll, which bounds the time to react to a stop request."""
 DIAL_SECONDS: Final = 0.1
-"""Between two tries to hand over a question that needs no session: until the connection stands, nobody takes it."""
+"""Resend interval for a sessionless request. The transport drops sends until it is connected."""
 
 
 @dataclass(slots=True)
 class Dropped:
-    """Messages that did not come through; whatever matters of them is repeated."""
+    """Counts of dropped messages. The protocol retries those that matter."""
 
     unsent: int = 0
-    """Own ones that the transport did not take: no connection, or too much waits for it."""
+    """Outgoing messages dropped because the transport was disconnected or its queue was full."""
     unread: int = 0
-    """Arrivals that are no message of this protocol."""
+    """Incoming messages that could not be parsed."""
     hints: int = 0
-    """Hints that never came, by the gaps in their numbers."""
+    """Missed notifications, counted from gaps in their sequence numbers."""
 
 
 class Connection:
-    """Performs what the protocol core orders and hands its news on. Belongs to one thread; only `wake` does not."""
+    """Sends the messages that `Client` produces and returns its events. Only `wake` is thread-safe."""
 
     def __init__(
         self,
@@ -55,74 +55,75 @@ class Connection:
         *,
         prove: Callable[[Message, str], Message] | None = None,
     ) -> None:
-        """`prove` adds the proofs that a relay hands over, see `Client`."""
+        """Create the connection without sending anything. See `Client.prove` for `prove`."""
         self.client = Client(hello, prove)
         self._transport = transport
         self._clock = clock
-        self._news: list[News] = []
+        self._events: list[News] = []
         self._dropped = Dropped()
         self._last_hint: Hint | None = None
-        self._question: Send | None = None
+        self._status_request: Send | None = None
         """The last ASK_STATUS, which needs no session."""
-        self._is_taken = True
-        """Whether the transport took it: else nobody has been asked yet."""
+        self._is_sent = True
+        """Whether the transport accepted that request."""
         self._refusal: Refused | None = None
 
     @property
     def address(self) -> str:
-        """Whom it talks to at the moment, where that changes; else empty."""
+        """Current peer address if the connection can fail over, else empty."""
         return ""
 
     def start(self) -> None:
-        """Says HELLO; also the way to read the state of the run anew."""
-        self._perform(self.client.start(self._clock.now()))
+        """Send HELLO. Call again to re-read the state of the run."""
+        self._execute(self.client.start(self._clock.now()))
 
     def ask(self, message: Message, payload: bytes | memoryview | None = None) -> None:
-        """Asks until answered; the news will be an Answered with this very message."""
-        self._perform(self.client.ask(message, self._clock.now(), payload))
+        """Send a request and retry until it is answered. `poll` then returns an Answered with this same object."""
+        self._execute(self.client.ask(message, self._clock.now(), payload))
 
-    def ask_anew(self) -> None:
-        """Asks somebody else what was asked without a session, if it is unanswered."""
-        self._is_taken = False
-        self._hand_over()
+    def resend_status_request(self) -> None:
+        """Resend an unanswered sessionless request after the peer has changed."""
+        self._is_sent = False
+        self._retry_unsent()
 
     def fetch(self, blob: BlobRef, *, bytes_max: int) -> None:
-        """Brings a blob of at most `bytes_max` bytes; the news will be Fetched or FetchFailed."""
-        self._perform(self.client.fetch(blob, self._clock.now(), bytes_max=bytes_max))
+        """Start downloading a blob of at most `bytes_max` bytes. `poll` later returns Fetched or FetchFailed."""
+        self._execute(self.client.fetch(blob, self._clock.now(), bytes_max=bytes_max))
 
     def poll(self, timeout_seconds: float) -> list[News]:
-        """All news, waiting for the first at most `timeout_seconds` or until `wake`.
+        """Return pending events, waiting up to `timeout_seconds` for the first, or until `wake`.
 
-        A refusal is among them each time: nothing else will come, and whoever missed it would wait for ever.
+        Once refused, every call returns the Refused event, because a caller that missed it would wait forever.
         """
         deadline = self.client.next_deadline
         wait = min(timeout_seconds, POLL_SECONDS_MAX)
-        if self._news:
+        if self._events:
             wait = 0.0
         elif deadline is not None:
             wait = max(0.0, min(wait, deadline - self._clock.now()))
-        if not self._is_taken:
+        if not self._is_sent:
             wait = min(wait, DIAL_SECONDS)
         for arrival in self._transport.poll(wait):
             try:
                 message = unpack(arrival.header)
             except MessageError:
                 self._dropped.unread += 1
-                continue  # a broker that is newer than we are may say things we need not know
-            self._perform(self.client.handle(message, self._clock.now(), arrival.payload))
+                continue  # a newer broker may send message types that this client does not need
+            self._execute(self.client.handle(message, self._clock.now(), arrival.payload))
         if self._transport.denial is not None:
-            self._perform(self.client.deny(self._transport.denial))
-        self._perform(self.client.tick(self._clock.now()))
-        self._hand_over()
-        news, self._news = self._news, []
-        if self.client.is_refused and self._refusal is not None and self._refusal not in news:
-            news.append(self._refusal)
-        return news
+            self._execute(self.client.deny(self._transport.denial))
+        self._execute(self.client.tick(self._clock.now()))
+        self._retry_unsent()
+        events, self._events = self._events, []
+        if self.client.is_refused and self._refusal is not None and self._refusal not in events:
+            events.append(self._refusal)
+        return events
 
     def wait_for_welcome(self, timeout_seconds: float, *, address: str) -> Welcomed:
-        """Polls until the broker has let us in. For commands and start-up; drops other news.
+        """Block until the broker accepts this client. Discards other events, so use it only in commands and at
+        start-up.
 
-        Raises UnreachableError after `timeout_seconds`, RefusedError or FencedError if the broker refuses.
+        Raises UnreachableError after `timeout_seconds`, and RefusedError or FencedError if the broker refuses.
         """
         if not self.client.session:
             self.start()
@@ -131,92 +132,88 @@ class Connection:
     def ask_and_wait(
         self, message: Message, timeout_seconds: float, *, address: str, payload: bytes | memoryview | None = None
     ) -> Message:
-        """Asks and polls until the answer is there. For commands and start-up; drops other news. Raises as above."""
+        """Send a request and block for the reply. Discards events and raises like `wait_for_welcome`."""
         self.ask(message, payload)
         return self._wait(Answered, message, timeout_seconds, address).reply
 
     def fetch_and_wait(self, blob: BlobRef, timeout_seconds: float, *, bytes_max: int, address: str) -> bytearray:
-        """Brings a blob of at most `bytes_max` bytes. For commands; drops other news.
+        """Download a blob of at most `bytes_max` bytes, blocking until it is complete.
 
-        Raises PayloadError if it cannot be had, and as `wait_for_welcome`.
+        Raises PayloadError if the blob is unavailable. Discards events and raises like `wait_for_welcome`.
         """
         self.fetch(blob, bytes_max=bytes_max)
         deadline = self._clock.now() + timeout_seconds
         while (left := deadline - self._clock.now()) > 0:
-            for news in self.poll(left):
-                raise_if_refused(news, address)
-                if isinstance(news, FetchFailed) and news.blob.digest == blob.digest:
-                    raise PayloadError(news.text)
-                if isinstance(news, Fetched) and news.blob.digest == blob.digest:
-                    return news.data
+            for event in self.poll(left):
+                raise_if_refused(event, address)
+                if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
+                    raise PayloadError(event.text)
+                if isinstance(event, Fetched) and event.blob.digest == blob.digest:
+                    return event.data
         raise UnreachableError(
-            f"blob {blob.digest[:12]} of {blob.size_bytes} bytes did not come from {address} within "
-            f"{timeout_seconds:g} s: is the broker still running, and is the link fast enough?"
+            f"Download of blob {blob.digest[:12]} ({blob.size_bytes} bytes) from {address} timed out after "
+            f"{timeout_seconds:g} s. Check that the broker is running and the link is fast enough."
         )
 
-    def _wait(self, kind: type[_News], ask: Message | None, timeout: float, address: str) -> _News:
+    def _wait(self, kind: type[_Event], ask: Message | None, timeout: float, address: str) -> _Event:
         deadline = self._clock.now() + timeout
         while (left := deadline - self._clock.now()) > 0:
-            for news in self.poll(left):
-                raise_if_refused(news, address)
-                if isinstance(news, kind) and (ask is None or getattr(news, "ask", None) is ask):
-                    return news
+            for event in self.poll(left):
+                raise_if_refused(event, address)
+                if isinstance(event, kind) and (ask is None or getattr(event, "ask", None) is ask):
+                    return event
         raise unanswered(address, timeout)
 
     def leave_and_wait(self, session: str, timeout_seconds: float) -> None:
-        """Leaves a session that this process is not let into again, if the broker answers in time; drops all news."""
-        self._perform(self.client.leave(session, self._clock.now()))
+        """Try to close a session that this client cannot rejoin, waiting up to the timeout. Discards all events."""
+        self._execute(self.client.leave(session, self._clock.now()))
         deadline = self._clock.now() + timeout_seconds
         while (left := deadline - self._clock.now()) > 0:
-            if any(isinstance(news, Answered | Refused) for news in self.poll(left)):
+            if any(isinstance(event, Answered | Refused) for event in self.poll(left)):
                 return
 
     def take_dropped(self) -> dict[str, int]:
-        """How many messages of which kind were dropped since the last call: fields of the event `messages.dropped`.
-
-        Empty if there were none.
-        """
+        """Return and reset the counts for the `messages.dropped` log event. Empty if nothing was dropped."""
         dropped, self._dropped = self._dropped, Dropped()
         counts = asdict(dropped)
         return counts if any(counts.values()) else {}
 
     def wake(self) -> None:
-        """Makes a `poll` under way return; callable from any thread."""
+        """Interrupt a blocked `poll`. Thread-safe."""
         self._transport.wake()
 
     def close(self) -> None:
-        """Closes the transport."""
         self._transport.close()
 
-    def _perform(self, instructions: list[Instruction]) -> None:
+    def _execute(self, instructions: list[Instruction]) -> None:
         for instruction in instructions:
             if not isinstance(instruction, Send):
                 self._count_gap(instruction)
-                self._news.append(instruction)
+                self._events.append(instruction)
                 if isinstance(instruction, Refused):
                     self._refusal = instruction
                 continue
-            is_taken = self._transport.send(instruction.channel, pack(instruction.message), instruction.payload)
-            if not is_taken:
+            is_sent = self._transport.send(instruction.channel, pack(instruction.message), instruction.payload)
+            if not is_sent:
                 self._dropped.unsent += 1
             if isinstance(instruction.message, AskStatus):
-                self._question, self._is_taken = instruction, is_taken
+                self._status_request, self._is_sent = instruction, is_sent
 
-    def _hand_over(self) -> None:
-        """Tries again what the transport did not take, if it is still wanted."""
-        question = self._question
-        if question is not None and not self._is_taken:
+    def _retry_unsent(self) -> None:
+        """Resend a status request that the transport dropped, if it is still pending."""
+        request = self._status_request
+        if request is not None and not self._is_sent:
             is_wanted = self.client.is_asking(AskStatus)
-            self._is_taken = not is_wanted or self._transport.send(question.channel, pack(question.message))
+            self._is_sent = not is_wanted or self._transport.send(request.channel, pack(request.message))
 
-    def _count_gap(self, news: News) -> None:
-        if isinstance(news, Hinted):
-            last, self._last_hint = self._last_hint, news.hint
-            if last is not None and last.broker_incarnation == news.hint.broker_incarnation:
-                self._dropped.hints += max(0, news.hint.seq - last.seq - 1)
+    def _count_gap(self, event: News) -> None:
+        if isinstance(event, Hinted):
+            last, self._last_hint = self._last_hint, event.hint
+            if last is not None and last.broker_incarnation == event.hint.broker_incarnation:
+                self._dropped.hints += max(0, event.hint.seq - last.seq - 1)
 
 
-def raise_if_refused(news: News, address: str) -> None:
-    """Turns a refusal into the exception that ends a process."""
-    if isinstance(news, Refused):
-        raise refusal_error(news.code)(f"the broker at {address} refused this process ({news.code}): {news.text}")
+def raise_if_refused(event: News, address: str) -> None:
+    """Raise the matching RefusedError if the event is a refusal."""
+    if isinstance(event, Refused):
+        raise refusal_error(event.code)(f"The broker at {address} refused this process ({event.code}): {event.text}")

@@ -1,11 +1,8 @@
-"""Which of two ways a process takes to its run: through the relay of its region, or to the home broker itself. Pure.
+"""Failover policy: choose between the regional relay and a direct route to the home broker. No I/O.
 
-    the relay answers                              that is the way
-    it has been silent for a while                 the home broker is asked, too; if it answers, that is the way
-    the home broker is the way                     now and then the relay is asked, too; if it answers, back to it
-
-The other way is taken only once somebody there has answered: where both are silent nothing is changed. What is asked is
-the status, which a relay passes on, so a relay that has lost its own link does not answer.
+The relay is preferred. If it stays silent, the home broker is probed. While on the direct route, the relay is probed
+periodically. The route changes only when a probe is answered, so nothing changes if both peers are silent. A probe is a
+status request, which relays forward, so a relay that has lost its upstream link does not answer.
 """
 
 from __future__ import annotations
@@ -14,66 +11,65 @@ from enum import StrEnum
 from typing import Final
 
 LOOK_SECONDS: Final = 60.0
-"""Between two looks after a relay that was left: coming back a minute later costs little, and each look a handshake."""
-LOOK_FOR_SECONDS: Final = 10.0
-"""How long a relay may take to answer such a look: dialling, and a question that crosses the WAN twice."""
+"""Interval between relay probes after failover. Each costs a handshake, and failing back a minute late is cheap."""
+PROBE_TIMEOUT_SECONDS: Final = 10.0
+"""Timeout of a relay probe: connection setup plus one WAN round trip."""
 PAUSE_SECONDS: Final = 1.0
-"""A process that did not listen for longer than this was busy with something else: nobody was silent meanwhile."""
+"""A longer gap between polls means that this process was busy, and does not count as peer silence."""
 
 
 class Way(StrEnum):
-    """Whom a process talks to."""
+    """The peer that a client connects to."""
 
     RELAY = "relay"
     HOME = "home"
 
     @property
     def other(self) -> Way:
-        """The way that is not taken."""
         return Way.HOME if self is Way.RELAY else Way.RELAY
 
 
-class Ways:
-    """The way that is taken, and whether somebody is to ask on the other one. Times in seconds, monotonic."""
+class RouteSelector:
+    """Tracks the active route and decides when to probe the other. Times are monotonic seconds."""
 
     def __init__(self, timeout_seconds: float, now: float) -> None:
-        """It begins at the relay, which may be silent for `timeout_seconds`."""
-        self.present = Way.RELAY
+        """Start on the relay, which may be silent for up to `timeout_seconds`."""
+        self.active = Way.RELAY
         self._timeout_seconds = timeout_seconds
-        self._heard_at = self._listened_at = now
-        self._look_at = 0.0
-        self._is_shut = False
+        self._heard_at = self._polled_at = now
+        self._probe_at = 0.0
+        self._is_denied = False
 
-    def attend(self, now: float) -> None:
-        """The process begins to listen."""
-        if now - self._listened_at > PAUSE_SECONDS:
-            self._heard_at += now - self._listened_at
-        self._listened_at = now
+    def begin_poll(self, now: float) -> None:
+        """Record the start of a poll, discounting a preceding pause."""
+        if now - self._polled_at > PAUSE_SECONDS:
+            self._heard_at += now - self._polled_at
+        self._polled_at = now
 
-    def listened(self, now: float, *, is_heard: bool, is_denied: bool) -> None:
-        """It has listened: whether something came by the present way, and whether that lets nobody in."""
-        self._listened_at = now
-        self._is_shut = is_denied
+    def end_poll(self, now: float, *, is_heard: bool, is_denied: bool) -> None:
+        """Record the end of a poll: whether the active peer sent anything, and whether it denies access."""
+        self._polled_at = now
+        self._is_denied = is_denied
         if is_heard:
             self._heard_at = now
 
     def silent_seconds(self, now: float) -> float:
-        """For how long nothing came by the present way while the process listened."""
+        """Return how long the active peer has been silent, excluding pauses of this process."""
         return now - self._heard_at
 
-    def should_ask(self, now: float) -> bool:
-        """Whether the other way is to be asked at this moment."""
-        if self._is_shut or self.silent_seconds(now) > self._timeout_seconds:
+    def should_probe(self, now: float) -> bool:
+        """Return whether to probe the inactive route now."""
+        if self._is_denied or self.silent_seconds(now) > self._timeout_seconds:
             return True
-        if self.present is Way.RELAY or now < self._look_at:
+        if self.active is Way.RELAY or now < self._probe_at:
             return False
-        if now >= self._look_at + LOOK_FOR_SECONDS:
-            self._look_at = now + LOOK_SECONDS
+        if now >= self._probe_at + PROBE_TIMEOUT_SECONDS:
+            self._probe_at = now + LOOK_SECONDS
             return False
         return True
 
-    def answered(self, now: float) -> None:
-        """The other way has answered, so it is taken."""
-        self.present = self.present.other
-        self._heard_at, self._is_shut = now, False
-        self._look_at = now + LOOK_SECONDS
+    def switch(self, now: float) -> None:
+        """Switch to the inactive route, which has answered a probe."""
+        self.active = self.active.other
+        self._heard_at, self._is_denied = now, False
+        self._probe_at = now + LOOK_SECONDS

@@ -1,4 +1,4 @@
-"""How a process reaches its run: the home broker, the relay of its region, or the one in place of the other."""
+"""Connect to a run directly, through a regional relay, or with failover between the two."""
 
 from __future__ import annotations
 
@@ -14,36 +14,43 @@ from isles.proto.client.connection import Connection, News
 from isles.proto.client.failover import Way
 from isles.proto.messages import Hello, Message
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.proto.transport.failover import TwoWays
+from isles.proto.transport.failover import FailoverTransport
 from isles.proto.transport.interface import ClientTransport
 
 RELAY_TIMEOUT_SECONDS: Final = 15.0
-"""Silence of a relay after which the home broker is asked, unless somebody sets it."""
+"""Default duration of relay silence after which the home broker is probed."""
 
 
 @dataclass(frozen=True)
 class Route:
-    """Addresses, and the file of the key that opens the doors there; None without keys."""
+    """Addresses and credentials for connecting to a run."""
 
     broker: str | None
-    """Of the home broker; None = only the relay is dialled."""
+    """Address of the home broker, or None to use only the relay."""
     key: Path | None = None
+    """Path of the client key file, or None if the broker does not use keys."""
     relay: str | None = None
-    """None = there is none, and `broker` is dialled."""
+    """Address of the regional relay, or None to connect directly."""
     relay_timeout_seconds: float = RELAY_TIMEOUT_SECONDS
+    """Duration of relay silence after which to try the home broker."""
 
     @property
     def address(self) -> str:
-        """Whom this process means to talk to, for sentences."""
+        """Address of the preferred peer, for logs and error messages."""
         return self.relay or self.broker or ""
 
     def connect(
         self, hello: Hello, clock: Clock | None = None, tell: Callable[[str, float], None] | None = None
     ) -> Connection:
-        """A connection; nothing is said yet. `tell` hears the address of each other way that is taken, and for how long
-        the one before was silent, in seconds.
+        """Create a connection without sending HELLO yet.
 
-        Raises ConfigError for addresses or a key file that cannot be used.
+        Args:
+            hello: Message that identifies this client.
+            clock: Time source. Defaults to the system clock.
+            tell: Called on each route change with the new address and the seconds that the old peer was silent.
+
+        Raises:
+            ConfigError: If an address or the key file is unusable.
         """
         clock = clock or SystemClock()
         if self.relay is None:
@@ -51,59 +58,59 @@ class Route:
         prove = None if self.key is None else _FileProver(read_client_key(self.key)).prove
         if self.broker is None:
             return Connection(hello, self._dial(Way.RELAY), clock, prove=prove)
-        ways = TwoWays(self._dial, self.relay_timeout_seconds, clock)
-        return _TwoWayConnection(hello, ways, clock, prove, {Way.RELAY: self.relay, Way.HOME: self.broker}, tell)
+        failover = FailoverTransport(self._dial, self.relay_timeout_seconds, clock)
+        return _FailoverConnection(hello, failover, clock, prove, {Way.RELAY: self.relay, Way.HOME: self.broker}, tell)
 
-    def _dial(self, way: Way) -> ClientTransport:
+    def _dial(self, kind: Way) -> ClientTransport:
         from isles.proto.transport.dial import dial, dial_relay
 
-        if way is Way.RELAY:
+        if kind is Way.RELAY:
             return dial_relay(self.relay or "", self.key)
         return dial(self.broker or "", self.key)
 
 
-class _TwoWayConnection(Connection):
-    """Says HELLO again, with the same incarnation, whenever another way is taken; who never did asks again."""
+class _FailoverConnection(Connection):
+    """Rejoins with the same incarnation after a route change. A sessionless client repeats its request instead."""
 
     def __init__(
         self,
         hello: Hello,
-        ways: TwoWays,
+        failover: FailoverTransport,
         clock: Clock,
         prove: Callable[[Message, str], Message] | None,
         addresses: Mapping[Way, str],
         tell: Callable[[str, float], None] | None,
     ) -> None:
-        super().__init__(hello, ways, clock, prove=prove)
-        self._ways = ways
+        super().__init__(hello, failover, clock, prove=prove)
+        self._failover = failover
         self._addresses = addresses
-        self._tell = tell
-        self._is_visitor = True
-        """Whether it never said HELLO: a worker's key opens no session to who only reads the run's record."""
+        self._on_route_change = tell
+        self._is_sessionless = True
+        """Whether HELLO was never sent. A client that only reads the run record gets no session with a worker key."""
 
     @property
     def address(self) -> str:
-        return self._addresses[self._ways.ways.present]
+        return self._addresses[self._failover.selector.active]
 
     def start(self) -> None:
-        self._is_visitor = False
+        self._is_sessionless = False
         super().start()
 
     def poll(self, timeout_seconds: float) -> list[News]:
-        news = super().poll(timeout_seconds)
-        silent_seconds = self._ways.take_change()
+        events = super().poll(timeout_seconds)
+        silent_seconds = self._failover.take_change()
         if silent_seconds is not None and not self.client.is_refused:
-            if self._tell is not None:
-                self._tell(self.address, silent_seconds)
-            if self._is_visitor:
-                self.ask_anew()
+            if self._on_route_change is not None:
+                self._on_route_change(self.address, silent_seconds)
+            if self._is_sessionless:
+                self.resend_status_request()
             else:
                 self.start()
-        return news
+        return events
 
 
 class _FileProver:
-    """Proves with the key that stands in a file at that moment."""
+    """Prover that reloads its key when the key file changes."""
 
     def __init__(self, key: ClientKey) -> None:
         self._watch = KeyWatch(key)

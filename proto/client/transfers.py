@@ -1,4 +1,4 @@
-"""Two halves of moving a blob in chunks with credit: what a client has sent, what it has received. Pure."""
+"""Client-side state of chunked uploads and downloads with credit-based flow control. No I/O."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef, Chunk, Credit, Fetch, Grant
 
 RESTARTS_MAX: Final = 3
-"""How often a blob that arrives damaged is asked for again before its asker is told."""
+"""Maximum restarts of a corrupted download before it is reported as failed."""
 
 
 @dataclass
 class Upload:
-    """A payload on its way to the broker, from the moment a GRANT came."""
+    """A payload upload that the broker has granted."""
 
     payload: memoryview
     transfer: int
@@ -27,11 +27,11 @@ class Upload:
     offset_sent: int
     offset_taken: int
     turn: int = 0
-    """When it sent its last piece, in pieces of its client."""
+    """Client-wide sequence number of this upload's last chunk, for round-robin scheduling."""
     _pieces: deque[Piece] = field(default_factory=deque)
 
     def credit(self, offset: int) -> Piece | None:
-        """The broker has taken everything below `offset`; the last of the pieces that it took by that."""
+        """Acknowledge all bytes below `offset` and return the last chunk that this completes, if any."""
         if not self.offset_taken < offset <= self.offset_sent:
             return None
         self.offset_taken, last = offset, None
@@ -40,19 +40,19 @@ class Upload:
         return last
 
     @property
-    def bytes_under_way(self) -> int:
-        """Sent and not yet taken."""
+    def bytes_in_flight(self) -> int:
+        """Bytes sent but not yet acknowledged."""
         return self.offset_sent - self.offset_taken
 
     @property
     def window_bytes(self) -> int:
-        """What may be under way of it."""
+        """Maximum bytes in flight that the broker's credit allows."""
         return self.credit_chunks * self.chunk_bytes
 
-    def next_chunk(self, num_bytes: int, under_way: int, now: float) -> tuple[Chunk, memoryview] | None:
-        """At most `num_bytes` that may be sent next; they count as sent. None if all is sent, or its credit is used up.
+    def next_chunk(self, num_bytes: int, in_flight: int, now: float) -> tuple[Chunk, memoryview] | None:
+        """Return the next chunk of up to `num_bytes` and mark it sent, or None if data or credit has run out.
 
-        `under_way` counts the bytes of all uploads of this client before.
+        `in_flight` is the client's total of unacknowledged bytes before this chunk.
         """
         end = min(self.offset_sent + num_bytes, self.offset_taken + self.window_bytes, len(self.payload))
         if self.offset_sent >= end:
@@ -60,57 +60,56 @@ class Upload:
         piece = self.payload[self.offset_sent : end]
         chunk = Chunk(transfer=self.transfer, offset=self.offset_sent)
         self.offset_sent = end
-        self._pieces.append(Piece(end, len(piece), now, under_way + len(piece)))
+        self._pieces.append(Piece(end, len(piece), now, in_flight + len(piece)))
         return chunk, piece
 
 
 @dataclass
 class Uploads:
-    """All of one client, by transfer. Equal bytes are one transfer and go once, whoever asked for them."""
+    """A client's uploads by transfer ID. Requests with identical payloads share one transfer."""
 
     _open: dict[int, Upload] = field(default_factory=dict)
     _window: Window = field(default_factory=Window)
 
     def begin(self, grant: Grant, payload: memoryview, chunk_bytes: int, *, is_again: bool) -> None:
-        """The broker takes this payload; `is_again` if its asker had heard so of the same transfer."""
+        """Start a granted upload. `is_again` marks a repeated grant for the same request, which resets the offset."""
         if is_again or grant.transfer not in self._open:
             offset = min(grant.offset, len(payload))
             credit_chunks = max(1, grant.credit_chunks)
             self._open[grant.transfer] = Upload(payload, grant.transfer, chunk_bytes, credit_chunks, offset, offset)
 
     def credit(self, credit: Credit, now: float) -> bool:
-        """The broker has taken more; whether it was of an open upload."""
+        """Apply an acknowledgement and return whether it belongs to an open upload."""
         upload = self._open.get(credit.transfer)
         if upload is not None and (piece := upload.credit(credit.offset)) is not None:
             self._window.take(piece, now)
         return upload is not None
 
     def end(self, transfer: int) -> bool:
-        """Nothing more is sent of it, and what is under way leaves room for others; whether it was open."""
+        """Stop an upload and free its part of the window. Return whether it was open."""
         return self._open.pop(transfer, None) is not None
 
     def end_all(self, *, but: frozenset[int] = frozenset()) -> None:
-        """The same for all others than these."""
+        """Stop all uploads except those in `but`."""
         self._open = {transfer: upload for transfer, upload in self._open.items() if transfer in but}
 
     def next_chunks(self, now: float) -> Iterator[tuple[Chunk, memoryview]]:
-        """What may be sent of all of them, in turn: together they have under way what their link carries, and no more
-        than one of them may.
+        """Yield chunks round-robin, keeping the total in flight within the congestion window and one upload's credit.
 
-        More would only wait, in the sockets and on the link, in front of what is asked next; and where many wait so,
-        none hears in time that it was taken.
+        More data would only queue in the sockets and on the link, delaying later requests and making acknowledgements
+        time out.
         """
         waiting = list(self._open.values())
         credit = max((upload.window_bytes for upload in waiting), default=0)
-        under_way = sum(upload.bytes_under_way for upload in waiting)
+        in_flight = sum(upload.bytes_in_flight for upload in waiting)
         turn = max((upload.turn for upload in waiting), default=0)
-        while waiting and under_way < credit and self._window.room(under_way):
+        while waiting and in_flight < credit and self._window.room(in_flight):
             upload = min(waiting, key=lambda one: one.turn)
-            found = upload.next_chunk(min(upload.chunk_bytes, self._window.piece_bytes), under_way, now)
+            found = upload.next_chunk(min(upload.chunk_bytes, self._window.piece_bytes), in_flight, now)
             if found is None:
                 waiting.remove(upload)
                 continue
-            under_way += len(found[1])
+            in_flight += len(found[1])
             turn += 1
             upload.turn = turn
             yield found
@@ -118,7 +117,7 @@ class Uploads:
 
 @dataclass
 class Download:
-    """A blob on its way from the broker. Memory is the blob's size, which the asker has bounded."""
+    """A blob download, buffered in memory. The caller has already bounded its size."""
 
     blob: BlobRef
     transfer: int
@@ -128,7 +127,7 @@ class Download:
     received: bytearray = field(default_factory=bytearray)
 
     def fetch(self) -> Fetch:
-        """Asks for what is still missing."""
+        """Build a FETCH for the missing bytes."""
         return Fetch(
             request=self.transfer,
             transfer=self.transfer,
@@ -139,15 +138,17 @@ class Download:
         )
 
     def take(self, chunk: Chunk, payload: bytes | memoryview) -> Credit | None:
-        """Appends what is new of a chunk; None if something before it is missing, which a later FETCH mends.
+        """Append a chunk's new bytes and return the acknowledgement, or None after a gap, which a later FETCH fills.
 
-        What was under way when it was asked for again comes as well, in pieces that end elsewhere. Raises PayloadError
-        if the chunk runs past the announced size.
+        Chunks that were in flight during a retry may overlap the new ones. Raises PayloadError if the chunk extends
+        beyond the declared size.
         """
         if chunk.offset > len(self.received):
             return None
         if not payload or chunk.offset + len(payload) > self.blob.size_bytes:
-            raise PayloadError(f"blob {self.blob.digest[:12]} runs past its announced {self.blob.size_bytes} bytes")
+            raise PayloadError(
+                f"Blob {self.blob.digest[:12]} exceeds its declared size of {self.blob.size_bytes} bytes"
+            )
         self.received += memoryview(payload)[len(self.received) - chunk.offset :]
         return Credit(transfer=self.transfer, offset=len(self.received))
 
@@ -156,11 +157,11 @@ class Download:
         return len(self.received) == self.blob.size_bytes
 
     def has_digest(self) -> bool:
-        """Whether what was received is what was asked for."""
+        """Check the received bytes against the blob's digest."""
         return digest_of(self.received) == self.blob.digest
 
     def restart(self) -> bool:
-        """Drops what was received; False once that was done too often."""
+        """Discard the received bytes. Return False once RESTARTS_MAX is exceeded."""
         self.num_restarts += 1
         self.received = bytearray()
         return self.num_restarts <= RESTARTS_MAX

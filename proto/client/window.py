@@ -1,11 +1,10 @@
-"""How much of a payload may be under way to one receiver: what its link carries, and little that waits for it. Pure.
+"""Delay-based congestion window for payload transfers. No I/O.
 
-Credit bounds the memory of a receiver; it is many times what a slow link holds. TCP would put all of that into the
-queue before the link, where heartbeats, leases and hints wait behind it for seconds. So whoever sends looks at how long
-each piece takes until it is taken, and keeps under way what passes in the shortest such time and QUEUE_SECONDS more:
-
-    short link, or fast one     the receiver's credit decides
-    slow or long link           some hundred kilobytes, in shorter pieces
+Credit bounds the receiver's memory, but far exceeds the bandwidth-delay product of a slow link. TCP would queue the
+excess at the bottleneck, delaying heartbeats, leases and notifications by seconds. The sender therefore measures each
+chunk's round-trip time (RTT) and keeps in flight only what the link carries in the minimum RTT plus QUEUE_SECONDS. On a
+short or fast link, credit is the limit. On a slow or long link, the window is a few hundred kilobytes, sent in smaller
+chunks.
 """
 
 from __future__ import annotations
@@ -15,66 +14,66 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 QUEUE_SECONDS: Final = 0.1
-"""That pieces may take beyond the shortest time: a link never runs dry while its ends are busy otherwise, and a message
-that waits behind them is late by no more than that."""
+"""Target queueing delay. Keeps the link busy while either end is occupied, and bounds the delay of other messages."""
 FIRST_BYTES: Final = 256 << 10
-"""Before anything is known of the link: 0.1 s at 20 Mbit/s. Doubles with each round trip that is free of a queue."""
+"""Initial window: 0.1 s at 20 Mbit/s. Doubles with each round trip that shows no queueing."""
 LEAST_BYTES: Final = 128 << 10
-"""However long pieces take: a busy receiver is slow as well, and less under way does not make it faster."""
+"""Minimum window. A busy receiver also raises the RTT, and a smaller window would not speed it up."""
 STEP_BYTES: Final = 32 << 10
-"""Always tried beyond what was found, so that senders that share a link come to equal parts of it."""
+"""Additive increase, which makes senders on a shared link converge to equal bandwidth."""
 PIECE_BYTES_MIN: Final = 64 << 10
-"""What is said about a piece, in both directions, are 0.6 % of so many bytes."""
+"""Minimum chunk size. Headers and acknowledgements add 0.6 % at this size."""
 PIECES: Final = 8
-"""Into which the window is divided, so that it moves steadily."""
+"""Chunks per window, so that the window advances smoothly."""
 RENEW_SECONDS: Final = 30.0
-"""After which the shortest time is measured again, by a piece that goes alone: ways change, and a queue that never
-empties would be taken for a part of them. Costs a round trip."""
+"""Interval for re-measuring the minimum RTT with a single chunk in flight, at the cost of one round trip. Routes
+change, and a standing queue would otherwise be mistaken for path latency.
+"""
 
 
 class Piece(NamedTuple):
-    """What was sent and not yet taken."""
+    """A chunk that was sent but not yet acknowledged."""
 
     end: int
-    """Of its bytes in the payload."""
+    """End offset in the payload."""
     num_bytes: int
     sent_at: float
-    under_way: int
-    """Bytes to this receiver, itself included, once it was sent."""
+    in_flight: int
+    """Bytes in flight to this receiver just after sending, including this chunk."""
 
 
 @dataclass
 class Window:
-    """What is known of the way to one receiver."""
+    """Congestion window and minimum RTT for one receiver."""
 
     num_bytes: float = FIRST_BYTES
-    _shortest_seconds: float = math.inf
+    _min_rtt_seconds: float = math.inf
     _measured_at: float = -math.inf
-    _is_alone: bool = False
-    """Whether the next piece waits until nothing else is under way."""
+    _is_probing_rtt: bool = False
+    """Whether the next chunk waits until nothing is in flight, to measure the minimum RTT."""
 
-    def room(self, under_way: int) -> int:
-        """Bytes that may be sent now, while so many are under way; a piece may run past them."""
-        limit = 1 if self._is_alone else round(self.num_bytes)
-        return max(0, limit - under_way)
+    def room(self, in_flight: int) -> int:
+        """Return the free bytes in the window. The last chunk may overshoot them."""
+        limit = 1 if self._is_probing_rtt else round(self.num_bytes)
+        return max(0, limit - in_flight)
 
     @property
     def piece_bytes(self) -> int:
-        """How long a piece should be; the receiver may want shorter ones."""
+        """Preferred chunk size. The receiver may impose a smaller one."""
         return max(PIECE_BYTES_MIN, round(self.num_bytes) // PIECES)
 
     def take(self, piece: Piece, now: float) -> None:
-        """Learns from a piece that was taken."""
+        """Update the window from an acknowledged chunk."""
         seconds = max(1e-6, now - piece.sent_at)
-        is_measured = self._is_alone and piece.under_way == piece.num_bytes
-        if is_measured or seconds <= self._shortest_seconds:
-            self._shortest_seconds, self._measured_at, self._is_alone = seconds, now, False
+        is_measured = self._is_probing_rtt and piece.in_flight == piece.num_bytes
+        if is_measured or seconds <= self._min_rtt_seconds:
+            self._min_rtt_seconds, self._measured_at, self._is_probing_rtt = seconds, now, False
         elif now - self._measured_at > RENEW_SECONDS:
-            self._is_alone = True
-        share = (self._shortest_seconds + QUEUE_SECONDS) / seconds
-        if share < 1:
-            wanted = min(self.num_bytes, share * self.num_bytes + STEP_BYTES)
+            self._is_probing_rtt = True
+        ratio = (self._min_rtt_seconds + QUEUE_SECONDS) / seconds
+        if ratio < 1:
+            wanted = min(self.num_bytes, ratio * self.num_bytes + STEP_BYTES)
         else:
-            wanted = max(self.num_bytes, min(2.0, share) * piece.under_way + STEP_BYTES)
-        self.num_bytes += (wanted - self.num_bytes) * piece.num_bytes / piece.under_way
+            wanted = max(self.num_bytes, min(2.0, ratio) * piece.in_flight + STEP_BYTES)
+        self.num_bytes += (wanted - self.num_bytes) * piece.num_bytes / piece.in_flight
         self.num_bytes = max(LEAST_BYTES, self.num_bytes)

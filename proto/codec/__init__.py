@@ -1,7 +1,7 @@
-"""Turns a flat fragment vector into the bytes that travel, and back.
+"""Codecs that quantise and compress flat fragment vectors.
 
-`encode` and `decode` work on numpy arrays and are the reference; `isles.proto.codec.torch_codec` has the same functions
-for tensors and is imported by name, so that this package needs no torch.
+`encode` and `decode` are the numpy reference implementation. Import `isles.proto.codec.torch_codec` explicitly for
+tensors; this package does not import torch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How the numpy implementations walk over a vector: block by block, some blocks at a time."""
+"""Helpers for processing a numpy vector in chunks of blocks."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ Vector = npt.NDArray[np.float32]
 Bytes = npt.NDArray[np.uint8]
 
 Fill = Callable[[int, int], object]
-"""Writes the values first..last-1 of a vector that is being encoded.
+"""Callback that writes values first..last-1 of the vector being encoded.
 
-The calls cover the vector once, in order, each right before its values are first read: so they are still in the cache.
+Calls cover the vector once, in order, just before each range is first read, so the values are still in cache.
 """
 
 
 def fill_nothing(first: int, last: int) -> None:
-    """The `Fill` of a vector whose values are there."""
+    """Do nothing: the `Fill` for a vector that is already populated."""
 
 
 def rows(vector: Vector, first: int, last: int, block_values: int) -> Vector:
-    """Blocks `first` to `last` as [blocks, block_values]: a view, or a copy padded with zeros at the vector's end."""
+    """Return blocks first..last-1 as [blocks, block_values]: a view, or a zero-padded copy at the vector's end."""
     part = vector[first * block_values : last * block_values]
     missing = (last - first) * block_values - part.size
     if missing:
@@ -31,6 +31,6 @@ def rows(vector: Vector, first: int, last: int, block_values: int) -> Vector:
 
 
 def spans(size: int, step: int) -> Iterator[tuple[int, int]]:
-    """Consecutive ranges first..last-1 of at most `step`, which cover `size`."""
+    """Split range(size) into consecutive half-open ranges of at most `step` items."""
     for first in range(0, size, step):
         yield first, min(first + step, size)

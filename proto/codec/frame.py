@@ -1,4 +1,4 @@
-"""The payload on the wire: a fixed header, then one zstd frame. Everything in it may come from a stranger.
+"""Payload format: a fixed header followed by one zstd frame. All input is untrusted.
 
     offset  size  field (little endian)
          0     4  magic "ISLD"
@@ -15,7 +15,7 @@
 
 The header's checksum matters: with small fragments two codecs may need the same number of raw bytes, and one flipped
 bit of the codec id would go unnoticed. Sizes are compared before anything is allocated for them, because the
-decompressor believes whatever size a frame states.
+decompressor trusts the size that a frame declares.
 """
 
 from __future__ import annotations
@@ -48,23 +48,24 @@ MAGIC: Final = b"ISLD"
 FORMAT_VERSION: Final = 1
 
 ZSTD_LEVEL: Final = 1
-"""Codes have no repetitions for a higher level to find (level 3 gained nothing and cost up to 6 times the time); a
-negative level would switch off the Huffman stage, which is all that helps."""
+"""Quantised codes lack repetition, so level 3 gained nothing and took up to 6 times as long. Negative levels disable
+Huffman coding, the only stage that helps.
+"""
 
 HASH_LOG: Final = 6
-"""The smallest table of past bytes, 64 entries: what zstd finds in such data saves nothing, so it shall find little."""
+"""Smallest match table (64 entries). Matches save nothing in this data, so the search is kept minimal."""
 
 WINDOW_LOG: Final = 17
-"""As long as the longest block, 128 KiB: a longer one keeps more of the past for nothing, a shorter one cuts blocks."""
+"""Window equal to zstd's largest block, 128 KiB. A larger one gains nothing, and a smaller one shortens blocks."""
 
 WINDOW_BYTES_MAX: Final = 128 << 20
 """Largest window that a frame may ask the decompressor to keep; our own frames ask for at most 2 MiB."""
 
 SCALE_EXPONENT_MIN: Final = -112
-"""The smallest normal half times this power of two is the smallest normal single."""
+"""Scales the smallest normal float16 to the smallest normal float32."""
 
 SCALE_EXPONENT_MAX: Final = 112
-"""The largest half times this power of two is still a finite single."""
+"""Scales the largest float16 to a value that is still finite in float32."""
 
 _FIELDS: Final = struct.Struct("<4sBBBBHhQQ")
 _CHECKSUM: Final = struct.Struct("<I")
@@ -74,16 +75,16 @@ _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A payload and what its encoder knows about it."""
+    """An encoded payload and its statistics."""
 
     payload: bytes
     is_zero: bool
-    """Whether every value decodes to zero, so that sending the payload would tell nothing."""
+    """Whether every value decodes to zero, so that the payload need not be sent."""
 
 
 @dataclass(frozen=True, slots=True)
 class PayloadHeader:
-    """What a payload says about itself; its consistency has been checked, its content has not."""
+    """Validated payload metadata. The payload's content has not been checked yet."""
 
     codec: str
     codec_version: int
@@ -95,22 +96,22 @@ class PayloadHeader:
 
 
 def refusal(reason: str) -> PayloadError:
-    """The error for a payload that a peer must not have sent, with what is wrong with it."""
+    """Build the error for an invalid payload from a peer."""
     return PayloadError(
-        f"a peer's payload was refused, nothing of it was used: {reason}; it was damaged or its sender is faulty"
+        f"Invalid payload from a peer: {reason}. The payload was discarded; it is corrupt or its sender is faulty."
     )
 
 
 def bound_bytes(name: str, num_values: int) -> int:
-    """Size of the largest legal payload of `num_values` values, in bytes: the limit for an upload.
+    """Return the maximum size in bytes of a valid payload of `num_values` values in codec `name`.
 
-    It is zstd's documented worst case for the raw bytes, plus the header. Raises ConfigError for an unknown codec.
+    This upload limit is zstd's documented worst case plus the header. Raises ConfigError for an unknown codec.
     """
     return _bound(codec_named(name).raw_bytes(num_values))
 
 
 def pack(codec: Codec, *, num_values: int, scale_exponent: int, raw: Buffer) -> bytes:
-    """Puts the raw form of `num_values` values behind a header; equal arguments give equal bytes."""
+    """Compress `raw` and prepend the header. The output is deterministic."""
     compressor = zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_checksum=True, write_content_size=True)
     return b"".join((_header(codec, num_values, scale_exponent, len(raw)), compressor.compress(raw)))
 
@@ -118,16 +119,16 @@ def pack(codec: Codec, *, num_values: int, scale_exponent: int, raw: Buffer) -> 
 def pack_apart(
     codec: StepCodec, *, num_values: int, scale_exponent: int, scales: Buffer, levels: Iterable[Buffer], raw_bytes: int
 ) -> bytes:
-    """As `pack`, of a raw form of `raw_bytes` that consists of `scales` and `levels`.
+    """Pack `scales` and `levels`, totalling `raw_bytes`, into separate zstd blocks of one payload.
 
-    These are unlike: both get blocks and Huffman tables of their own. Each piece of `levels` is compressed as it comes,
-    so there never need be more than one.
+    Their distributions differ, so each gets its own Huffman tables. `levels` is streamed, so only one chunk needs to be
+    in memory.
     """
     parameters = zstandard.ZstdCompressionParameters.from_level(
         ZSTD_LEVEL, hash_log=HASH_LOG, window_log=WINDOW_LOG, write_checksum=True, write_content_size=True
     )
     frame = zstandard.ZstdCompressor(compression_params=parameters).compressobj(size=raw_bytes)
-    payload = io.BytesIO()  # which takes half the memory of a list of parts
+    payload = io.BytesIO()  # uses half the memory of joining a list
     payload.write(_header(codec, num_values, scale_exponent, raw_bytes))
     payload.write(frame.compress(scales))
     payload.write(frame.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK))
@@ -146,9 +147,9 @@ def _header(codec: Codec, num_values: int, scale_exponent: int, raw_bytes: int) 
 
 
 def inspect(payload: Buffer) -> PayloadHeader:
-    """Reads and checks the header of a payload and that of its frame, without decompressing.
+    """Parse and validate the payload and zstd headers without decompressing.
 
-    Raises PayloadError if the two contradict each other, the table of codecs, or the limits.
+    Raises PayloadError if they contradict each other, the codec registry or the limits.
     """
     view = as_bytes_view(payload)
     if len(view) <= HEADER_BYTES:
@@ -157,13 +158,13 @@ def inspect(payload: Buffer) -> PayloadHeader:
         _FIELDS.unpack_from(view)
     )
     if magic != MAGIC:
-        raise refusal("it does not begin like a payload")
+        raise refusal("its magic number is wrong")
     if (zlib.crc32(view[: _FIELDS.size]),) != _CHECKSUM.unpack_from(view, _FIELDS.size):
         raise refusal("the checksum of its header is wrong")
     if format_version != FORMAT_VERSION:
         raise refusal(f"its format version is {format_version}, only {FORMAT_VERSION} is known")
     if reserved:
-        raise refusal(f"its reserved byte is {reserved}, beside codec parameter {parameter}")
+        raise refusal(f"its reserved byte is {reserved} instead of 0 (codec parameter {parameter})")
     codec = _codec_of(codec_id, codec_version, parameter)
     exponents = range(1) if isinstance(codec, PlaneCodec) else range(SCALE_EXPONENT_MIN, SCALE_EXPONENT_MAX + 1)
     if exponent not in exponents:
@@ -171,7 +172,7 @@ def inspect(payload: Buffer) -> PayloadHeader:
     if num_values == 0:
         raise refusal("it declares no values")
     if not codec.is_raw_size(num_values, raw_bytes):
-        raise refusal(f"it declares {raw_bytes} raw bytes, {num_values} values of {codec.name} take other")
+        raise refusal(f"it declares {raw_bytes} raw bytes, which does not match {num_values} values of {codec.name}")
     if len(view) > _bound(raw_bytes):
         raise refusal(f"it has {len(view)} bytes, more than {num_values} values of {codec.name} can take")
     _check_frame(view[HEADER_BYTES:], raw_bytes)
@@ -179,9 +180,9 @@ def inspect(payload: Buffer) -> PayloadHeader:
 
 
 def unpack(payload: Buffer, *, num_values: int) -> tuple[PayloadHeader, bytes]:
-    """Checks everything about a payload but its content, which is returned decompressed.
+    """Validate a payload's framing and return its header and decompressed, unvalidated content.
 
-    At most `raw_bytes(num_values)` bytes are allocated for the content. Raises PayloadError.
+    Allocates at most `raw_bytes(num_values)` bytes for the content. Raises PayloadError.
     """
     view = as_bytes_view(payload)
     header = inspect(view)
@@ -198,7 +199,7 @@ def unpack(payload: Buffer, *, num_values: int) -> tuple[PayloadHeader, bytes]:
 
 
 def as_bytes_view(payload: Buffer) -> memoryview:
-    """A flat view of a payload's bytes, copied only if they do not lie together in memory."""
+    """Return a flat byte view, copying only if the payload is not contiguous."""
     view = memoryview(payload)
     return view.cast("B") if view.c_contiguous else memoryview(view.tobytes())
 
@@ -209,7 +210,7 @@ def _codec_of(codec_id: int, codec_version: int, parameter: int) -> Codec:
         raise refusal(f"codec id {codec_id} is unknown")
     name, version = ("step<S>", STEP_CODEC_VERSION) if codec is None else (codec.name, codec.version)
     if codec_version != version:
-        raise refusal(f"version {codec_version} of codec {name} is unknown, only {version} is")
+        raise refusal(f"version {codec_version} of codec {name} is unknown (expected {version})")
     if codec is None:
         if not STEP_HUNDREDTHS_MIN <= parameter <= STEP_HUNDREDTHS_MAX:
             raise refusal(

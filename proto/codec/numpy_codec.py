@@ -1,7 +1,7 @@
-"""The codecs in numpy: what every other implementation must equal, bit for bit.
+"""Reference codecs in numpy. Other implementations must match them bit for bit.
 
-Work goes chunk by chunk through small scratch arrays, which stay in the processor's cache; whole-vector temporaries
-would cost several times the run time and a copy of the model.
+Vectors are processed in chunks with scratch arrays that fit in the CPU cache. Full-size temporaries would be several
+times slower and take as much memory as the model.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ CHUNK_VALUES: Final = CHUNK_BLOCKS * BLOCK_VALUES
 
 
 def encode(name: str, values: Vector) -> bytes:
-    """The payload of `values` ([n] float32, n >= 1) in codec `name`; equal values give equal bytes.
+    """Encode `values` ([n] float32, n >= 1) deterministically with codec `name`.
 
-    Raises NonFiniteError if a value is NaN or infinite, RangeError if one is too large for the codec, ConfigError for
-    an unknown codec, TypeError or ValueError for anything but a vector of singles.
+    Raises NonFiniteError for NaN or infinity, RangeError for a value too large for the codec, ConfigError for an
+    unknown codec, and TypeError or ValueError if `values` is not a float32 vector.
     """
     return encode_with_stats(name, values).payload
 
 
 def encode_with_stats(name: str, values: Vector) -> Encoded:
-    """Like `encode`, and says whether the payload decodes to zeros only."""
+    """Encode like `encode`, and also report whether the payload decodes to all zeros."""
     codec = codec_named(name)
     vector = _checked(values)
     if isinstance(codec, StepCodec):
@@ -51,11 +51,11 @@ def encode_with_stats(name: str, values: Vector) -> Encoded:
 
 
 def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow_nonfinite: bool = False) -> Vector:
-    """The values ([num_values] float32) of a payload that came from a peer, in `out` or in a new array.
+    """Decode an untrusted payload into `out` or a new array ([num_values] float32).
 
-    Only codecs that can carry NaN and infinity (fp32, bf16) are affected by `allow_nonfinite`; without it such values
-    are refused. Raises PayloadError for whatever is wrong with the payload, before any of it is used; what `out` holds
-    is undefined then. Raises ValueError for an `out` that is no contiguous vector of as many singles.
+    NaN and infinity, which only fp32 and bf16 can carry, are rejected unless `allow_nonfinite` is set. Raises
+    PayloadError for an invalid payload, leaving `out` undefined, and ValueError if `out` is not a contiguous float32
+    vector of `num_values` values.
     """
     header, raw = unpack(payload, num_values=num_values)
     if out is None:
@@ -73,7 +73,7 @@ def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow
 
 
 def is_zero_magnitude(codec: PlaneCodec, magnitude: float) -> bool:
-    """Whether `codec` rounds values up to `magnitude` to zero."""
+    """Return whether `codec` rounds values up to `magnitude` to zero."""
     bits = int(np.float32(abs(magnitude)).view(np.uint32))
     return (bits + codec.rounding) >> (8 * codec.first_byte) == 0
 
@@ -121,7 +121,7 @@ def _encode_blocks(codec: BlockCodec, vector: Vector) -> Encoded:
         ratio, level = scratch[:, : last - first]
         np.divide(rows(vector, first, last, BLOCK_VALUES), scales.divisors[first:last, None], out=ratio)
         _round_half_to_zero(ratio, out=level)
-        # A scale rounded down to a half leaves a ratio of at most level_max * (1 + 2^-11): no level exceeds the range.
+        # Rounding the scale down to float16 gives ratios up to level_max * (1 + 2^-11), so levels stay in range.
         level += codec.level_max
         _pack_codes(codec, level.astype(np.uint8), out=codes[first:last])
     payload = pack(codec, num_values=vector.size, scale_exponent=scales.exponent, raw=raw.data)
@@ -143,9 +143,9 @@ def _decode_blocks(codec: BlockCodec, header: PayloadHeader, raw: bytes, vector:
 
 
 def read_codes(codec: BlockCodec, header: PayloadHeader, raw: bytes) -> Bytes:
-    """The packed codes [blocks, block_bytes] uint8 of a payload's raw form, read-only.
+    """Return a read-only view of the packed codes ([blocks, block_bytes] uint8).
 
-    Raises PayloadError for a code that stands for no level.
+    Raises PayloadError for a code that is out of range.
     """
     blocks = codec.num_blocks(header.num_values)
     codes = np.frombuffer(raw, np.uint8, offset=blocks * SCALE_BYTES).reshape(blocks, codec.block_bytes)
@@ -154,7 +154,7 @@ def read_codes(codec: BlockCodec, header: PayloadHeader, raw: bytes) -> Bytes:
         chunk = codes[first:last]
         largest = chunk.max() if codec.codes_per_byte == 1 else max((chunk & 15).max(), (chunk >> 4).max())
         if largest > code_max:
-            raise refusal(f"code {largest} within blocks {first} to {last - 1} stands for no level of {codec.name}")
+            raise refusal(f"code {largest} within blocks {first} to {last - 1} is not a valid level of {codec.name}")
     return codes
 
 
@@ -177,7 +177,7 @@ def _unpack_codes(codec: BlockCodec, codes: Bytes, *, out: Vector) -> None:
 
 
 def _round_half_to_zero(ratio: Vector, *, out: Vector) -> None:
-    """sign(r) * ceil(|r| - 1/2): the nearest integer, exact halves toward zero, so that rounding never adds work."""
+    """Compute sign(r) * ceil(|r| - 1/2). Ties round toward zero, so that they never enlarge a delta."""
     np.abs(ratio, out=out)
     out -= np.float32(0.5)
     np.ceil(out, out=out)
@@ -185,14 +185,14 @@ def _round_half_to_zero(ratio: Vector, *, out: Vector) -> None:
 
 
 def _magnitude(part: Vector) -> np.float32:
-    """Largest absolute value, NaN if there is one."""
+    """Return the largest absolute value, propagating NaN."""
     largest: np.float32 = np.maximum(part.max(), -part.min())
     return largest
 
 
 def _checked(values: Vector) -> Vector:
     if values.dtype != np.float32:
-        raise TypeError(f"values to encode must be float32, these are {values.dtype}")
+        raise TypeError(f"Values to encode must be float32, got {values.dtype}")
     if values.ndim != 1 or values.size == 0:
-        raise ValueError(f"values to encode must be a vector of at least one value, the shape is {values.shape}")
+        raise ValueError(f"Values to encode must be a vector of at least one value, got shape {values.shape}")
     return np.ascontiguousarray(values)

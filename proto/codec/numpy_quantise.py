@@ -1,14 +1,14 @@
-"""The step codecs in numpy: what every other implementation must equal, bit for bit once the scales are chosen.
+"""Dead-zone quantisation for the step codecs, in numpy.
 
-A value x of a block with scale s becomes the level sign(x) * trunc(|x| / s + lift), cut to the largest one, and comes
-back as the level times s. With lift < 1/2 the bin of zero is wider than a step, so exact halves go toward zero. A level
-is reached 0.5 + S/10 steps above the one before: of all widths of the zero bin that gives, within 2 %, the least error
-at equal entropy for Gaussian values. The best widths grow from 0.54 at S = 0.5 to 0.6 at 1 and 0.75 at 2.
+Given the same scales, other implementations must match it bit for bit.
 
-Levels that are coded as runs are chosen otherwise, see `isles.proto.codec.numpy_sparse`.
+A value x in a block with scale s maps to the level sign(x) * trunc(|x| / s + lift), clamped to the largest level, and
+decodes to level * s. With lift < 1/2 the zero bin is wider than one step and ties round toward zero. Each threshold
+lies 0.5 + S/10 steps above the previous level. For Gaussian values, this is within 2 % of the least error at equal
+entropy: the optimal offset is 0.54 at S = 0.5, 0.6 at 1 and 0.75 at 2.
 
-Two passes over the values: one measures blocks, one quantises and packs each chunk while it is in the cache. Runs take
-one.
+Encoding takes two passes: one measures the blocks, the other quantises and packs each chunk while it is in cache.
+Run-length coded levels are chosen differently, in one pass; see `isles.proto.codec.numpy_sparse`.
 """
 
 from __future__ import annotations
@@ -36,24 +36,23 @@ from isles.proto.codec.scales import (
 Energies = npt.NDArray[np.float64]
 
 CHUNK_BLOCKS: Final = 256
-"""Blocks handled at a time: 960 KiB of values. Fewer would fit a second-level cache better, but then the calls
-themselves cost more than the memory."""
+"""Blocks per chunk (960 KiB of values). Fewer would fit the L2 cache better, but call overhead would dominate."""
 
 SQUARES_SAFE_MAX: Final = 2.0**50
 SQUARES_SAFE_MIN: Final = 2.0**-50
-"""Blocks whose largest value lies between these can be squared and summed as singles; others take double precision."""
+"""Blocks with a peak in this range can be squared and summed in float32. Others need float64."""
 
 
 def encode_steps(codec: StepCodec, vector: Vector, fill: Fill = fill_nothing) -> Encoded:
-    """The payload of `vector` ([n] float32, n >= 1), whose values `fill` writes.
+    """Encode `vector` ([n] float32, n >= 1), calling `fill` to populate it.
 
-    Raises NonFiniteError if a value is NaN or infinite, RangeError if one is too large.
+    Raises NonFiniteError for NaN or infinity, and RangeError for a value that is too large.
     """
     if codec.has_runs:
         found = numpy_sparse.quantise_vector(codec, vector, fill)
         check_magnitudes(codec, found.largest.peaks, span=STEP_BLOCK_VALUES)
         least = least_step_scale(found.scales)
-        if ((found.scales > 0) & (found.scales < least)).any():  # rarely; all of a payload's scales decide what that is
+        if ((found.scales > 0) & (found.scales < least)).any():  # rare; the minimum depends on all scales
             found = numpy_sparse.quantise_vector(codec, vector, scale_min=least)
         return packed_levels(codec, vector.size, found.scales, found.runs)
     peaks, energies = measure(vector, fill)
@@ -63,14 +62,14 @@ def encode_steps(codec: StepCodec, vector: Vector, fill: Fill = fill_nothing) ->
 
 
 def packed_levels(codec: StepCodec, num_values: int, scales: Vector, levels: Iterable[Bytes]) -> Encoded:
-    """The payload of `num_values` values with these scales [blocks]; those that cannot be stored become 0.
+    """Build a payload from `scales` [blocks] and chunks of encoded `levels`.
 
-    That is done before the first of `levels` is asked for: the bytes of the levels, in pieces.
+    Scales too small to store are zeroed in place before `levels` is first iterated.
     """
     exponent, stored = store_step_scales(scales)
     is_zero = ~stored.any(axis=0)
     scales[is_zero] = 0
-    if codec.has_runs:  # whose size depends on the values, and has to be stated first
+    if codec.has_runs:  # the size is data-dependent and is needed for the header
         levels = list(levels)
         raw_bytes = stored.size + sum(piece.size for piece in levels)
     else:
@@ -88,7 +87,7 @@ def packed_levels(codec: StepCodec, num_values: int, scales: Vector, levels: Ite
 
 
 def measure(vector: Vector, fill: Fill = fill_nothing) -> tuple[Vector, Energies]:
-    """The largest absolute value of each block [blocks], NaN where there is one, and the sums of squares [blocks]."""
+    """Return each block's peak magnitude (propagating NaN) and sum of squares, both [blocks]."""
     blocks = -(-vector.size // STEP_BLOCK_VALUES)
     peaks, energies = np.empty(blocks, np.float32), np.empty(blocks)
     scratch = np.empty((min(blocks, CHUNK_BLOCKS), STEP_BLOCK_VALUES), np.float32)
@@ -99,13 +98,13 @@ def measure(vector: Vector, fill: Fill = fill_nothing) -> tuple[Vector, Energies
             peak = np.abs(chunk, out=scratch[: len(chunk)]).max(axis=1, out=peaks[first:last])
             energies[first:last] = np.vecdot(chunk, chunk)
             is_unsafe = ~((peak >= SQUARES_SAFE_MIN) & (peak <= SQUARES_SAFE_MAX))
-            if is_unsafe.any():  # zeros, too
+            if is_unsafe.any():  # includes all-zero blocks
                 energies[first:last][is_unsafe] = np.square(chunk[is_unsafe], dtype=np.float64).sum(axis=1)
     return peaks, energies
 
 
 def quantise_vector(codec: StepCodec, vector: Vector, scales: Vector) -> Iterator[Bytes]:
-    """The packed levels of a vector, in pieces, given its scales [blocks]."""
+    """Yield chunks of packed levels for a vector with the given `scales` [blocks]."""
     factors = reciprocals(scales)[:, None]
     quantise = Quantiser(codec, min(len(scales), CHUNK_BLOCKS))
     for first, last in spans(len(scales), CHUNK_BLOCKS):
@@ -120,10 +119,9 @@ def decode_steps(
     out: Vector,
     add_up: Callable[[Bytes], Places] = add_up,
 ) -> None:
-    """Decodes into `out` ([num_values] float32).
+    """Decode into `out` ([num_values] float32). `add_up` is passed to `isles.proto.codec.rle.read_runs`.
 
-    `add_up` is that of `isles.proto.codec.rle.read_runs`. Raises PayloadError for a scale or a byte of levels that no
-    encoder writes; what `out` holds is undefined then.
+    Raises PayloadError for an invalid scale or level byte, leaving `out` undefined.
     """
     scales = read_step_scales(codec, header, raw)
     if codec.has_runs:
@@ -133,9 +131,9 @@ def decode_steps(
 
 
 def decode_parts(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Iterator[tuple[int, Vector]]:
-    """As `decode_steps` for packed levels, some blocks at a time: the place of the first value, and values [n] float32.
+    """Decode packed levels in chunks, yielding (offset, values [n] float32).
 
-    They are lost with the next part.
+    Each chunk overwrites the previous one. Raises like `decode_steps`.
     """
     scales, packed = read_step_scales(codec, header, raw), read_packed(codec, header, raw)
     values = np.empty(min(len(packed), CHUNK_BLOCKS) * STEP_BLOCK_VALUES, np.float32)
@@ -147,36 +145,38 @@ def decode_parts(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Iterato
 
 
 class Quantiser:
-    """Cuts values to levels, chunk by chunk, in memory of its own that stays in the cache."""
+    """Quantises chunks using reusable scratch buffers that stay in cache."""
 
     def __init__(self, codec: StepCodec, blocks: int) -> None:
         self._codec = codec
         self._ratios, self._lifted = np.empty((2, blocks, STEP_BLOCK_VALUES), np.float32)
         self._digits, self._others = np.empty((2, blocks, STEP_BLOCK_VALUES), np.uint8)
         steps = [_least_ratio(level, codec.lift) for level in range(1, codec.level_max + 1)]
-        self._borders = [-step for step in reversed(steps)], steps
+        self._thresholds = [-step for step in reversed(steps)], steps
 
     def __call__(self, chunk: Vector, factors: Vector) -> Bytes:
-        """The digits (level + level_max) [blocks, STEP_BLOCK_VALUES] uint8 of a chunk, given what its blocks are
-        multiplied by [blocks, 1]. They are lost with the next call.
+        """Return the digits (level + level_max) of `chunk` times `factors` [blocks, 1].
+
+        The result is [blocks, STEP_BLOCK_VALUES] uint8 and is overwritten by the next call.
         """
         ratios = np.multiply(chunk, factors, out=self._ratios[: len(chunk)])
-        return self._compare(ratios) if self._codec.level_max <= 2 else self._cut(ratios)
+        return self._compare(ratios) if self._codec.level_max <= 2 else self._truncate(ratios)
 
     def _compare(self, ratios: Vector) -> Bytes:
-        """By counting the borders below each ratio, which is cheaper than rounding if there are four of them."""
+        """Quantise by counting the thresholds below each ratio. With four thresholds this is faster than rounding."""
         digits, other = self._digits[: len(ratios)], self._others[: len(ratios)]
-        below, above = self._borders
+        below, above = self._thresholds
         np.greater(ratios, below[0], out=digits.view(np.bool_))
-        for border in below[1:]:
-            digits += np.greater(ratios, border, out=other.view(np.bool_)).view(np.uint8)
-        for border in above:
-            digits += np.greater_equal(ratios, border, out=other.view(np.bool_)).view(np.uint8)
+        for threshold in below[1:]:
+            digits += np.greater(ratios, threshold, out=other.view(np.bool_)).view(np.uint8)
+        for threshold in above:
+            digits += np.greater_equal(ratios, threshold, out=other.view(np.bool_)).view(np.uint8)
         return digits
 
-    def _cut(self, ratios: Vector) -> Bytes:
-        """By cutting off fractions. Both signs without a branch: a positive ratio becomes 0 in `down`, a negative one 0
-        in `up`. No ratio exceeds 2 level_max and some rounding.
+    def _truncate(self, ratios: Vector) -> Bytes:
+        """Quantise by branch-free truncation: positive ratios become 0 in `down`, negative ones in `up`.
+
+        No ratio exceeds 2 * level_max, apart from rounding of the scale.
         """
         lift, top = np.float32(self._codec.lift), self._codec.level_max
         lifted = self._lifted[: len(ratios)]
@@ -190,7 +190,7 @@ class Quantiser:
 
 
 def _least_ratio(level: int, lift: float) -> np.float32:
-    """The smallest single whose sum with `lift`, as a single, is at least `level`."""
+    """Return the smallest float32 whose float32 sum with `lift` is at least `level`."""
     ratio = np.float32(level) - np.float32(lift)
     while ratio + np.float32(lift) >= level:
         ratio = np.nextafter(ratio, np.float32(0))
@@ -200,12 +200,12 @@ def _least_ratio(level: int, lift: float) -> np.float32:
 
 
 def reciprocals(scales: Vector) -> Vector:
-    """What values are multiplied by to get their ratios [blocks]; 0 where the scale is 0."""
+    """Return 1 / scale for each block, or 0 where the scale is 0."""
     return np.divide(np.float32(1), scales, out=np.zeros_like(scales), where=scales > 0)
 
 
 def pack_digits(codec: StepCodec, digits: Bytes) -> Bytes:
-    """The packed form [blocks, block_bytes] of digits [blocks, STEP_BLOCK_VALUES]."""
+    """Pack digits [blocks, STEP_BLOCK_VALUES] into bytes [blocks, block_bytes]."""
     columns = digits.reshape(len(digits), codec.codes_per_byte, codec.block_bytes)
     packed = columns[:, -1].copy()
     for place in reversed(range(codec.codes_per_byte - 1)):
@@ -215,20 +215,20 @@ def pack_digits(codec: StepCodec, digits: Bytes) -> Bytes:
 
 
 def read_packed(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Bytes:
-    """The packed levels [blocks, block_bytes] uint8 of a payload's raw form, read-only.
+    """Return a read-only view of the packed levels ([blocks, block_bytes] uint8).
 
-    Raises PayloadError for a byte that stands for no levels.
+    Raises PayloadError for a byte that is out of range.
     """
     packed = np.frombuffer(raw, np.uint8, offset=codec.scale_bytes(header.num_values))
     if int(packed.max()) >= codec.alphabet:
         block = int(packed.argmax()) // codec.block_bytes
-        raise refusal(f"byte {packed.max()} in block {block} stands for no level of {codec.name}")
+        raise refusal(f"byte {packed.max()} in block {block} is not a valid level of {codec.name}")
     return packed.reshape(-1, codec.block_bytes)
 
 
 @lru_cache(maxsize=8)
 def level_tables(codec: StepCodec) -> Vector:
-    """The levels [codes_per_byte, 256] float32 that each packed byte stands for, at each of its places; read-only."""
+    """Return a read-only table [codes_per_byte, 256] float32 from digit position and packed byte to level."""
     places = np.arange(codec.codes_per_byte)[:, None]
     tables = (np.arange(256) // codec.base**places % codec.base - codec.level_max).astype(np.float32)
     tables.setflags(write=False)
@@ -236,7 +236,7 @@ def level_tables(codec: StepCodec) -> Vector:
 
 
 def _decode_packed(codec: StepCodec, packed: Bytes, scales: Vector, out: Vector) -> None:
-    """Digit by digit with whole numbers of one byte, which takes half as long as to look levels up."""
+    """Decode digit by digit with uint8 arithmetic, which is twice as fast as a table lookup."""
     size = min(len(packed), CHUNK_BLOCKS)
     base, level_max = np.uint8(codec.base), np.uint8(codec.level_max)
     quotients = np.empty((codec.codes_per_byte - 1, size, codec.block_bytes), np.uint8)

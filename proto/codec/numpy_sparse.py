@@ -1,14 +1,14 @@
-"""The step codecs that code levels as runs, in numpy: which values get a level, and which one.
+"""Sparse quantisation for the run-length coded step codecs, in numpy.
 
-What is sent is cut out of an account and what is not sent stays in it, so after some rounds no value stands out by as
-much as a Gaussian one: a step of so many standard deviations would be longer than most blocks' largest value. So these
-codecs send a share of each block, the largest ones; the share is that of Gaussian values beyond the first border.
+Error feedback removes the sent values from the pending delta and keeps the rest, so after a few rounds its tails are
+lighter than a Gaussian's. A step of S standard deviations would then exceed the peak of most blocks. These codecs
+instead select each block's largest values, in the fraction that a Gaussian has beyond the first threshold.
 
-    scale    mean magnitude of the largest ones, found in a sample; at least peak / 4
-    level 0  below the least of the sample's largest ones, and below scale / 2
-    level 2  from 3/2 scale on
+    scale    mean magnitude of the selected values in a sample; at least peak / 4
+    level 0  below the smallest selected value of the sample, or below scale / 2
+    level 2  from 3/2 scale upward
 
-Nothing is cut to less than half, whatever stands out, and the largest value of a block always gets a level.
+Outliers are never clamped to less than half their value, and a block's peak always gets a non-zero level.
 """
 
 from __future__ import annotations
@@ -24,55 +24,52 @@ from isles.proto.codec.rle import Places, RunWriter
 from isles.proto.codec.scales import choose_sparse_scales
 
 CHUNK_BLOCKS: Final = 512
-"""Blocks handled at a time: 1.9 MiB of values. With fewer the calls themselves cost more than a second-level cache
-saves, with more the memory does."""
+"""Blocks per chunk (1.9 MiB of values), balancing call overhead against L2 cache misses."""
 
-FEW_SHARE: Final = 1 / 8
-"""Where a smaller share of the values is true, some true ones are added: numpy looks for up to a tenth one by one,
-which takes twice as long as its way for more."""
+SPARSE_FRACTION: Final = 1 / 8
+"""Masks sparser than this are padded with True. Up to a density of 0.1, numpy's `nonzero` takes a path that is half as
+fast as its dense one.
+"""
 
 SAMPLE_VALUES: Final = 128
-"""Of a block. To look at all of them takes four times as long, and numpy finds the largest of so many in half the time
-that it needs for a few more."""
+"""Values sampled per block. Using all takes four times as long, and numpy partitions 128 values twice as fast as
+slightly more.
+"""
 
 SAMPLE: Final = slice(0, 7 * SAMPLE_VALUES, 7)
-"""Which ones: with a stride that has a factor in common with the width of most matrices, it would be some of their
-columns only."""
+"""Sample positions. A stride that shared a factor with common matrix widths would hit only some columns."""
 
 
 class Largest(NamedTuple):
-    """Of the magnitudes of each block, [blocks] each."""
+    """Per-block magnitude statistics, each of shape [blocks]."""
 
     peaks: Vector
-    """The largest one; NaN where there is one."""
+    """Largest magnitude, or NaN if the block contains one."""
     means: Vector
-    """Mean of those in the sample that are to get a level."""
+    """Mean of the sampled magnitudes selected for a non-zero level."""
     leasts: Vector
-    """The least of these."""
+    """Smallest selected magnitude."""
 
 
 def num_largest(codec: StepCodec, num_sampled: int = SAMPLE_VALUES) -> int:
-    """How many values of a block's sample are to get a level."""
-    return max(1, round(codec.share * num_sampled))
+    """Return how many sampled values of a block should get a non-zero level."""
+    return max(1, round(codec.nonzero_fraction * num_sampled))
 
 
 class Quantised(NamedTuple):
-    """A vector cut to levels."""
-
     largest: Largest
     scales: Vector
     """[blocks]"""
     runs: list[Bytes]
-    """Of its levels, in pieces."""
+    """Chunks of run-length coded levels."""
 
 
 def quantise_vector(
     codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, scale_min: float = 0.0
 ) -> Quantised:
-    """Measures and cuts a vector ([n] float32, n >= 1) in one pass: each block is read once and decided at once.
+    """Measure and quantise a vector ([n] float32, n >= 1) in one pass.
 
-    A scale below `scale_min` becomes 0. Of a vector with values that no payload can carry, only the `largest` means
-    something.
+    Scales below `scale_min` become 0. If the vector has unencodable values, only `largest` in the result is valid.
     """
     blocks = -(-vector.size // STEP_BLOCK_VALUES)
     found, scales, writer = Largest(*np.empty((3, blocks), np.float32)), np.empty(blocks, np.float32), RunWriter()
@@ -90,43 +87,43 @@ def quantise_vector(
             chosen = choose_sparse_scales(codec, largest.peaks, largest.means)
             chosen[chosen < scale_min] = 0
             scales[first:last] = chosen
-            runs.append(_write(codec, writer, chunk, magnitudes, *borders(chosen, largest.leasts)))
+            runs.append(_write(codec, writer, chunk, magnitudes, *thresholds(chosen, largest.leasts)))
     return Quantised(found, scales, runs)
 
 
 def _measure(codec: StepCodec, magnitudes: Vector, *, out: Largest) -> None:
-    """What decides the scales and levels of full blocks, given their `magnitudes` [blocks, STEP_BLOCK_VALUES]."""
+    """Compute the statistics of full blocks from their `magnitudes` [blocks, STEP_BLOCK_VALUES]."""
     num = num_largest(codec)
     magnitudes.max(axis=1, out=out.peaks)
     sample = magnitudes[:, SAMPLE].copy()
-    sample.view(np.uint32).partition(SAMPLE_VALUES - num, axis=1)  # magnitudes are in the order of their bits
+    sample.view(np.uint32).partition(SAMPLE_VALUES - num, axis=1)  # non-negative floats sort like their bits
     largest = sample[:, -num:]
     out.means[:] = largest.mean(axis=1, dtype=np.float64)
     out.leasts[:] = largest[:, 0]
 
 
 def measure_tail(codec: StepCodec, tail: Vector, found: Largest) -> None:
-    """Corrects what was found of a last block that is not full: `tail`, of less than STEP_BLOCK_VALUES values.
-
-    The zeros that fill it up are none of its values.
-    """
+    """Recompute the statistics of a partial last block, `tail`, without its zero padding."""
     if tail.size:
         sample = np.sort(np.abs(tail[SAMPLE]))
         largest = sample[-num_largest(codec, sample.size) :]
         found.means[-1], found.leasts[-1] = largest.mean(dtype=np.float64), largest[0]
 
 
-def borders(scales: Vector, leasts: Vector) -> tuple[Vector, Vector]:
-    """The least magnitudes [blocks] that get the levels 1 and 2. No value reaches those of a block whose scale is 0."""
+def thresholds(scales: Vector, leasts: Vector) -> tuple[Vector, Vector]:
+    """Return the magnitude thresholds [blocks] for levels 1 and 2, infinite where the scale is 0."""
     ones, twos = np.maximum(leasts, scales * np.float32(0.5)), scales * np.float32(1.5)
     ones[scales == 0] = twos[scales == 0] = np.inf
     return ones, twos
 
 
-def _find(magnitudes: Vector, ones: Vector, share: float) -> Places:
-    """Where `magnitudes` [blocks, STEP_BLOCK_VALUES] reach `ones` [blocks], as about a `share` of them does."""
+def _find(magnitudes: Vector, ones: Vector, nonzero_fraction: float) -> Places:
+    """Return the flat indices where `magnitudes` [blocks, STEP_BLOCK_VALUES] reach `ones` [blocks].
+
+    `nonzero_fraction` is the expected density.
+    """
     size = magnitudes.size
-    num_added = math.ceil(FEW_SHARE * size) if share < FEW_SHARE else 0
+    num_added = math.ceil(SPARSE_FRACTION * size) if nonzero_fraction < SPARSE_FRACTION else 0
     is_level = np.empty(size + num_added, np.bool_)
     np.greater_equal(magnitudes, ones[:, None], out=is_level[:size].reshape(magnitudes.shape))
     is_level[size:] = True
@@ -135,9 +132,9 @@ def _find(magnitudes: Vector, ones: Vector, share: float) -> Places:
 
 
 def _write(codec: StepCodec, writer: RunWriter, chunk: Vector, magnitudes: Vector, ones: Vector, twos: Vector) -> Bytes:
-    """The runs of the levels of a `chunk` [blocks, STEP_BLOCK_VALUES], given the `borders` of its blocks."""
-    places = _find(magnitudes, ones, codec.share)
-    found = chunk.reshape(-1).take(places, mode="clip")  # all are in range, and to clip is faster than to ask
+    """Quantise and run-length encode `chunk` [blocks, STEP_BLOCK_VALUES] with the given thresholds."""
+    places = _find(magnitudes, ones, codec.nonzero_fraction)
+    found = chunk.reshape(-1).take(places, mode="clip")  # all in range; clipping is faster than checking
     cuts = np.searchsorted(places, np.arange(len(chunk) + 1) * STEP_BLOCK_VALUES)
     two = np.repeat(twos, np.diff(cuts))
     ends = (found > -two).view(np.uint8)

@@ -1,7 +1,7 @@
-"""The closed table of codecs: which exist, their ids on the wire, and how many bytes their raw form takes.
+"""Registry of codecs: names, wire IDs and uncompressed layouts.
 
-A payload names its codec by number, and a number that is not in this table is refused: nothing that a peer sends can
-choose code by name. Ids and names never change meaning; a new layout of an old codec gets a new version.
+The registry is closed. Payloads identify codecs by number and unknown numbers are rejected, so a peer cannot select
+arbitrary code. IDs and names never change meaning; a new layout gets a new codec version.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from isles.proto.codec_names import STEP_HUNDREDTHS_MAX, STEP_HUNDREDTHS_MIN, ca
 from isles.proto.errors import ConfigError
 
 BLOCK_VALUES: Final = 128
-"""Values that share one scale: 16 bits of scale cost 0.125 bits a value, and one outlier spoils only 127 others."""
+"""Values per scale. A 16-bit scale adds 0.125 bits per value, and an outlier affects only 127 others."""
 
 SCALE_BYTES: Final = 2
-"""A scale is an IEEE 754 half."""
+"""Scales are stored as float16."""
 
 VALUE_BYTES: Final = 4
-"""Values are IEEE 754 singles before encoding and after decoding."""
+"""Values are float32 before encoding and after decoding."""
 
 STEP_CODEC_ID: Final = 5
 STEP_CODEC_VERSION: Final = 1
@@ -34,15 +34,16 @@ STEP_BLOCK_VALUES: Final = 960
 about 4 bits after compression: 0.004 bits a value."""
 
 STEP_SCALE_BITS: Final = 4
-"""Kept bits of a scale's mantissa, so that it is within 1/32 of what was measured. A step that is off by so little
-costs nothing in rate against error; 10 bits would take three times as many bytes."""
+"""Mantissa bits kept per scale, for a relative error of at most 1/32. That does not affect the rate-distortion
+trade-off, and 10 bits would take three times the space.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PlaneCodec:
-    """Keeps the upper bytes of every single, stored as byte planes: all lowest kept bytes first, all highest last.
+    """Stores the upper bytes of each float32 as byte planes, least significant plane first.
 
-    Sign and exponent bytes of a delta are alike and compress well; beside mantissa bytes they would not.
+    A delta's sign and exponent bytes compress well when separated from its mantissa bytes.
     """
 
     name: str
@@ -51,7 +52,7 @@ class PlaneCodec:
     planes: int
     """Bytes kept of each value, counted from the most significant one."""
     rounding: int
-    """What is added to a value's bits before its lower bytes are dropped; one below half, so halves go to zero."""
+    """Offset added to the bits before truncation. It is just under half a unit, so ties round toward zero."""
 
     @property
     def first_byte(self) -> int:
@@ -59,11 +60,11 @@ class PlaneCodec:
         return VALUE_BYTES - self.planes
 
     def raw_bytes(self, num_values: int) -> int:
-        """Size of the uncompressed form of `num_values` values, in bytes."""
+        """Return the uncompressed size of `num_values` values in bytes."""
         return self.planes * num_values
 
     def is_raw_size(self, num_values: int, raw_bytes: int) -> bool:
-        """Whether the uncompressed form of `num_values` values may have that size."""
+        """Check that `raw_bytes` is a valid uncompressed size for `num_values` values."""
         return raw_bytes == self.raw_bytes(num_values)
 
 
@@ -90,38 +91,35 @@ class BlockCodec:
     @property
     def level_reciprocal(self) -> float:
         """1 / `level_max`, rounded to single precision: multiplying by it is the same operation on every device."""
-        return _single(1.0 / self.level_max)
+        return _to_float32(1.0 / self.level_max)
 
     def num_blocks(self, num_values: int) -> int:
-        """Blocks that hold `num_values` values."""
         return -(-num_values // BLOCK_VALUES)
 
     def raw_bytes(self, num_values: int) -> int:
-        """Size of the uncompressed form of `num_values` values, in bytes."""
+        """Return the uncompressed size of `num_values` values in bytes."""
         return self.num_blocks(num_values) * (SCALE_BYTES + self.block_bytes)
 
     def is_raw_size(self, num_values: int, raw_bytes: int) -> bool:
-        """Whether the uncompressed form of `num_values` values may have that size."""
+        """Check that `raw_bytes` is a valid uncompressed size for `num_values` values."""
         return raw_bytes == self.raw_bytes(num_values)
 
 
 @dataclass(frozen=True, slots=True)
 class StepCodec:
-    """Uniform levels, one step apart, times one scale for each block of `STEP_BLOCK_VALUES` values.
+    """Entropy-coded uniform quantiser with one scale per block of `STEP_BLOCK_VALUES` values.
 
-    The scale of a block, which is also its step, is S standard deviations (about zero) of its values, or what that is
-    for Gaussian ones where levels are coded as runs. So the rate is what the entropy of the levels makes it, not a
-    number of bits chosen in advance.
+    A block's scale, which is also its step size, is S times its RMS value (or the Gaussian equivalent with run-length
+    coding). The bit rate follows from the entropy of the levels and is not fixed.
 
-    Raw form: the lower bytes of all blocks' half-precision scales, the upper bytes, then the levels. As many as the 256
-    values of a byte allow are coded jointly in one byte, in one of two ways:
+    The uncompressed layout is the low bytes of all float16 scales, their high bytes, then the levels. Each byte codes
+    as many levels as fit, in one of two formats:
 
-    packed  A byte holds `codes_per_byte` = n levels, each plus `level_max`, as digits of a number to the base `base`,
-            the first one lowest. Byte j of a block of B values holds those of its values j, j + B/n, j + 2B/n ...; the
-            last block is padded with zeros.
-    runs    A byte holds a run of zero levels and the level that ends it: 4 z + k for z <= 62 zeros and the level
-            (-2, -1, 1, 2)[k], or 252 for 63 zeros and no level. Zeros after the last other level are left out, so the
-            size depends on the values.
+    Packed: a byte holds n = `codes_per_byte` digits (level + `level_max`) in base `base`, least significant first. Byte
+    j of a block of B values holds values j, j + B/n, j + 2B/n and so on. The last block is zero-padded.
+
+    Run-length: the byte 4 z + k means z <= 62 zeros followed by the level (-2, -1, 1, 2)[k], and 252 means 63 zeros.
+    Trailing zeros are omitted, so the size depends on the data.
     """
 
     hundredths: int
@@ -129,9 +127,9 @@ class StepCodec:
     name: str = field(init=False)
     level_max: int = field(init=False)
     codes_per_byte: int = field(init=False)
-    """Of the packed form; 0 for runs."""
+    """Levels per packed byte, or 0 with run-length coding."""
     lift: float = field(init=False)
-    """A single: what is added to a ratio before it is cut to a whole number; 1/2 would round to the nearest."""
+    """Float32 rounding offset added before truncation. 1/2 would round to nearest."""
 
     def __post_init__(self) -> None:
         level_max, codes_per_byte = next(
@@ -140,16 +138,16 @@ class StepCodec:
         object.__setattr__(self, "name", step_name(self.hundredths))
         object.__setattr__(self, "level_max", level_max)
         object.__setattr__(self, "codes_per_byte", codes_per_byte)
-        object.__setattr__(self, "lift", _single((500 - self.hundredths) / 1000))
+        object.__setattr__(self, "lift", _to_float32((500 - self.hundredths) / 1000))
 
     @property
     def codec_id(self) -> int:
-        """Of the family on the wire."""
+        """Wire ID shared by all step codecs."""
         return STEP_CODEC_ID
 
     @property
     def version(self) -> int:
-        """Of the family's layout."""
+        """Layout version shared by all step codecs."""
         return STEP_CODEC_VERSION
 
     @property
@@ -158,13 +156,13 @@ class StepCodec:
         return self.hundredths / 100
 
     @property
-    def share(self) -> float:
-        """Of Gaussian values: how many are so large that their level is not zero."""
+    def nonzero_fraction(self) -> float:
+        """Fraction of Gaussian values that get a non-zero level."""
         return math.erfc((1 - self.lift) * self.step / math.sqrt(2))
 
     @property
     def has_runs(self) -> bool:
-        """Whether levels are coded as runs; else they are packed."""
+        """Whether levels are run-length coded instead of packed."""
         return self.codes_per_byte == 0
 
     @property
@@ -174,7 +172,7 @@ class StepCodec:
 
     @property
     def alphabet(self) -> int:
-        """Number of bytes that stand for something: 225, 125 or 253. The others are never sent."""
+        """Number of valid byte values: 225, 125 or 253."""
         return RUN_ALPHABET if self.has_runs else int(self.base**self.codes_per_byte)
 
     @property
@@ -183,34 +181,35 @@ class StepCodec:
         return STEP_BLOCK_VALUES // self.codes_per_byte
 
     def num_blocks(self, num_values: int) -> int:
-        """Blocks that hold `num_values` values."""
         return -(-num_values // STEP_BLOCK_VALUES)
 
     def scale_bytes(self, num_values: int) -> int:
-        """Bytes of the scales of `num_values` values, which come first."""
+        """Return the size in bytes of the scales, which precede the levels."""
         return SCALE_BYTES * self.num_blocks(num_values)
 
     def raw_bytes(self, num_values: int) -> int:
-        """Size of the uncompressed form of `num_values` values, in bytes; the largest one if it has runs."""
+        """Return the uncompressed size in bytes, or its upper bound with run-length coding."""
         levels = num_values if self.has_runs else self.num_blocks(num_values) * self.block_bytes
         return self.scale_bytes(num_values) + levels
 
     def is_raw_size(self, num_values: int, raw_bytes: int) -> bool:
-        """Whether the uncompressed form of `num_values` values may have that size."""
+        """Check that `raw_bytes` is a valid uncompressed size for `num_values` values."""
         least = self.scale_bytes(num_values) if self.has_runs else self.raw_bytes(num_values)
         return least <= raw_bytes <= self.raw_bytes(num_values)
 
 
 STEP_LAYOUTS: Final = ((120, 7, 2), (160, 2, 3), (STEP_HUNDREDTHS_MAX + 1, 2, 0))
-"""Below these 100 S: largest level, and levels in a byte. The levels reach 3 standard deviations and more: 7.5 steps of
-0.5, 2.5 steps of 1.2. Beyond, a value is cut to the largest level; what is cut off stays in the account.
+"""Rows of (exclusive upper bound on 100 S, largest level, levels per byte).
 
-The larger S, the more packed bytes would stand for zeros only. zstd finds matches among those, which do harm and cannot
-be switched off; and at last such a byte has less to say than the one bit that it costs. Runs have neither fault."""
+Levels cover at least 3 standard deviations: 7.5 steps of 0.5, or 2.5 steps of 1.2. Larger values are clamped, and error
+feedback keeps the excess. As S grows, more packed bytes hold only zeros. zstd then finds matches that hurt compression
+and cannot be disabled, and such a byte eventually carries less than the one bit it costs. Run-length coding avoids both
+problems.
+"""
 
 RUN_LEVELS: Final = (-2, -1, 1, 2)
 RUN_ZEROS_MAX: Final = 63
-"""Zeros of a run that no level ends."""
+"""Length of a run that consists only of zeros."""
 RUN_ALPHABET: Final = len(RUN_LEVELS) * RUN_ZEROS_MAX + 1
 
 Codec = PlaneCodec | BlockCodec | StepCodec
@@ -225,11 +224,11 @@ _ALL: Final[tuple[PlaneCodec | BlockCodec, ...]] = (
 CODECS_BY_ID: Final[Mapping[int, PlaneCodec | BlockCodec]] = MappingProxyType({codec.codec_id: codec for codec in _ALL})
 CODECS_BY_NAME: Final[Mapping[str, PlaneCodec | BlockCodec]] = MappingProxyType({codec.name: codec for codec in _ALL})
 CODEC_NAMES: Final = tuple(CODECS_BY_NAME)
-"""Of the codecs outside the family of step codecs."""
+"""Names of all codecs except the step codecs."""
 
 
 def codec_named(name: str) -> Codec:
-    """Looks a codec up by the name that settings use; raises ConfigError for a name that no codec has."""
+    """Look up a codec by name. Raises ConfigError if it is unknown."""
     try:
         known = canonical_name(name)
     except ValueError as error:
@@ -240,13 +239,13 @@ def codec_named(name: str) -> Codec:
 
 @lru_cache(maxsize=STEP_HUNDREDTHS_MAX - STEP_HUNDREDTHS_MIN + 1)
 def step_codec(hundredths: int) -> StepCodec:
-    """The step codec of S = `hundredths` / 100, which must lie within the family's limits."""
+    """Return the step codec with S = `hundredths` / 100. Raises ValueError if S is out of range."""
     if not STEP_HUNDREDTHS_MIN <= hundredths <= STEP_HUNDREDTHS_MAX:
         raise ValueError(f"no step codec has 100 S = {hundredths}")
     return StepCodec(hundredths)
 
 
-def _single(number: float) -> float:
-    """The nearest single."""
+def _to_float32(number: float) -> float:
+    """Round to the nearest float32."""
     (rounded,) = struct.unpack("<f", struct.pack("<f", number))
     return float(rounded)

@@ -1,4 +1,4 @@
-"""Levels of which most are zero, as bytes: a run of zeros and the level that ends it. See `StepCodec`."""
+"""Run-length coding of sparse levels: each byte is a run of zeros and the level after it. See `StepCodec`."""
 
 from __future__ import annotations
 
@@ -13,32 +13,31 @@ from isles.proto.codec.frame import refusal
 from isles.proto.codec.registry import RUN_ALPHABET, RUN_LEVELS, RUN_ZEROS_MAX, STEP_BLOCK_VALUES
 
 CHUNK_BYTES: Final = 1 << 16
-"""Runs decoded at a time: with fewer, the calls themselves cost more than a second-level cache saves."""
+"""Runs decoded per chunk. With fewer, call overhead outweighs the benefit of the L2 cache."""
 
 EMPTY_RUN: Final = RUN_ALPHABET - 1
-"""The byte of RUN_ZEROS_MAX zeros and no level."""
+"""Byte that encodes RUN_ZEROS_MAX zeros with no level after them."""
 
 STRIDES: Final = np.append(np.arange(EMPTY_RUN) // len(RUN_LEVELS) + 1, RUN_ZEROS_MAX)
-"""[RUN_ALPHABET] values that each byte stands for."""
+"""Number of values that each byte encodes, [RUN_ALPHABET]."""
 
 LEVELS: Final = np.append(np.tile(RUN_LEVELS, RUN_ZEROS_MAX), 0).astype(np.float32)
-"""[RUN_ALPHABET] the last of them."""
+"""Last level of the run that each byte encodes, [RUN_ALPHABET]."""
 
 Places = npt.NDArray[np.intp]
 
 
 class RunWriter:
-    """Turns consecutive levels into runs; a run may go on from one chunk to the next."""
+    """Streaming run-length encoder. Runs may span chunks."""
 
     def __init__(self) -> None:
         self._open_zeros = 0
         """Zeros since the last level that was written."""
 
     def write(self, places: Places, ends: Bytes, num_values: int) -> Bytes:
-        """The runs that end within the next `num_values` values (at least one).
+        """Encode the runs that end within the next `num_values` (>= 1) values.
 
-        `places` [n], ascending, are those of the levels that are not zero, and `ends` [n] those levels' own places in
-        RUN_LEVELS.
+        `places` [n] holds the ascending indices of the non-zero levels, and `ends` [n] their indices in RUN_LEVELS.
         """
         if not places.size:
             self._open_zeros += num_values
@@ -55,9 +54,9 @@ class RunWriter:
 
 
 def _strides(places: Places, before: int) -> Bytes | Places:
-    """The distances [n] between `places` [n], the first one that to `before`: as bytes if none is above 255.
+    """Return the gaps between `places` [n], starting from `before`, as uint8 if none exceeds 255.
 
-    They are reckoned modulo 256, in an eighth of the memory: if none was longer, they add up to the whole way.
+    Computing modulo 256 takes an eighth of the memory. The gaps sum to the full distance only if none overflowed.
     """
     lows = places.astype(np.uint8)
     strides = np.empty_like(lows)
@@ -68,10 +67,7 @@ def _strides(places: Places, before: int) -> Bytes | Places:
 
 
 def _runs(strides: Bytes, ends: Bytes) -> Bytes:
-    """The bytes of runs of `strides` values, at most RUN_ZEROS_MAX, and the places in RUN_LEVELS of what ends them.
-
-    They are written where the strides were.
-    """
+    """Combine run lengths (at most RUN_ZEROS_MAX) and RUN_LEVELS indices into bytes, overwriting `strides`."""
     strides -= 1
     strides *= len(RUN_LEVELS)  # a shift takes four times as long
     strides += ends
@@ -79,18 +75,18 @@ def _runs(strides: Bytes, ends: Bytes) -> Bytes:
 
 
 def add_up(strides: Bytes) -> Places:
-    """The sums of the first 1, 2, ... n of `strides` [n]."""
+    """Return the cumulative sum of `strides` [n]."""
     return np.cumsum(strides, dtype=np.intp)
 
 
 def read_runs(runs: Bytes, scales: Vector, *, out: Vector, add_up: Callable[[Bytes], Places] = add_up) -> None:
-    """Decodes `runs` ([n] uint8) into `out` ([num_values] float32), given the scales [blocks] float32.
+    """Decode `runs` ([n] uint8) into `out` ([num_values] float32) with `scales` ([blocks] float32).
 
-    `add_up` may be given by who has a faster one. Raises PayloadError for a byte that stands for no run, and for levels
-    beyond the last value.
+    `add_up` can supply a faster cumulative sum. Raises PayloadError for an invalid byte or a run beyond the end of
+    `out`.
     """
     check_runs(runs)
-    borders = np.arange(1, scales.size + 1) * STEP_BLOCK_VALUES
+    block_ends = np.arange(1, scales.size + 1) * STEP_BLOCK_VALUES
     start = 0
     for first, last in spans(runs.size, CHUNK_BYTES):
         chunk = runs[first:last]
@@ -101,8 +97,8 @@ def read_runs(runs: Bytes, scales: Vector, *, out: Vector, add_up: Callable[[Byt
         end = start + int(places[-1]) + 1
         check_end(end - 1, out.size)
         blocks = slice(start // STEP_BLOCK_VALUES, (end - 1) // STEP_BLOCK_VALUES + 1)
-        cuts = np.searchsorted(places, borders[blocks][:-1] - start)
-        values = LEVELS.take(chunk, mode="clip")  # all are in range, and to clip is faster than to ask
+        cuts = np.searchsorted(places, block_ends[blocks][:-1] - start)
+        values = LEVELS.take(chunk, mode="clip")  # all in range; clipping is faster than checking
         values *= np.repeat(scales[blocks], np.diff(cuts, prepend=0, append=places.size))
         part = out[start:end]
         part.fill(0)
@@ -112,16 +108,16 @@ def read_runs(runs: Bytes, scales: Vector, *, out: Vector, add_up: Callable[[Byt
 
 
 def check_runs(runs: Bytes) -> None:
-    """Raises PayloadError for bytes that stand for no run, or for zeros that no level follows."""
+    """Raise PayloadError for an invalid byte or a trailing run of zeros."""
     if not runs.size:
         return
     if int(runs.max()) >= RUN_ALPHABET:
-        raise refusal(f"byte {runs.max()} at place {runs.argmax()} of its levels stands for no run")
+        raise refusal(f"byte {runs.max()} at offset {runs.argmax()} of its levels is not a valid run")
     if int(runs[-1]) == EMPTY_RUN:
         raise refusal("its last run has no level")
 
 
 def check_end(last: int, num_values: int) -> None:
-    """Raises PayloadError if the `last` value of some runs is none of a payload's."""
+    """Raise PayloadError if index `last` is outside the payload's values."""
     if last >= num_values:
-        raise refusal(f"its runs go on to value {last}, beyond its {num_values}")
+        raise refusal(f"its runs extend to value {last}, beyond its {num_values} values")

@@ -1,4 +1,4 @@
-"""How the torch implementations walk over a vector, as `isles.proto.codec.chunks` does."""
+"""Torch counterpart of `isles.proto.codec.chunks`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import torch
 
 
 def rows(vector: torch.Tensor, first: int, last: int, block_values: int) -> torch.Tensor:
-    """Blocks `first` to `last` as [blocks, block_values]: a view, or a copy padded with zeros at the vector's end."""
+    """Return blocks first..last-1 as [blocks, block_values]: a view, or a zero-padded copy at the vector's end."""
     part = vector[first * block_values : last * block_values]
     missing = (last - first) * block_values - part.numel()
     if missing:

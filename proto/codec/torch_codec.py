@@ -1,7 +1,7 @@
-"""The codecs in torch: the same payloads, quantised and packed on the device where the values live.
+"""Codecs in torch, which quantise and pack on the tensor's device.
 
-Payloads equal those of `isles.proto.codec.numpy_codec` byte for byte, decoded values bit for bit: scales are chosen on
-the host by the same code, and everything else is one correctly rounded operation at a time.
+Payloads and decoded values match `isles.proto.codec.numpy_codec` bit for bit: the same host code chooses the scales,
+and every other operation is correctly rounded.
 """
 
 from __future__ import annotations
@@ -33,32 +33,32 @@ DEVICE_CHUNK_BLOCKS: Final = 1 << 15
 """Blocks handled at a time on an accelerator: 16 MiB of values, large enough to hide the launch of a kernel."""
 
 HOST: Final = torch.device("cpu")
-"""Said wherever memory is asked for: a program may have set another device as its default."""
+"""Passed explicitly to every host allocation, because the program may have changed the default device."""
 
 _EXACT_DTYPES: Final = frozenset({torch.float32, torch.float16, torch.bfloat16})
-"""Types whose values are all singles."""
+"""Types that convert to float32 without loss."""
 
 
 def encode(name: str, values: torch.Tensor) -> bytes:
-    """The payload of `values` ([n], n >= 1, float32 or a type that float32 contains, any device) in codec `name`.
+    """Encode `values` ([n], n >= 1; float32, float16 or bfloat16; any device) with codec `name`.
 
-    Raises NonFiniteError if a value is NaN or infinite, RangeError if one is too large for the codec, ConfigError for
-    an unknown codec, TypeError or ValueError for anything but such a vector.
+    Raises NonFiniteError for NaN or infinity, RangeError for a value too large for the codec, ConfigError for an
+    unknown codec, and TypeError or ValueError for a wrong dtype or shape.
     """
     return encode_with_stats(name, values).payload
 
 
 @torch.no_grad()
 def encode_with_stats(name: str, values: torch.Tensor, fill: Fill = fill_nothing) -> Encoded:
-    """Like `encode`, and says whether the payload decodes to zeros only.
+    """Encode like `encode`, and also report whether the payload decodes to all zeros.
 
-    `fill` writes the values, for which they have to be a contiguous vector of singles.
+    If `fill` is given to populate `values`, they must be contiguous float32.
     """
     codec = codec_named(name)
     if values.dtype not in _EXACT_DTYPES:
-        raise TypeError(f"values to encode must be float32, float16 or bfloat16, these are {values.dtype}")
+        raise TypeError(f"Values to encode must be float32, float16 or bfloat16, got {values.dtype}")
     if values.ndim != 1 or values.numel() == 0:
-        raise ValueError(f"values to encode must be a vector of at least one value, the shape is {tuple(values.shape)}")
+        raise ValueError(f"Values to encode must be a vector of at least one value, got shape {tuple(values.shape)}")
     vector = values.detach().to(torch.float32).contiguous()
     if isinstance(codec, StepCodec):
         return encode_steps(codec, vector, fill)
@@ -72,10 +72,10 @@ def encode_with_stats(name: str, values: torch.Tensor, fill: Fill = fill_nothing
 def decode(
     payload: Buffer, *, num_values: int, out: torch.Tensor | None = None, allow_nonfinite: bool = False
 ) -> torch.Tensor:
-    """The values ([num_values] float32) of a payload that came from a peer, in `out` or in a new tensor on the host.
+    """Decode an untrusted payload into `out` (any device) or a new CPU tensor.
 
-    `out` is a contiguous float32 vector of `num_values` values on any device; if the payload is refused, what `out`
-    holds is undefined. Raises PayloadError for whatever is wrong with the payload, ValueError for a wrong `out`.
+    Raises PayloadError for an invalid payload, leaving `out` undefined, and ValueError if `out` is not a contiguous
+    float32 vector of `num_values` values.
     """
     if out is None:
         out = torch.empty(num_values, dtype=torch.float32, device=HOST)
@@ -93,10 +93,10 @@ def decode(
 
 
 def decode_parts(payload: Buffer, *, num_values: int) -> Iterator[tuple[int, torch.Tensor]]:
-    """The values of a payload on the host, part by part: the place of the first one, and a vector [n] float32.
+    """Decode a payload on the CPU in chunks, yielding (offset, values [n] float32).
 
-    A part is lost with the next one, so that all of them take little memory if the codec packs its levels. Others come
-    as one part. Raises as `decode`.
+    With packed step codecs, each chunk overwrites the previous one to save memory. Other codecs yield a single chunk.
+    Raises like `decode`.
     """
     header, raw = unpack(payload, num_values=num_values)
     codec = codec_named(header.codec)
@@ -192,7 +192,7 @@ def _unpack_codes(codec: BlockCodec, codes: torch.Tensor, *, out: torch.Tensor) 
 
 
 def _round_half_to_zero(ratio: torch.Tensor, *, out: torch.Tensor) -> None:
-    """sign(r) * ceil(|r| - 1/2): the nearest integer, exact halves toward zero."""
+    """Compute sign(r) * ceil(|r| - 1/2): the nearest integer, with ties toward zero."""
     torch.abs(ratio, out=out)
     out -= 0.5
     out.ceil_()
@@ -200,7 +200,7 @@ def _round_half_to_zero(ratio: torch.Tensor, *, out: torch.Tensor) -> None:
 
 
 def _magnitude(part: torch.Tensor) -> torch.Tensor:
-    """Largest absolute value [] float32, NaN if there is one."""
+    """Return the largest absolute value as a float32 scalar, propagating NaN."""
     smallest, largest = torch.aminmax(part)
     return torch.maximum(largest, -smallest)
 

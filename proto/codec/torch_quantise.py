@@ -1,8 +1,7 @@
-"""The step codecs in torch: quantised and packed on the device where the values live.
+"""Step codecs in torch, which quantise and pack on the tensor's device.
 
-Given the same scales, levels equal those of `isles.proto.codec.numpy_quantise`, and decoded values equal them bit for bit: both
-do one correctly rounded operation after the other. The scales may differ where two ways of adding up squares straddle
-the border between two rounded ones.
+Given the same scales, levels and decoded values match `isles.proto.codec.numpy_quantise` bit for bit, because both use
+correctly rounded operations. Scales can differ when summation order moves a sum of squares across a rounding boundary.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ CHUNK_BLOCKS: Final = 1 << 12
 """Blocks handled at a time: 15 MiB of values, large enough to hide the launch of a kernel."""
 
 CHUNK_RUNS: Final = 1 << 20
-"""Runs decoded at a time: their places take 8 MiB."""
+"""Runs decoded per chunk. Their indices take 8 MiB."""
 
 
 def encode_steps(codec: StepCodec, vector: torch.Tensor, fill: Fill = fill_nothing) -> Encoded:
-    """The payload of `vector` ([n] float32, n >= 1, contiguous, any device), whose values `fill` writes.
+    """Encode `vector` ([n] float32, n >= 1, contiguous, any device), calling `fill` to populate it.
 
-    Raises NonFiniteError if a value is NaN or infinite, RangeError if one is too large.
+    Raises NonFiniteError for NaN or infinity, and RangeError for a value that is too large.
     """
     if vector.device.type == "cpu":
         return numpy_quantise.encode_steps(codec, vector.numpy(), fill)
@@ -40,9 +39,9 @@ def encode_steps(codec: StepCodec, vector: torch.Tensor, fill: Fill = fill_nothi
 
 
 def decode_steps(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out: torch.Tensor) -> None:
-    """Decodes into `out` ([num_values] float32, contiguous, any device).
+    """Decode into `out` ([num_values] float32, contiguous, any device).
 
-    Raises PayloadError for a scale or a byte of codes that no encoder writes; what `out` holds is undefined then.
+    Raises PayloadError for an invalid scale or level byte, leaving `out` undefined.
     """
     if out.device.type == "cpu":
         numpy_quantise.decode_steps(codec, header, raw, out=out.numpy(), add_up=_add_up)
@@ -51,12 +50,12 @@ def decode_steps(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out: to
 
 
 def _add_up(strides: Bytes) -> Places:
-    """As `isles.proto.codec.rle.add_up`, in a third of the time."""
+    """Compute a cumulative sum, three times as fast as `isles.proto.codec.rle.add_up`."""
     return torch.from_numpy(strides).cumsum(0).numpy()
 
 
 def encode_on_device(codec: StepCodec, vector: torch.Tensor) -> Encoded:
-    """As `encode_steps`, by torch alone."""
+    """Encode like `encode_steps`, without the numpy path for CPU tensors."""
     if codec.has_runs:
         largest = measure_largest(codec, vector)
         check_magnitudes(codec, largest.peaks, span=STEP_BLOCK_VALUES)
@@ -71,7 +70,7 @@ def encode_on_device(codec: StepCodec, vector: torch.Tensor) -> Encoded:
 
 
 def quantise_vector(codec: StepCodec, vector: torch.Tensor, scales: Vector) -> Iterator[Bytes]:
-    """The packed levels of a vector, in pieces, given its scales [blocks]."""
+    """Yield chunks of packed levels for a vector with the given `scales` [blocks]."""
     factors = torch.from_numpy(numpy_quantise.reciprocals(scales)).to(vector.device).unsqueeze(1)
     for first, last in spans(len(scales), CHUNK_BLOCKS):
         levels = quantise(codec, rows(vector, first, last, STEP_BLOCK_VALUES), factors[first:last])
@@ -79,9 +78,10 @@ def quantise_vector(codec: StepCodec, vector: torch.Tensor, scales: Vector) -> I
 
 
 def quantise_sparsely(vector: torch.Tensor, scales: Vector, leasts: Vector) -> Iterator[Bytes]:
-    """The runs of `isles.proto.codec.numpy_sparse.quantise_vector`, given its scales [blocks] and their `leasts` [blocks]."""
+    """Yield the same runs as `numpy_sparse.quantise_vector`, given `scales` and `leasts` (both [blocks])."""
     ones, twos = (
-        torch.from_numpy(border).to(vector.device).unsqueeze(1) for border in numpy_sparse.borders(scales, leasts)
+        torch.from_numpy(threshold).to(vector.device).unsqueeze(1)
+        for threshold in numpy_sparse.thresholds(scales, leasts)
     )
     writer = RunWriter()
     for first, last in spans(len(scales), CHUNK_BLOCKS):
@@ -94,7 +94,7 @@ def quantise_sparsely(vector: torch.Tensor, scales: Vector, leasts: Vector) -> I
 
 
 def decode_on_device(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out: torch.Tensor) -> None:
-    """As `decode_steps`, by torch alone."""
+    """Decode like `decode_steps`, without the numpy path for CPU tensors."""
     scales = torch.from_numpy(read_step_scales(codec, header, raw)).to(out.device)
     if codec.has_runs:
         runs = np.frombuffer(raw, np.uint8, offset=codec.scale_bytes(out.numel()))
@@ -112,22 +112,22 @@ def decode_on_device(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out
 
 
 def measure(vector: torch.Tensor) -> tuple[Vector, np.ndarray[tuple[int], np.dtype[np.float64]]]:
-    """The largest absolute value of each block [blocks], NaN where there is one, and the sums of squares [blocks]."""
+    """Return each block's peak magnitude (propagating NaN) and sum of squares, both [blocks]."""
     blocks = -(-vector.numel() // STEP_BLOCK_VALUES)
     peaks = torch.empty(blocks, dtype=torch.float32, device=vector.device)
-    shares = torch.empty_like(peaks)
+    relative_energies = torch.empty_like(peaks)
     for first, last in spans(blocks, CHUNK_BLOCKS):
         chunk = rows(vector, first, last, STEP_BLOCK_VALUES)
         peak = torch.amax(chunk.abs(), dim=1, out=peaks[first:last])
-        relative = chunk / peak.masked_fill(peak == 0, 1).unsqueeze(1)  # whose squares are in range whatever the values
-        torch.sum(relative.square_(), dim=1, out=shares[first:last])
+        relative = chunk / peak.masked_fill(peak == 0, 1).unsqueeze(1)  # normalise to keep the squares in range
+        torch.sum(relative.square_(), dim=1, out=relative_energies[first:last])
     host_peaks = peaks.cpu().numpy()
     with np.errstate(invalid="ignore", over="ignore"):
-        return host_peaks, shares.cpu().numpy() * np.square(host_peaks, dtype=np.float64)
+        return host_peaks, relative_energies.cpu().numpy() * np.square(host_peaks, dtype=np.float64)
 
 
 def measure_largest(codec: StepCodec, vector: torch.Tensor) -> numpy_sparse.Largest:
-    """What `isles.proto.codec.numpy_sparse.quantise_vector` finds of a vector's blocks."""
+    """Compute the same block statistics as `numpy_sparse.quantise_vector`."""
     blocks = -(-vector.numel() // STEP_BLOCK_VALUES)
     found = torch.empty((3, blocks), dtype=torch.float32, device=vector.device)
     for first, last in spans(blocks, CHUNK_BLOCKS):
@@ -136,7 +136,7 @@ def measure_largest(codec: StepCodec, vector: torch.Tensor) -> numpy_sparse.Larg
         sample = magnitudes[:, numpy_sparse.SAMPLE]
         largest = sample.topk(numpy_sparse.num_largest(codec), dim=1, sorted=False).values
         torch.amin(largest, dim=1, out=found[2, first:last])
-        units = peaks.masked_fill(peaks == 0, 1)  # of which no sum is beyond the singles
+        units = peaks.masked_fill(peaks == 0, 1)  # normalise so that the sum cannot overflow float32
         torch.mul((largest / units.unsqueeze(1)).mean(dim=1), units, out=found[1, first:last])
     on_host = numpy_sparse.Largest(*found.cpu().numpy())
     tail = vector[vector.numel() // STEP_BLOCK_VALUES * STEP_BLOCK_VALUES :]
@@ -145,14 +145,14 @@ def measure_largest(codec: StepCodec, vector: torch.Tensor) -> numpy_sparse.Larg
 
 
 def quantise(codec: StepCodec, chunk: torch.Tensor, factors: torch.Tensor) -> torch.Tensor:
-    """The levels [blocks, STEP_BLOCK_VALUES] int8 of a chunk, given what its blocks are multiplied by [blocks, 1]."""
+    """Return the levels ([blocks, STEP_BLOCK_VALUES] int8) of `chunk` times `factors` [blocks, 1]."""
     ratio = chunk * factors
     ratio += torch.full_like(chunk, codec.lift).copysign_(chunk)
     return ratio.to(torch.int8).clamp_(-codec.level_max, codec.level_max)
 
 
 def pack_levels(codec: StepCodec, levels: torch.Tensor) -> torch.Tensor:
-    """The packed form [blocks, block_bytes] uint8 of levels [blocks, STEP_BLOCK_VALUES]."""
+    """Pack levels [blocks, STEP_BLOCK_VALUES] into uint8 [blocks, block_bytes]."""
     digits = (levels + codec.level_max).view(torch.uint8).view(-1, codec.codes_per_byte, codec.block_bytes)
     packed = digits[:, -1].clone()
     for place in reversed(range(codec.codes_per_byte - 1)):
@@ -162,13 +162,13 @@ def pack_levels(codec: StepCodec, levels: torch.Tensor) -> torch.Tensor:
 
 
 class RunWriter:
-    """Turns consecutive levels into runs, as `isles.proto.codec.rle.RunWriter` does."""
+    """Torch counterpart of `isles.proto.codec.rle.RunWriter`."""
 
     def __init__(self) -> None:
         self._open_zeros = 0
 
     def write(self, levels: torch.Tensor) -> torch.Tensor:
-        """The runs that end in `levels` ([n] int8, n >= 1)."""
+        """Encode the runs that end in `levels` ([n] int8, n >= 1)."""
         places = levels.nonzero().view(-1)
         if not len(places):
             self._open_zeros += levels.numel()

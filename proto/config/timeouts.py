@@ -1,8 +1,7 @@
-"""How all waiting times must fit each other: one table, and its check. Pure.
+"""Consistency checks between timeouts.
 
-A process knows some of them: those of its own settings, the constants of this package, and what its broker tells in
-WELCOME; `isles up` knows all. Whatever two times of one relation are known are compared. Times are in seconds; a
-setting of 0 means that there is no such limit.
+A process knows its own settings, this package's constants and the broker limits from WELCOME; `isles up` knows all
+settings. A relation is checked when both of its values are known. Values are in seconds, and 0 disables a limit.
 """
 
 from __future__ import annotations
@@ -20,13 +19,14 @@ from isles.proto.presets import QUORUM_MAX
 from isles.proto.run_record import SyncSettings
 
 SUFFIXES: Final = ("_seconds", "_seconds_min", "_seconds_max")
-"""How the names of settings end that are times."""
+"""Name suffixes of settings that are durations."""
 
 HEARTBEAT_SECONDS: Final = 5.0
-"""Between two heartbeats of a connection."""
+"""Interval between transport heartbeats."""
 HEARTBEAT_TIMEOUT_SECONDS: Final = 30.0
-"""Silence after which a connection is given up. A heartbeat's answer is counted only after a whole frame, which is a
-second long on a slow link (`isles.proto.client.window`); where one turns slow all at once, 2 MiB take 17 s at 1 Mbit/s."""
+"""Silence after which a connection is closed. A heartbeat reply waits behind a whole frame, normally one second on a
+slow link (`isles.proto.client.window`). If a link suddenly slows to 1 Mbit/s, 2 MiB take 17 s.
+"""
 
 CONSTANTS: Final[Mapping[str, float]] = {
     "client.retry_seconds": protocol.RETRY_SECONDS,
@@ -35,11 +35,11 @@ CONSTANTS: Final[Mapping[str, float]] = {
     "transport.heartbeat_seconds": HEARTBEAT_SECONDS,
     "transport.heartbeat_timeout_seconds": HEARTBEAT_TIMEOUT_SECONDS,
 }
-"""Times that are no settings; every process has them."""
+"""Fixed timeouts, known to every process."""
 
 
-class Teller(Protocol):
-    """What is used here of a logger, whose own module knows of files."""
+class _Logger(Protocol):
+    """Subset of the logger interface, declared here to avoid importing a module that does I/O."""
 
     def info(self, event: str, **fields: Any) -> Any: ...
     def warning(self, event: str, **fields: Any) -> Any: ...
@@ -52,18 +52,18 @@ class Relation:
     longer: str
     shorter: str
     why: str
-    """What would happen otherwise, in words that go on after `so`."""
+    """Consequence of a violation, phrased to follow "so" in the message."""
     factor: float = 1.0
-    is_must: bool = True
-    """Whether nothing good can come of the opposite. Else it is only said: somebody may prefer it."""
+    is_required: bool = True
+    """Whether a violation is an error. Otherwise it may be intended, and only logs a warning."""
 
-    def is_kept(self, seconds: Mapping[str, float]) -> bool:
-        """Whether it holds, as far as both times are known and set."""
+    def is_satisfied(self, seconds: Mapping[str, float]) -> bool:
+        """Check the relation. It passes if either value is unknown or `longer` is disabled."""
         longer, shorter = seconds.get(self.longer), seconds.get(self.shorter)
         return not longer or shorter is None or longer >= self.factor * shorter
 
-    def sentence(self, seconds: Mapping[str, float]) -> str:
-        """What is wrong and what to do."""
+    def describe_violation(self, seconds: Mapping[str, float]) -> str:
+        """Describe the violation and its remedy."""
         times = "" if self.factor == 1 else f"{self.factor:g} times "
         remedies = [
             text
@@ -77,20 +77,19 @@ class Relation:
 
 
 CONSTANT_PREFIXES: Final = ("client.", "learner.", "transport.")
-"""How the names of times begin that nobody can set."""
+"""Name prefixes of timeouts that are not configurable."""
 
 
 def is_constant(name: str) -> bool:
-    """Whether this time is no setting."""
     return name.startswith(CONSTANT_PREFIXES)
 
 
-_KILLED: Final = "a process would be killed while it hands in what it has"
-_STALLED: Final = "a run that only waits as long as it may would be ended as stalled"
-_HASTY: Final = "a broker that starts a little later would hardly be asked twice"
+_KILLED: Final = "a process could be killed while submitting its remaining work"
+_STALLED: Final = "a normal wait could stop the run as stalled"
+_NO_RETRY: Final = "there is little time to retry if the broker starts late"
 
 RELATIONS: Final[tuple[Relation, ...]] = (
-    # what the broker waits for
+    # broker timeouts
     Relation(
         "broker.learner_lease_seconds",
         "broker.heartbeat_seconds",
@@ -103,8 +102,8 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     Relation(
         "broker.session_idle_seconds", "broker.outer_lease_seconds", "a session could end before its outer's lease"
     ),
-    Relation("broker.learner_lease_seconds", "broker.tick_seconds", "leases would end long after their time", factor=2),
-    Relation("broker.outer_lease_seconds", "broker.tick_seconds", "leases would end long after their time", factor=2),
+    Relation("broker.learner_lease_seconds", "broker.tick_seconds", "lease expiry would be detected late", factor=2),
+    Relation("broker.outer_lease_seconds", "broker.tick_seconds", "lease expiry would be detected late", factor=2),
     Relation(
         "broker.outer_lease_seconds",
         "client.retry_seconds",
@@ -114,16 +113,16 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     Relation(
         "broker.upload_idle_seconds",
         "client.stall_seconds",
-        "an upload could be dropped before its sender asks how far it came",
+        "an upload could be dropped before its sender retries",
         factor=2,
     ),
     Relation(
         "broker.unused_blob_seconds",
         "broker.upload_idle_seconds",
-        "a blob may be deleted while the one that goes with it is still on its way",
-        is_must=False,
+        "a blob may be deleted while a related blob is still uploading",
+        is_required=False,
     ),
-    # what clients wait for
+    # client timeouts
     Relation(
         "transport.heartbeat_timeout_seconds",
         "transport.heartbeat_seconds",
@@ -133,41 +132,41 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     Relation(
         "learner.lost_seconds",
         "broker.heartbeat_seconds",
-        "a broker that answers every heartbeat would count as lost in between",
+        "a healthy broker would count as lost between heartbeats",
     ),
     Relation(
         "outer.lost_seconds",
         "outer.list_seconds",
-        "a broker that answers every question could count as lost",
+        "a healthy broker could count as lost between polls",
         factor=1.5,
     ),
     Relation(
         "evaluator.record_timeout_seconds",
         "evaluator.join_timeout_seconds",
-        "a run, which is waited for once its broker has answered, would get less time than the broker",
+        "the wait for the run record would be shorter than the wait for the broker that precedes it",
     ),
-    Relation("worker.join_timeout_seconds", "client.join_retry_seconds_max", _HASTY, is_must=False),
-    Relation("outer.join_timeout_seconds", "client.join_retry_seconds_max", _HASTY, is_must=False),
-    Relation("evaluator.join_timeout_seconds", "client.join_retry_seconds_max", _HASTY, is_must=False),
+    Relation("worker.join_timeout_seconds", "client.join_retry_seconds_max", _NO_RETRY, is_required=False),
+    Relation("outer.join_timeout_seconds", "client.join_retry_seconds_max", _NO_RETRY, is_required=False),
+    Relation("evaluator.join_timeout_seconds", "client.join_retry_seconds_max", _NO_RETRY, is_required=False),
     Relation(
         "worker.join_timeout_seconds",
         "broker.retry_seconds",
-        "a worker that is put off once would give up",
-        is_must=False,
+        "a worker would give up the first time the broker asks it to retry",
+        is_required=False,
     ),
     Relation(
         "worker.drain_timeout_seconds",
         "sync.grace_max_seconds",
-        "a worker may leave before the round that its last work waits for has ended",
-        is_must=False,
+        "a worker may exit before its last contribution is merged",
+        is_required=False,
     ),
     Relation(
         "worker.drain_timeout_seconds",
         "broker.outer_lease_seconds",
-        "a worker may leave before an outer that died meanwhile is replaced",
-        is_must=False,
+        "a worker may exit before a failed outer is replaced",
+        is_required=False,
     ),
-    # what `isles up` waits for
+    # `isles up` timeouts
     Relation("up.drain_seconds", "worker.drain_timeout_seconds", _KILLED),
     Relation("up.drain_seconds", "outer.stop_seconds", _KILLED),
     Relation("up.drain_seconds", "evaluator.final_timeout_seconds", _KILLED),
@@ -178,7 +177,7 @@ RELATIONS: Final[tuple[Relation, ...]] = (
 
 
 def times_of(section: str, settings: BaseModel) -> dict[str, float]:
-    """All times among the settings of a section, in seconds, by their dotted names."""
+    """Return the durations in a settings section, in seconds, keyed by dotted name."""
     return {
         f"{section}.{name}": float(getattr(settings, name))
         for name in type(settings).model_fields
@@ -187,11 +186,10 @@ def times_of(section: str, settings: BaseModel) -> dict[str, float]:
 
 
 def cue_doubt(sync: SyncSettings) -> str:
-    """A sentence about a grace window that no cued learner can meet, "" if one may.
+    """Return a warning if learners cannot answer a sync request within the grace window, else an empty string.
 
-    Whoever is cued hands in at its next step boundary, up to one inner step later. The window is at most
-    overlap_steps * grace_share steps: if that is less, contributions come late, and each one that does opens the next
-    round, which cues everybody else again.
+    A learner answers at its next step boundary, up to one inner step later. The window lasts at most overlap_steps *
+    grace_share steps. If that is under one, each late contribution opens a new round and triggers another sync request.
     """
     if not sync.has_cues or sync.is_deterministic or sync.quorum >= QUORUM_MAX or sync.grace_min_seconds > 0:
         return ""
@@ -201,25 +199,25 @@ def cue_doubt(sync: SyncSettings) -> str:
     stated = " and ".join(f"sync.{name} = {getattr(sync, name):g}" for name in names)
     remedy = "raise it" if len(names) == 1 else "raise the first to 2 or more"
     return (
-        f"{stated} make a grace window shorter than one inner step, so learners that are cued hand in too late for the "
-        f"round and cue the others again, many times in an interval: {remedy}, or switch sync.has_cues off"
+        f"With {stated}, the grace window is shorter than one inner step, so learners answer sync requests too late "
+        f"and trigger many extra rounds: {remedy}, or switch sync.has_cues off"
     )
 
 
 def times_told(limits: Limits) -> dict[str, float]:
-    """Those that a broker tells of its own, in seconds."""
+    """Return the durations in the broker's advertised limits, in seconds."""
     return times_of("broker", limits)
 
 
 def faults(seconds: Mapping[str, float], relations: Iterable[Relation] = RELATIONS) -> list[str]:
-    """Sentences about all relations that must hold and do not."""
-    return [one.sentence(seconds) for one in relations if one.is_must and not one.is_kept(seconds)]
+    """Return an error message for each required relation that is violated."""
+    return [one.describe_violation(seconds) for one in relations if one.is_required and not one.is_satisfied(seconds)]
 
 
-def check_times(seconds: Mapping[str, float], logger: Teller | None = None) -> None:
-    """Compares the times that a process knows besides the constants; with a logger says once what they are.
+def check_times(seconds: Mapping[str, float], logger: _Logger | None = None) -> None:
+    """Validate a process's timeouts together with CONSTANTS. With a logger, log their values and any warnings.
 
-    Raises ConfigError with one sentence that names both settings of the first relation that does not hold.
+    Raises ConfigError naming both settings of the first required relation that is violated.
     """
     known = {**CONSTANTS, **seconds}
     if wrong := faults(known):
@@ -227,6 +225,6 @@ def check_times(seconds: Mapping[str, float], logger: Teller | None = None) -> N
     if logger is None:
         return
     for one in RELATIONS:
-        if not one.is_kept(known):
-            logger.warning("timeouts.doubtful", text=one.sentence(known))
+        if not one.is_satisfied(known):
+            logger.warning("timeouts.doubtful", text=one.describe_violation(known))
     logger.info("timeouts.checked", seconds=dict(sorted(known.items())))

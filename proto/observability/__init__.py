@@ -1,0 +1,1 @@
+"""Structured logging and the registry of log events."""

@@ -1,7 +1,7 @@
-"""The names of all log events, each with the fields that it always has.
+"""Registry of log event names and their required fields.
 
-A log line is one event: `event` is a name from here (a noun and what happened to it), `process` and `id` say who says
-it, the other fields are facts. People grep for these names and dashboards count them: they are part of the interface.
+Each log line is one event: `event` is a name from this table, and `process` and `id` identify the source. Searches and
+dashboards depend on these names, so they are a stable interface.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Logging: structlog, one JSON object a line where nobody watches, coloured text on a terminal.
+"""Structured logging: coloured text on a terminal, JSON lines elsewhere.
 
-`make_logger` returns a logger of this process; nothing is configured globally, so two processes in one interpreter
-(a test, a notebook) do not mix. structlog is imported only when a logger is made: it costs as much as everything else
-that `isles --help` does.
+Nothing is configured globally, so several components can log separately in one interpreter, as in tests and notebooks.
+structlog is imported lazily because it would double the run time of `isles --help`.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from isles.proto.errors import ConfigError
 
 
 class Logger(Protocol):
-    """What processes use of a structlog logger: the event's name first, then its fields."""
+    """The subset of structlog's interface that isles uses. Methods take an event name and its fields."""
 
     def debug(self, event: str, **fields: Any) -> Any: ...
     def info(self, event: str, **fields: Any) -> Any: ...
@@ -27,7 +26,7 @@ class Logger(Protocol):
 
 
 class SilentLogger:
-    """Says nothing; the default where a library is used without a logger."""
+    """Discards all events. The default when isles is used as a library."""
 
     def debug(self, event: str, **fields: Any) -> None: ...
     def info(self, event: str, **fields: Any) -> None: ...
@@ -54,14 +53,14 @@ class ListLogger:
         self.records.append(("error", event, fields))
 
     def events(self) -> list[str]:
-        """The names alone, in order."""
+        """Return the logged event names in order."""
         return [event for _, event, _ in self.records]
 
 
 class _Lines(io.TextIOBase):
-    """Hands on what was written when it is flushed, a whole line in one call.
+    """Buffers writes and emits each complete line in one call on flush.
 
-    A process must not end because nobody takes its log: a line that a full disk or a closed pipe refuses is lost.
+    Logging must not crash the process, so a line is dropped if the disk is full or the pipe is closed.
     """
 
     def __init__(self, emit: Callable[[str], object]) -> None:
@@ -75,12 +74,12 @@ class _Lines(io.TextIOBase):
     def flush(self) -> None:
         pending, self._pending = self._pending, ""
         if pending:
-            with contextlib.suppress(OSError, ValueError):  # the latter is what a closed stream raises
+            with contextlib.suppress(OSError, ValueError):  # a closed stream raises ValueError
                 self._emit(pending)
 
 
 def _appender(path: Path) -> Callable[[str], object]:
-    """Opens the file for each line, so that nothing is left open and it may be moved away while the process runs."""
+    """Return a writer that reopens `path` for each line, which allows log rotation and leaks no descriptor."""
 
     def append(text: str) -> None:
         with path.open("a", encoding="utf-8") as file:
@@ -90,12 +89,14 @@ def _appender(path: Path) -> Callable[[str], object]:
         path.parent.mkdir(parents=True, exist_ok=True)
         append("")
     except OSError as error:
-        raise ConfigError(f"the log file {path} cannot be written: {error.strerror or error}") from error
+        raise ConfigError(
+            f"The log file {path} cannot be written: {error.strerror or error}. Check the path and its permissions."
+        ) from error
     return append
 
 
 def _printer(stream: TextIO | None) -> Callable[[str], object]:
-    """Writes to a stream at once; nowhere if the process was started without one."""
+    """Return a writer that flushes immediately, or discards the text if `stream` is None."""
 
     def write(text: str) -> None:
         if stream is not None:
@@ -106,10 +107,17 @@ def _printer(stream: TextIO | None) -> Callable[[str], object]:
 
 
 def make_logger(process: str, name: str, *, file: Path | None = None, level: str = "info", **bound: Any) -> Logger:
-    """A logger that appends JSON lines to `file` or, without one, writes to standard error.
+    """Create a structured logger.
 
-    `process` is the role (`worker`), `name` this process's id; `level` is debug, info, warning or error. Raises
-    ConfigError for a file that cannot be written.
+    Args:
+        process: Role of the process, such as `worker`.
+        name: ID of the process.
+        file: File to append JSON lines to. None logs to standard error.
+        level: Minimum level: `debug`, `info`, `warning` or `error`.
+        **bound: Fields to add to every event.
+
+    Raises:
+        ConfigError: If `file` cannot be written.
     """
     import structlog
 

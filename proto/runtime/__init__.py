@@ -1,0 +1,1 @@
+"""Clocks, atomic file writes and lightweight dataclasses."""

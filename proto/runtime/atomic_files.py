@@ -1,4 +1,4 @@
-"""Files that are there whole or not at all, whatever happens while they are written."""
+"""Atomic file replacement."""
 
 from __future__ import annotations
 
@@ -11,30 +11,29 @@ from pathlib import Path
 
 
 def write_whole(path: Path, content: str | bytes, *, mode: int | None = None, is_durable: bool = True) -> None:
-    """Makes `content` that of a file; readers see all of it, or what was there before.
+    """Write a file atomically: readers see either the old or the new content.
 
-    `mode` are the file's permissions from its first moment on; None = those that the process gives to new files. What
-    is not `is_durable` costs no wait for the disk. One writer of a path at a time. Raises OSError, and then leaves
-    everything as it was.
+    `mode` sets the permissions from creation; None uses the umask. `is_durable=False` skips fsync. A path must have
+    only one writer at a time. Raises OSError if the write fails, leaving the old file in place.
     """
     with replacing(path, is_durable=is_durable) as partial:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         with open(os.open(partial, flags, 0o666 if mode is None else mode), "wb") as file:
             if mode is not None:
-                os.fchmod(file.fileno(), mode)  # which asks for no umask
+                os.fchmod(file.fileno(), mode)  # unlike os.open, ignores the umask
             file.write(content.encode() if isinstance(content, str) else content)
 
 
 @contextmanager
 def replacing(path: Path, *, has_rivals: bool = False, is_durable: bool = True) -> Iterator[Path]:
-    """Gives a path beside `path`, where nothing is; the file that is made there takes its place at the end.
+    """Yield an unused temporary path next to `path`, and rename it to `path` on success.
 
-    An exception leaves `path` as it was. What a crash leaves behind is overwritten the next time, unless `path`
-    `has_rivals`: others that write it at the same moment, or have files of their own beside it. Nor does a file take
-    the place of a device or a pipe of theirs. Raises OSError.
+    An exception leaves `path` unchanged. By default the temporary name is fixed, so the next write removes leftovers of
+    a crash. Set `is_concurrent` if other programs may write `path` or own files next to it: the name is then random,
+    and a device or pipe is never replaced. Raises OSError.
     """
     if has_rivals and path.exists() and not path.is_file():
-        raise OSError(errno.EINVAL, "what is there is no ordinary file")
+        raise OSError(errno.EINVAL, "the destination is not a regular file")
     partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp" if has_rivals else f"{path.name}.tmp")
     partial.unlink(missing_ok=True)
     try:
@@ -51,12 +50,12 @@ def replacing(path: Path, *, has_rivals: bool = False, is_durable: bool = True) 
     try:
         _sync(path.parent)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # by which some shared folders say that they cannot do that
+        if error.errno != errno.EINVAL:  # some shared file systems cannot fsync a directory
             raise
 
 
 def _sync(path: Path) -> None:
-    """Makes a file's bytes durable, or which files are in a folder. Raises OSError."""
+    """Flush a file or directory to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,4 @@
-"""Time as an argument: shells read it here, cores are given it."""
+"""Injectable clocks. I/O drivers read the time here and pass it to the state machines."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """What a shell needs to know of time, both in float seconds."""
+    """Source of monotonic and wall-clock time, in seconds."""
 
     def now(self) -> float:
-        """Monotonic: for durations and deadlines inside one process."""
+        """Return monotonic time, for durations and deadlines within one process."""
 
     def unix(self) -> float:
-        """Seconds since 1970 UTC: for what is stored or read by another process."""
+        """Return Unix time, for timestamps that are stored or sent to another process."""
 
 
 class SystemClock:
@@ -24,7 +24,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that moves only when told to; for tests and simulations."""
+    """A manually advanced clock for tests and simulations."""
 
     def __init__(self, now: float = 0.0, unix_at_zero: float = 1_700_000_000.0) -> None:
         self._now = now
@@ -37,7 +37,7 @@ class ManualClock:
         return self._unix_at_zero + self._now
 
     def advance(self, seconds: float) -> None:
-        """Moves the clock; time never goes back, so a negative value raises ValueError."""
+        """Move the clock forward. Raises ValueError if `seconds` is negative."""
         if seconds < 0:
-            raise ValueError(f"a clock cannot go back: {seconds} s")
+            raise ValueError(f"Cannot advance a clock by a negative duration: {seconds} s")
         self._now += seconds

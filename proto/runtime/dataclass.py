@@ -1,4 +1,4 @@
-"""Values that are made by the thousand, such as the events and instructions of the pure cores."""
+"""Lightweight dataclasses for frequently created values, such as state machine events and instructions."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[_T]) -> type[_T]:
-    """Makes a class a frozen dataclass with slots.
+    """Make `cls` a hashable dataclass with slots that type checkers treat as frozen.
 
-    Only type checkers see that it is frozen: to make one that refuses assignments at run time takes four times as long.
+    Enforcing immutability at run time would make construction four times slower.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -1,1 +1,1 @@
-
+"""ZeroMQ and in-memory transports, with authentication and connection limits."""

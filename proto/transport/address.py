@@ -1,4 +1,4 @@
-"""Where a broker listens: one host and three ports.
+"""Broker addresses: one host and three ports.
 
 `tcp://HOST:PORT` means control on PORT, bulk on PORT + 1, events on PORT + 2; `tcp://HOST:A,B,C` names all three.
 The scheme is optional.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _PATTERN: Final = re.compile(r"^(?i:tcp://)?(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<ports>\d+(?:,\d+,\d+)?)$")
 PORT_MAX: Final = 65_535
 DEFAULT_BROKER: Final = "tcp://127.0.0.1:7700"
-"""Where a broker listens, and everybody looks for one, unless told otherwise."""
+"""Default address for brokers and their clients."""
 
 
 @dataclass(frozen=True)
@@ -35,17 +35,21 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Reads an address that a person gave. Raises ConfigError with the accepted forms."""
+        """Parse a user-supplied address. Raises ConfigError if it is invalid."""
         match = _PATTERN.match(text.strip())
         if match is None:
-            raise ConfigError(f"{text!r} is no broker address: write tcp://HOST:PORT or tcp://HOST:PORT,PORT,PORT")
+            raise ConfigError(
+                f"{text!r} is not a valid broker address. Use tcp://HOST:PORT or tcp://HOST:PORT,PORT,PORT"
+            )
         if match["host"][0] in "._-":
-            raise ConfigError(f"{text!r}: a host begins with a letter or a digit, not with {match['host'][0]!r}")
+            raise ConfigError(f"{text!r}: the host must start with a letter or digit, not {match['host'][0]!r}")
         ports = [int(port) for port in match["ports"].split(",")]
         if len(ports) == 1:
             ports = [ports[0], ports[0] + 1, ports[0] + 2]
         if not all(0 < port <= PORT_MAX for port in ports):
-            raise ConfigError(f"{text!r}: ports are 1 to {PORT_MAX}, and a single one needs two more after it")
+            raise ConfigError(
+                f"{text!r}: ports must be 1 to {PORT_MAX}, and a single PORT also uses PORT + 1 and PORT + 2"
+            )
         return cls(match["host"], *ports)
 
     def __str__(self) -> str:
@@ -53,7 +57,7 @@ class Address:
 
     @property
     def has_name(self) -> bool:
-        """Whether its host is a name, which may stand for several addresses."""
+        """Whether the host is a DNS name, which may resolve to several addresses."""
         try:
             ipaddress.ip_address(self.host.strip("[]"))
         except ValueError:
@@ -73,11 +77,11 @@ class Address:
         return f"tcp://{self.host}:{self.events_port}"
 
     def of(self, channel: Channel) -> str:
-        """The endpoint of one channel."""
+        """Return the endpoint of a channel."""
         return {"control": self.control, "bulk": self.bulk, "events": self.events}[channel]
 
     def from_here(self) -> Address:
-        """The same broker as a process of its own machine dials it: nobody can dial an address that means all."""
+        """Return the address for local clients, with a wildcard host replaced by loopback."""
         host = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(self.host, self.host)
         return replace(self, host=host)
 
@@ -91,11 +95,11 @@ def _check_address(text: str) -> str:
 
 
 BrokerAddress = Annotated[str, Field(max_length=512), AfterValidator(_check_address)]
-"""Of a setting that names a broker: text that `Address.parse` takes."""
+"""Setting type for a string that `Address.parse` accepts."""
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only processes of this machine can reach a socket bound to `host`."""
+    """Return whether a socket bound to `host` is reachable only from this machine."""
     if host == "localhost":
         return True
     try:

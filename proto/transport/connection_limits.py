@@ -1,17 +1,14 @@
-"""What waits in the sockets of a broker, connection by connection, and whom to hang up on when it is too much. Pure.
+"""Limits on a broker's connections and socket buffers, and the policy for closing connections. No I/O.
 
-libzmq bounds the messages that wait to be sent over each connection. It bounds neither those that wait to be read (see
-`bounds.RECEIVE_HIGH_WATER`), nor the parts of one message, nor the number of connections, nor what a stranger sends
-before a handshake fails. But the kernel counts the bytes of every connection:
+libzmq bounds each connection's send queue. It does not bound the receive queue (see RECEIVE_HIGH_WATER), the frames per
+message, the number of connections, or the data sent before a handshake fails. Buffered bytes are therefore derived from
+the kernel's per-connection counters:
 
-    unread   received by the kernel, less what was read as messages      in the kernel, in libzmq, in half a message
-    unsent   given to libzmq, less what the other side acknowledged
+    unread    bytes received minus bytes read as messages (held in the kernel, libzmq or a partial message)
+    unsent    bytes passed to libzmq minus bytes acknowledged by the peer
 
-So all of it is measured where it arises, and bounded for all connections together. Over the bound those are hung up on
-that hold the most, of the key that holds the most: they dial again, and repeat what was not answered. Nobody who keeps
-to the protocol holds much, since credit bounds what is under way.
-
-How much is taken from a socket at once, and how much those of a broker take in and keep, each and all together.
+When the total exceeds the limit, the broker closes the largest connections of the key with the most buffered data.
+Those clients reconnect and retry. Well-behaved clients buffer little, because credit bounds their data in flight.
 """
 
 from __future__ import annotations
@@ -24,40 +21,42 @@ from typing import Final, NamedTuple
 from isles.proto.messages import HEADER_BYTES_MAX, Channel
 
 GREETED_BYTES_MAX: Final = 250
-"""Sent by a broker to whoever has not got through its handshake: a greeting of 64 bytes, WELCOME in 170, perhaps ERROR
-in 12. READY, which ends the handshake, takes at least 50."""
+"""Maximum bytes that a broker sends before a handshake completes: greeting (64), WELCOME (170) and possibly ERROR (12).
+READY, which completes it, adds at least 50.
+"""
 HANDSHAKE_BYTES_MAX: Final = 4096
-"""Received from whoever has not got through it: honest ones send a greeting of 64 bytes, HELLO in 202 and INITIATE in
-some hundred, and then wait."""
+"""Maximum bytes accepted before a handshake completes. A valid client sends a greeting (64), HELLO (202) and INITIATE
+(a few hundred), then waits.
+"""
 IDLE_BYTES_PER_SECOND: Final = 20
-"""What heartbeats of both sides add to what was received, which nobody reads: 82 bytes in 5 s."""
+"""Allowance for heartbeats, which are received but never read as messages: 82 bytes per 5 s."""
 HANDSHAKES_MAX: Final = 4096
-"""Connections that may be in their handshake at once: those of a thousand processes that start together. Of more, those
-go that have been longest at it."""
+"""Maximum concurrent handshakes, enough for a thousand processes starting together. The oldest are closed first."""
 SILENT_MAX: Final = 16_384
-"""Connections that may be through their handshake without having said anything: 4096 learners have two such ones each,
-for events and for bulk. Of more, those go that have been silent longest; they dial again."""
+"""Maximum established connections that have not sent a message. Each of 4096 learners has two (events and bulk). The
+oldest are closed first, and reconnect.
+"""
 FRAME_BYTES: Final = 2
 LONG_FRAME_BYTES: Final = 9
 SHORT_FRAME_BYTES_MAX: Final = 255
-"""Up to so many bytes a frame has a head of 2 bytes, and above one of 9."""
-SEAL_BYTES: Final = 33
-"""What CURVE adds to a frame."""
+"""Frames up to this size have a 2-byte header, and larger ones a 9-byte header."""
+CURVE_OVERHEAD_BYTES: Final = 33
+"""CURVE overhead per frame."""
 
 
 class Reason(StrEnum):
-    """Why a connection is hung up on."""
+    """Reason for closing a connection. The values are field names of the `connections.cut` log event."""
 
-    STRANGER = "stranger"
-    """It has sent more than a handshake takes, and is not through it."""
-    SURPLUS = "surplus"
-    """Too many like it are open."""
-    OVERFULL = "overfull"
-    """Too much waits for it or of it."""
+    UNAUTHENTICATED = "stranger"
+    """The peer sent more than HANDSHAKE_BYTES_MAX without completing the handshake."""
+    CONNECTION_LIMIT = "surplus"
+    """Too many connections of the same kind or key are open."""
+    BUFFER_LIMIT = "overfull"
+    """Too much data is buffered to or from the peer."""
 
 
 class Counts(NamedTuple):
-    """What the kernel says of one connection, in bytes."""
+    """The kernel's byte counters for one connection."""
 
     received: int
     sent: int
@@ -67,184 +66,190 @@ class Counts(NamedTuple):
 NOTHING: Final = Counts(0, 0, 0)
 
 
-class Place(NamedTuple):
-    """Where a connection is: its descriptor may become that of another one, on another channel as well."""
+class ConnectionId(NamedTuple):
+    """Identifies an open connection. Descriptors can be reused, including on another channel."""
 
     channel: Channel
     descriptor: int
 
 
 @dataclass(slots=True)
-class Line:
-    """One connection."""
-
+class ConnectionStats:
     opened_at: float
     public: str | None = None
-    """The key with which it said something; None = it has not, empty = a broker without keys."""
+    """The peer's public key. None before its first message, and empty if the broker has no keys."""
     connection: bytes = b""
-    """How the socket calls it, once it has said something."""
+    """ZeroMQ routing ID, known after the first message."""
     read: int = 0
     given: int = 0
     counts: Counts = NOTHING
 
     def waiting(self, now: float) -> int:
-        """Bytes that wait, in both directions."""
+        """Return the bytes buffered in both directions."""
         idle = HANDSHAKE_BYTES_MAX + IDLE_BYTES_PER_SECOND * (now - self.opened_at)
         return max(0, self.counts.received - self.read - round(idle)) + max(0, self.given - self.counts.acknowledged)
 
 
 @dataclass
 class Backlog:
-    """All connections of a broker's sockets."""
+    """Tracks buffered bytes for all connections of a broker."""
 
     bytes_max: int
-    """That may wait for all of them together."""
+    """Limit on the total buffered bytes."""
     per_key_max: int
-    """Connections of one key."""
+    """Maximum connections per key."""
     has_keys: bool = True
-    lines: dict[Place, Line] = field(default_factory=dict)
-    _named: dict[tuple[Channel, bytes], Line] = field(default_factory=dict)
-    _early: dict[tuple[Place, bytes], int] = field(default_factory=dict)
-    """Read before it was known that a connection is open."""
+    connections: dict[ConnectionId, ConnectionStats] = field(default_factory=dict)
+    _named: dict[tuple[Channel, bytes], ConnectionStats] = field(default_factory=dict)
+    _early: dict[tuple[ConnectionId, bytes], int] = field(default_factory=dict)
+    """Bytes read before the monitor reported the connection."""
     _num_of: dict[str, int] = field(default_factory=dict)
 
-    def open(self, place: Place, now: float) -> None:
-        """A connection begins."""
-        self.close(place)
-        self.lines[place] = Line(now)
+    def open(self, conn_id: ConnectionId, now: float) -> None:
+        """Start tracking a connection."""
+        self.close(conn_id)
+        self.connections[conn_id] = ConnectionStats(now)
 
-    def close(self, place: Place) -> None:
-        """It has ended."""
-        line = self.lines.pop(place, None)
-        if line is None or line.public is None:
+    def close(self, conn_id: ConnectionId) -> None:
+        """Stop tracking a connection."""
+        stats = self.connections.pop(conn_id, None)
+        if stats is None or stats.public is None:
             return
-        self._named.pop((place.channel, line.connection), None)
-        self._num_of[line.public] -= 1
-        if not self._num_of[line.public]:
-            del self._num_of[line.public]
+        self._named.pop((conn_id.channel, stats.connection), None)
+        self._num_of[stats.public] -= 1
+        if not self._num_of[stats.public]:
+            del self._num_of[stats.public]
 
     def forget(self, channel: Channel) -> None:
-        """All connections of a channel have ended."""
-        for place in [place for place in self.lines if place.channel is channel]:
-            self.close(place)
+        """Stop tracking all connections of a channel."""
+        for conn_id in [conn_id for conn_id in self.connections if conn_id.channel is channel]:
+            self.close(conn_id)
 
-    def knows(self, place: Place, connection: bytes) -> bool:
-        """Whether a message of a connection at this place is no surprise."""
-        line = self.lines.get(place)
-        return line is not None and (line.public is None or line.connection == connection)
+    def knows(self, conn_id: ConnectionId, connection: bytes) -> bool:
+        """Check that the descriptor is tracked and does not belong to another routing ID."""
+        stats = self.connections.get(conn_id)
+        return stats is not None and (stats.public is None or stats.connection == connection)
 
-    def read(self, place: Place, connection: bytes, public: str, num_bytes: int) -> None:
-        """A message was read; `num_bytes` as it was on the wire."""
-        line = self.lines.get(place)
-        if line is not None and line.public is None:
-            line.public, line.connection = public, connection
-            line.read += self._early.pop((place, connection), 0)
-            self._named[place.channel, connection] = line
+    def read(self, conn_id: ConnectionId, connection: bytes, public: str, num_bytes: int) -> None:
+        """Record a received message. `num_bytes` is its size on the wire."""
+        stats = self.connections.get(conn_id)
+        if stats is not None and stats.public is None:
+            stats.public, stats.connection = public, connection
+            stats.read += self._early.pop((conn_id, connection), 0)
+            self._named[conn_id.channel, connection] = stats
             self._num_of[public] = self._num_of.get(public, 0) + 1
-        if line is None or line.connection != connection:
-            self._early[place, connection] = self._early.get((place, connection), 0) + num_bytes
+        if stats is None or stats.connection != connection:
+            self._early[conn_id, connection] = self._early.get((conn_id, connection), 0) + num_bytes
         else:
-            line.read += num_bytes
+            stats.read += num_bytes
 
-    def give(self, channel: Channel, connection: bytes, num_bytes: int) -> None:
-        """A message was given to libzmq."""
-        line = self._named.get((channel, connection))
-        if line is not None:
-            line.given += num_bytes
+    def record_sent(self, channel: Channel, connection: bytes, num_bytes: int) -> None:
+        """Record a message passed to libzmq for sending."""
+        stats = self._named.get((channel, connection))
+        if stats is not None:
+            stats.given += num_bytes
 
     @property
     def is_crowded(self) -> bool:
-        """Whether there are so many connections that some may have to go."""
-        num_silent = len(self.lines) - sum(self._num_of.values())
+        """Whether a limit on the number of connections may be exceeded."""
+        num_silent = len(self.connections) - sum(self._num_of.values())
         return num_silent > HANDSHAKES_MAX or any(num > self.per_key_max for num in self._num_of.values())
 
-    def see(self, counts: Mapping[Place, Counts]) -> None:
-        """Takes what the kernel says of all connections; those of which it says nothing are gone."""
-        for place in [place for place in self.lines if place not in counts]:
-            self.close(place)
-        for place, found in counts.items():
-            self.lines[place].counts = found
+    def update_counts(self, counts: Mapping[ConnectionId, Counts]) -> None:
+        """Store the kernel's counters. Connections missing from `counts` are treated as closed."""
+        for conn_id in [conn_id for conn_id in self.connections if conn_id not in counts]:
+            self.close(conn_id)
+        for conn_id, found in counts.items():
+            self.connections[conn_id].counts = found
         self._early.clear()
 
-    def excess(self, now: float) -> dict[Place, Reason]:
-        """Whom to hang up on, as of the last counts."""
-        found: dict[Place, Reason] = {}
-        knocking, silent = self._without_a_word()
-        for place in knocking:
-            if self.lines[place].counts.received > HANDSHAKE_BYTES_MAX:
-                found[place] = Reason.STRANGER
-        for places, num_max in ((knocking, HANDSHAKES_MAX), (silent, SILENT_MAX)):
-            found |= dict.fromkeys(places[: -num_max or None] if len(places) > num_max else (), Reason.SURPLUS)
-        found |= dict.fromkeys(self._beyond_their_number(), Reason.SURPLUS)
-        return found | dict.fromkeys(self._overfull(set(found), now), Reason.OVERFULL)
+    def excess(self, now: float) -> dict[ConnectionId, Reason]:
+        """Select the connections to close, based on the latest counters."""
+        found: dict[ConnectionId, Reason] = {}
+        handshaking, silent = self._silent_connections()
+        for conn_id in handshaking:
+            if self.connections[conn_id].counts.received > HANDSHAKE_BYTES_MAX:
+                found[conn_id] = Reason.UNAUTHENTICATED
+        for conn_ids, num_max in ((handshaking, HANDSHAKES_MAX), (silent, SILENT_MAX)):
+            found |= dict.fromkeys(
+                conn_ids[: -num_max or None] if len(conn_ids) > num_max else (), Reason.CONNECTION_LIMIT
+            )
+        found |= dict.fromkeys(self._over_key_limit(), Reason.CONNECTION_LIMIT)
+        return found | dict.fromkeys(self._over_buffer_limit(set(found), now), Reason.BUFFER_LIMIT)
 
-    def _without_a_word(self) -> tuple[list[Place], list[Place]]:
-        """Those in their handshake, and those that are through it and have said nothing; the oldest first."""
-        mute = [place for place, line in self.lines.items() if line.public is None]
-        knocking = [place for place in mute if self.has_keys and self.lines[place].counts.sent <= GREETED_BYTES_MAX]
-        return knocking, [place for place in mute if place not in set(knocking)]
+    def _silent_connections(self) -> tuple[list[ConnectionId], list[ConnectionId]]:
+        """Return the handshaking connections and the established but silent ones, each oldest first."""
+        mute = [conn_id for conn_id, stats in self.connections.items() if stats.public is None]
+        handshaking = [
+            conn_id for conn_id in mute if self.has_keys and self.connections[conn_id].counts.sent <= GREETED_BYTES_MAX
+        ]
+        return handshaking, [conn_id for conn_id in mute if conn_id not in set(handshaking)]
 
-    def _beyond_their_number(self) -> Iterable[Place]:
-        """The newest connections of keys that have too many."""
+    def _over_key_limit(self) -> Iterable[ConnectionId]:
+        """Yield the newest connections of keys that exceed their limit."""
         for public, num in self._num_of.items():
             if num > self.per_key_max:
-                yield from [place for place, line in self.lines.items() if line.public == public][self.per_key_max :]
+                yield from [conn_id for conn_id, stats in self.connections.items() if stats.public == public][
+                    self.per_key_max :
+                ]
 
-    def _overfull(self, gone: set[Place], now: float) -> Iterable[Place]:
-        """Those that hold the most, of the key that does, until the others are within the bound."""
-        of_keys: dict[str | None, list[tuple[int, Place]]] = {}
-        for place, line in self.lines.items():
-            if place not in gone and (num_bytes := line.waiting(now)):
-                of_keys.setdefault(line.public, []).append((num_bytes, place))
+    def _over_buffer_limit(self, gone: set[ConnectionId], now: float) -> Iterable[ConnectionId]:
+        """Yield the largest connection of the key with the most buffered bytes until the rest fit the limit."""
+        of_keys: dict[str | None, list[tuple[int, ConnectionId]]] = {}
+        for conn_id, stats in self.connections.items():
+            if conn_id not in gone and (num_bytes := stats.waiting(now)):
+                of_keys.setdefault(stats.public, []).append((num_bytes, conn_id))
         sums = {public: sum(num_bytes for num_bytes, _ in held) for public, held in of_keys.items()}
         for held in of_keys.values():
             held.sort()
         while sum(sums.values()) > self.bytes_max:
             public = max(sums, key=lambda one: sums[one])
-            num_bytes, place = of_keys[public].pop()
+            num_bytes, conn_id = of_keys[public].pop()
             sums[public] -= num_bytes
-            yield place
+            yield conn_id
 
 
-def wire_bytes(sizes: Iterable[int], *, is_sealed: bool) -> int:
-    """What frames of these sizes take on the wire, in bytes."""
+def wire_bytes(sizes: Iterable[int], *, is_encrypted: bool) -> int:
+    """Return the wire size in bytes of frames with the given sizes."""
     total = 0
     for size in sizes:
-        sealed = size + SEAL_BYTES if is_sealed else size
+        sealed = size + CURVE_OVERHEAD_BYTES if is_encrypted else size
         total += sealed + (FRAME_BYTES if sealed <= SHORT_FRAME_BYTES_MAX else LONG_FRAME_BYTES)
     return total
 
 
 FRAME_BYTES_MAX: Final = 17 << 20
-"""Longest frame that libzmq takes in: the largest permitted chunk and its header; above the longest header, too."""
+"""Maximum incoming frame size. Fits the largest chunk with its header, and the largest message header."""
 ARRIVALS_MAX: Final = 256
-"""Messages taken from one socket before the next one has its turn: control never waits behind bulk for long."""
+"""Maximum messages read from one socket per poll, so that bulk traffic cannot starve control."""
 ARRIVAL_BYTES_MAX: Final = 32 << 20
-"""Bytes taken from one socket likewise: what has been read and not yet judged is bounded, too."""
+"""Maximum bytes read from one socket per poll, which bounds unprocessed data."""
 FRAME_BYTES_SPARE: Final = 65_536
-"""Room in a broker's limits of frames for what encryption adds, and for what is answered rather than cut off."""
+"""Margin in frame limits for encryption, and so that slightly oversized messages get an error reply."""
 RECEIVE_HIGH_WATER: Final = 0
-"""Messages of one connection that may wait to be read: any number. libzmq stops reading a connection that has reached
-its limit. If that is reset then, and a heartbeat is behind those messages, libzmq ends the process once they are read.
-What waits is bounded by credit, and for those who do not keep to it by `backlog.py`."""
+"""The receive queue is unlimited. libzmq stops reading a connection at its high-water mark; if the connection is then
+reset with a heartbeat queued behind the messages, libzmq aborts the process once they are read. Credit bounds the queue
+instead, and `Backlog` handles peers that ignore credit.
+"""
 SEND_HIGH_WATER: Final = 4_096
-"""Messages waiting for one connection; credit bounds the bulk far below it."""
+"""Maximum queued outgoing messages per connection. Credit keeps bulk traffic far below this."""
 BULK_SEND_BYTES_MAX: Final = 256 << 20
-"""Chunks that wait for one connection at the broker, in bytes: twice what credit lets an honest client have."""
+"""Maximum chunk bytes queued per connection at the broker: twice what credit allows a client."""
 BULK_SEND_HIGH_WATER_MIN: Final = 64
-"""Chunks that may wait for a connection however long they are: one for each fetch that a client may have open."""
+"""Minimum bulk queue length at any chunk size: one chunk for each fetch that a client may have open."""
 WAITING_BYTES_MAX: Final = 512 << 20
-"""That may wait in the sockets of a broker for all connections together, in bytes, see `backlog.py`."""
+"""Default limit on bytes buffered across all of a broker's connections. See `Backlog`."""
 CONNECTIONS_PER_KEY_MAX: Final = 4_096
-"""Three for each process, and a thousand processes that share a key."""
+"""Allows a thousand processes with three connections each to share a key."""
 SUBSCRIPTION_BYTES_MAX: Final = 512
-"""Longest frame that the broker takes in on the events channel, where nothing arrives but subscriptions to everything,
-of one byte each. The longest command of a CURVE handshake has some 300."""
+"""Maximum incoming frame size on the events channel, which receives only one-byte subscriptions. The largest CURVE
+handshake command has about 300 bytes.
+"""
 SUBSCRIBED_BYTES_MAX: Final = 64 << 10
-"""What subscribers may ask for until the events socket is opened anew; libzmq keeps some 70 bytes for each byte."""
+"""Total subscription bytes after which the events socket is reopened. libzmq stores about 70 bytes for each."""
 SUBSCRIPTIONS_MAX: Final = 65_536
-"""Messages taken from the events socket in one turn: they are small, and counted late they are counted in vain."""
+"""Maximum messages read from the events socket per poll. They are small and must be counted promptly."""
 CONTROL_SEND_HIGH_WATER: Final = 256
-"""Answers that wait for one connection; a client has a few asks open, and repeats what was not answered."""
+"""Maximum queued replies per connection. Clients have few pending requests and retry unanswered ones."""
 
 assert FRAME_BYTES_MAX > HEADER_BYTES_MAX

@@ -1,7 +1,8 @@
-"""CURVE and ZAP: how the sockets of a broker know who dials them, and how it is proved that they do.
+"""Client authentication with CurveZMQ and ZAP, and the broker's authentication self-test.
 
-libzmq lets everybody in if anything is missing: so every socket has a ZAP domain and enforces it, the handler lives in
-the same loop as the sockets, and at start the broker dials itself as a stranger and must be refused.
+libzmq accepts all clients if any part of the setup is missing. Every socket therefore enforces a ZAP domain, the
+handler runs in the same loop as the sockets, and the broker checks at start-up that unauthorised connections are
+refused.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.handshake import Outcome
 
 DOMAIN: Final = "isles"
-"""ZAP domain of every socket; not empty, or libzmq asks nobody."""
+"""ZAP domain of every socket. libzmq skips authentication if it is empty."""
 ANSWERS_MAX: Final = 32
-"""Handshakes answered before messages have their turn: strangers who knock do not keep those waiting who are inside."""
+"""Maximum ZAP requests handled per poll, so that a handshake flood cannot starve authenticated clients."""
 PROBE_SECONDS: Final = 5.0
-"""For a broker to greet whoever dials it: one round trip, and some attempts."""
+"""Time for a probe to receive the broker's greeting: one round trip, with a few retries."""
 TRY_AGAIN_MILLISECONDS: Final = 20
-"""Between two attempts of a probe or a stranger: whoever refuses them may hang up before they have read that."""
+"""Reconnect interval for probes and the self-test. A broker may disconnect before its refusal is read."""
 SELF_TEST_SECONDS: Final = 10.0
-"""Longest self-test: six handshakes on this machine take some milliseconds."""
+"""Self-test timeout. Its six local handshakes normally take milliseconds."""
 
 _WATCHED: Final = (
     zmq.EVENT_CONNECTED
@@ -54,7 +55,7 @@ _OUTCOMES: Final = {
 
 
 class Monitor:
-    """What libzmq reports about the connections of one socket. Belongs to the socket's thread."""
+    """Reads libzmq's connection events for one socket. Use only from the socket's thread."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], watched: zmq.Socket[bytes]) -> None:
         endpoint = f"inproc://monitor-{secrets.token_hex(8)}"
@@ -62,11 +63,11 @@ class Monitor:
         self._watched = watched
         self.socket = context.socket(zmq.PAIR)
         self.socket.linger = 0
-        self.socket.setsockopt(zmq.RCVHWM, 0)  # a full one would stop libzmq's own thread
+        self.socket.setsockopt(zmq.RCVHWM, 0)  # a full queue would block libzmq's I/O thread
         self.socket.connect(endpoint)
 
     def outcomes(self) -> list[Outcome]:
-        """What happened since the last call, in order."""
+        """Return the events since the last call, in order."""
         found = []
         while int(self.socket.getsockopt(zmq.EVENTS)) & int(zmq.POLLIN):
             event, value = struct.unpack("=Hi", self.socket.recv_multipart(zmq.DONTWAIT)[0])
@@ -77,18 +78,18 @@ class Monitor:
         return found
 
     def close(self) -> None:
-        """Ends the reports; before the socket itself is closed."""
+        """Stop monitoring. Call before closing the monitored socket."""
         self._watched.disable_monitor()
         self.socket.close(linger=0)
 
 
 class Probe:
-    """Asks who is at an endpoint, without a key. Belongs to one thread."""
+    """Connects without a key to detect whether an endpoint requires CURVE. Not thread-safe."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], endpoint: str, now: float, *, uses_ipv6: bool = True
     ) -> None:
-        """Dials at once."""
+        """Start connecting immediately."""
         self._dialled = context.socket(zmq.DEALER)
         self._dialled.linger = 0
         self._dialled.setsockopt(zmq.IPV6, uses_ipv6)
@@ -99,152 +100,156 @@ class Probe:
 
     @property
     def socket(self) -> zmq.Socket[bytes]:
-        """Readable when `answer` may have one."""
+        """Socket that becomes readable when `answer` may have a result."""
         return self._monitor.socket
 
     def answer(self, now: float) -> bool | None:
-        """True: a broker that has keys; False: something else, or nobody in time; None: not known yet."""
+        """Return True for a broker with keys, False for another peer or a timeout, and None while undecided."""
         for outcome in self._monitor.outcomes():
-            # A cut says nothing: a broker that sees that we have no key may hang up before we have read its greeting.
+            # An aborted handshake is inconclusive: the broker may disconnect before its greeting is read.
             if outcome in (Outcome.MISMATCHED, Outcome.OPENED):
                 return outcome is Outcome.MISMATCHED
         return False if now >= self._deadline else None
 
     def close(self) -> None:
-        """Hangs up."""
         self._monitor.close()
         self._dialled.close(linger=0)
 
 
 class _NotKnownError(Exception):
-    """Whether somebody may come in is not known yet."""
+    """The decision on a client's key is not available yet."""
 
 
-class Doors:
-    """The broker's side: gives its sockets their key, and answers libzmq's question whether a client may come in."""
+class CurveAuthenticator:
+    """Configures a broker's sockets for CURVE and answers ZAP requests from the allow-list."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], key: BrokerKey, is_allowed: Callable[[str], bool | None]
     ) -> None:
-        """Answers from now on, whenever `answer` is called. Raises ConfigError for a pair that is none.
+        """Start the ZAP handler, which runs when `answer` is called. Raises ConfigError for an invalid key pair.
 
-        While `is_allowed` says None, it is not known yet, and whoever knocks waits: to refuse is to turn away for good.
+        `is_allowed` may return None to defer a handshake, since clients treat a refusal as permanent.
         """
         check_pair(key, "the broker's key")
         self._key = key
         self._is_allowed = is_allowed
-        self._question: list[bytes] | None = None
-        """The one to which there was no answer yet; libzmq puts the next one only after that."""
+        self._pending_request: list[bytes] | None = None
+        """The deferred ZAP request. libzmq delivers the next one only after it is answered."""
         self._authenticator = zmq.auth.Authenticator(context)
         self._authenticator.start()
         self._authenticator.configure_curve_callback(DOMAIN, credentials_provider=self)
 
     @property
     def socket(self) -> zmq.Socket[bytes]:
-        """Readable when somebody waits for an answer."""
+        """Socket that becomes readable when a ZAP request arrives."""
         socket: zmq.Socket[bytes] = self._authenticator.zap_socket
         return socket
 
     def guard(self, socket: zmq.Socket[bytes]) -> None:
-        """Lets only those into a socket who are allowed; before it is bound."""
+        """Require authentication on a socket. Call before binding it."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, self._key.secret.encode())
         socket.setsockopt_string(zmq.ZAP_DOMAIN, DOMAIN)
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
     def answer(self) -> None:
-        """Answers some of those who wait; to be called now and then also if `socket` is not readable."""
+        """Answer a batch of ZAP requests.
+
+        Call periodically even if `socket` is not readable, to retry a deferred one.
+        """
         for _ in range(ANSWERS_MAX):
-            if self._question is None:
+            if self._pending_request is None:
                 if not int(self.socket.getsockopt(zmq.EVENTS)) & int(zmq.POLLIN):
                     return
-                self._question = self.socket.recv_multipart(zmq.DONTWAIT)
+                self._pending_request = self.socket.recv_multipart(zmq.DONTWAIT)
             try:
-                _finish(self._authenticator.handle_zap_message(self._question))
+                _finish(self._authenticator.handle_zap_message(self._pending_request))
             except _NotKnownError:
                 return
-            self._question = None
+            self._pending_request = None
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Whether the owner of a public key (z85) may come in; called by the authenticator.
+        """Tell pyzmq's authenticator whether a z85 public key is allowed.
 
-        What it raises leaves the question unanswered, and with it all later ones: so it does only where that is meant.
+        An exception blocks this request and all later ones, so one is raised only to defer the decision.
         """
         try:
             is_allowed = self._is_allowed(key.decode("ascii"))
-        except Exception:  # noqa: BLE001 - whatever goes wrong, the door stays shut
+        except Exception:  # noqa: BLE001 - fail closed
             return False
         if is_allowed is None:
             raise _NotKnownError
         return is_allowed
 
     def close(self) -> None:
-        """Answers nobody any more: from now on, nobody comes in."""
+        """Stop the ZAP handler. No further client can authenticate."""
         self._authenticator.stop()
 
 
 def _finish(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Runs a coroutine that waits for nothing: pyzmq's authenticator is one, with a plain function to ask."""
+    """Run a coroutine that never suspends, as pyzmq's authenticator does with a synchronous callback."""
     try:
         coroutine.send(None)
     except StopIteration:
         return
     coroutine.close()
-    raise AssertionError("the authenticator waits for something, but nothing here lets it")
+    raise AssertionError("The ZAP authenticator suspended, but there is no event loop to resume it.")
 
 
 def show_key(socket: zmq.Socket[bytes], key: ClientKey | KeyPair, broker: str) -> None:
-    """Makes a client's socket prove its key, and talk to nobody but the owner of `broker`; before it is connected."""
+    """Set a client socket's CURVE key pair and pin the broker's public key. Call before connecting."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, broker.encode())
     socket.setsockopt(zmq.CURVE_PUBLICKEY, key.public.encode())
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.secret.encode())
 
 
 def check_pair(pair: KeyPair, what: str) -> None:
-    """Raises ConfigError if the two halves do not belong together, or this libzmq has no CURVE."""
+    """Raise ConfigError if the public and secret keys do not match, or libzmq lacks CURVE support."""
     check_curve()
     if zmq.curve_public(pair.secret.encode()).decode() != pair.public:
         raise ConfigError(
-            f"{what} is damaged: its secret half does not belong to its public one; make a new one with `isles keys`"
+            f"{what} is damaged: its public and secret keys do not match. Create a new key with `isles keys`."
         )
 
 
 # ----------------------------------------------------------------------------------------------------------- self-test
 
 
-def prove_closed(address: Address, broker: str, attend: Callable[[], None]) -> None:
-    """Dials the three ports as a stranger, with a random key and with none; all six must be refused.
+def run_auth_self_test(address: Address, broker: str, service: Callable[[], None]) -> None:
+    """Check that all three ports refuse both a random key and a client without a key.
 
-    `broker` is the broker's public key, `attend` lets the broker answer its handshakes. Raises ConfigError if anybody
-    was let in, or not refused in time.
+    `broker` is the broker's public key, and `service` processes its pending handshakes. Raises ConfigError if a
+    connection is accepted or not refused in time.
     """
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    strangers: dict[tuple[Channel, bool], tuple[zmq.Socket[bytes], Monitor]] = {}
+    clients: dict[tuple[Channel, bool], tuple[zmq.Socket[bytes], Monitor]] = {}
     try:
         for channel in Channel:
             for has_key in (True, False):
-                strangers[channel, has_key] = _dial_as_stranger(context, channel, address, broker if has_key else None)
-        waiting = set(strangers)
+                clients[channel, has_key] = _connect_unauthorised(
+                    context, channel, address, broker if has_key else None
+                )
+        waiting = set(clients)
         deadline = time.monotonic() + SELF_TEST_SECONDS
         poller = zmq.Poller()
-        for _, monitor in strangers.values():
+        for _, monitor in clients.values():
             poller.register(monitor.socket, zmq.POLLIN)
         while waiting:
-            attend()
+            service()
             poller.poll(10)
             for place in list(waiting):
-                if _is_refused(strangers[place][1].outcomes(), place, address):
+                if _is_refused(clients[place][1].outcomes(), place, address):
                     waiting.discard(place)
             if waiting and time.monotonic() > deadline:
-                raise ConfigError(_silent_sentence(waiting, address))
+                raise ConfigError(_timeout_message(waiting, address))
     finally:
-        for socket, monitor in strangers.values():
+        for socket, monitor in clients.values():
             monitor.close()
             socket.close(linger=0)
         context.term()
 
 
-def _dial_as_stranger(
+def _connect_unauthorised(
     context: zmq.Context[zmq.Socket[bytes]], channel: Channel, address: Address, broker: str | None
 ) -> tuple[zmq.Socket[bytes], Monitor]:
     socket = context.socket(zmq.SUB if channel is Channel.EVENTS else zmq.DEALER)
@@ -262,19 +267,19 @@ def _is_refused(outcomes: Iterable[Outcome], place: tuple[Channel, bool], addres
     channel, has_key = place
     for outcome in outcomes:
         if outcome is Outcome.OPENED:
-            stranger = "an unknown key" if has_key else "a client without a key"
+            client = "an unknown key" if has_key else "a client without a key"
             raise ConfigError(
-                f"this broker let {stranger} in at {address.of(channel)} when it tried its own doors, and it does not "
-                "start with open ones: check whom its allow-list lets in, and that libzmq is the one of the pyzmq wheel"
+                f"Authentication self-test failed: {address.of(channel)} accepted {client}. The broker will not start. "
+                "Check the allow-list and that pyzmq uses its bundled libzmq."
             )
         if outcome is Outcome.REFUSED or (not has_key and outcome in (Outcome.MISMATCHED, Outcome.CUT)):
             return True
     return False
 
 
-def _silent_sentence(waiting: Iterable[tuple[Channel, bool]], address: Address) -> str:
+def _timeout_message(waiting: Iterable[tuple[Channel, bool]], address: Address) -> str:
     ports = ", ".join(sorted({address.of(channel) for channel, _ in waiting}))
     return (
-        f"this broker tried its own doors, and strangers were not refused at {ports} within {SELF_TEST_SECONDS:g} s: "
-        "check that this machine reaches the address it listens on, then start it again"
+        f"Authentication self-test timed out: test clients were not refused at {ports} within {SELF_TEST_SECONDS:g} s. "
+        "Check that this machine can reach the listen address, then restart the broker."
     )

@@ -1,4 +1,4 @@
-"""Dialling a broker: its address as text, and the file with the key that opens its door."""
+"""Create a client transport from an address string and a key file."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from isles.proto.transport.zmq_transport import ZmqClient
 
 
 def dial(address: str, key: Path | None = None) -> ZmqClient:
-    """The way to the broker at `address`, with the key in the file `key`; a broker without keys wants none.
+    """Connect to the broker at `address`. `key` is the key file, or None for a broker without keys.
 
-    Connects in the background, and again whenever it has to. Raises ConfigError for an address or a key file that
-    cannot be used.
+    Connects and reconnects in the background. Raises ConfigError if the address or key file is unusable.
     """
     return ZmqClient(Address.parse(address), None if key is None else read_client_key(key))
 
 
 def dial_relay(address: str, key: Path | None = None) -> ZmqClient:
-    """The way to the relay at `address`; as `dial`, but only a relay is talked to that the key file names."""
+    """Connect like `dial`, but to a relay, whose public key must be listed in the key file."""
     return ZmqClient(Address.parse(address), None if key is None else read_client_key(key).for_relay())

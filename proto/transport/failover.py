@@ -1,94 +1,93 @@
-"""A transport that takes one of two ways, as `isles.proto.client.failover` decides."""
+"""Client transport that fails over between relay and home broker, as `isles.proto.client.failover` decides."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
 
-from isles.proto.client.failover import Way, Ways
+from isles.proto.client.failover import RouteSelector, Way
 from isles.proto.errors import MessageError
 from isles.proto.messages import COUNT_MAX, AskStatus, Channel, Status, pack, unpack
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 
-ASK_SECONDS: Final = 2.0
-"""Between two questions on the way that is not taken."""
+PROBE_RETRY_SECONDS: Final = 2.0
+"""Interval between probe requests on the inactive route."""
 SLICE_SECONDS: Final = 0.2
-"""Longest wait on the one way while the other one is asked."""
-QUESTION: Final = AskStatus(request=COUNT_MAX, reports_after=COUNT_MAX)
-"""Needs no session, and its answer is short without the reports. A late one must not be taken for that to a question of
-the process itself, whose numbers are small."""
+"""Maximum poll duration on the active route while the other is being probed."""
+PROBE_REQUEST: Final = AskStatus(request=COUNT_MAX, reports_after=COUNT_MAX)
+"""Probe that needs no session and omits reports to keep the reply short. Its large request ID prevents a late reply
+from matching one of the client's own requests.
+"""
 
 
-class TwoWays:
-    """Listens on the present way, and asks on the other one while it should. Belongs to one thread, but for `wake`."""
+class FailoverTransport:
+    """Uses the active route and probes the other when needed. Only `wake` is thread-safe."""
 
     def __init__(self, dial: Callable[[Way], ClientTransport], timeout_seconds: float, clock: Clock) -> None:
-        """Dials the relay at once; a way is dialled anew each time that it is needed. Raises as `dial`."""
+        """Connect to the relay. `dial` is called each time a route is needed, and its errors propagate."""
         self._dial = dial
         self._clock = clock
-        self.ways = Ways(timeout_seconds, clock.now())
-        self._transport = dial(self.ways.present)
+        self.selector = RouteSelector(timeout_seconds, clock.now())
+        self._transport = dial(self.selector.active)
         self._other: ClientTransport | None = None
-        self._asked_at = 0.0
+        self._probed_at = 0.0
         self._silent_seconds: float | None = None
 
     @property
     def denial(self) -> str | None:
-        """One sentence: why neither way will ever let this process in; None while one may."""
+        """Reason why both routes deny access permanently, or None while one may still work."""
         denial = self._transport.denial
         if denial is None or self._other is None:
             return None
-        home = self._other if self.ways.present is Way.RELAY else self._transport
+        home = self._other if self.selector.active is Way.RELAY else self._transport
         return home.denial
 
     def take_change(self) -> float | None:
-        """For how long the way before was silent, in seconds, if another one was taken since the last call."""
+        """Return the seconds that the previous route was silent if it changed since the last call, else None."""
         silent, self._silent_seconds = self._silent_seconds, None
         return silent
 
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:
-        """Hands one message over; False if it could not be taken (not connected, or full)."""
         return self._transport.send(channel, header, payload)
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
-        """Everything that has arrived by the present way."""
-        self.ways.attend(self._clock.now())
+        """Return the messages from the active route, then probe or switch routes if due."""
+        self.selector.begin_poll(self._clock.now())
         wait = timeout_seconds if self._other is None else min(timeout_seconds, SLICE_SECONDS)
         arrivals = self._transport.poll(wait)
         now = self._clock.now()
-        self.ways.listened(now, is_heard=bool(arrivals), is_denied=self._transport.denial is not None)
-        if not self.ways.should_ask(now):
-            self._hang_up()
+        self.selector.end_poll(now, is_heard=bool(arrivals), is_denied=self._transport.denial is not None)
+        if not self.selector.should_probe(now):
+            self._disconnect()
         elif self._is_answered(now):
-            self._silent_seconds = self.ways.silent_seconds(now)
-            self.ways.answered(now)
+            self._silent_seconds = self.selector.silent_seconds(now)
+            self.selector.switch(now)
             self._transport.close()
             assert self._other is not None
             self._transport, self._other = self._other, None
         return arrivals
 
     def wake(self) -> None:
-        """Makes a `poll` under way return; callable from any thread."""
         self._transport.wake()
 
     def close(self) -> None:
-        """Closes both; idempotent."""
-        self._hang_up()
+        """Close both routes. Idempotent."""
+        self._disconnect()
         self._transport.close()
 
-    # ---------------------------------------------------------------------------------------------------------- inside
+    # -------------------------------------------------------------------------------------------------------- internals
 
     def _is_answered(self, now: float) -> bool:
-        """Asks on the other way, if that is due, and says whether somebody has answered there."""
+        """Probe the inactive route if due, and return whether it has replied."""
         if self._other is None:
-            self._other = self._dial(self.ways.present.other)
-            self._asked_at = now - ASK_SECONDS
-        if now - self._asked_at >= ASK_SECONDS and self._other.send(Channel.CONTROL, pack(QUESTION)):
-            self._asked_at = now
+            self._other = self._dial(self.selector.active.other)
+            self._probed_at = now - PROBE_RETRY_SECONDS
+        if now - self._probed_at >= PROBE_RETRY_SECONDS and self._other.send(Channel.CONTROL, pack(PROBE_REQUEST)):
+            self._probed_at = now
         return any(_is_status(arrival) for arrival in self._other.poll(0.0))
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         if self._other is not None:
             self._other.close()
             self._other = None

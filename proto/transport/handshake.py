@@ -1,17 +1,16 @@
-"""What a client makes of the handshakes of its three sockets: try again, try otherwise, or give up. Pure.
+"""Client-side handshake state machine: decides when to retry, switch keys or give up. No I/O.
 
-libzmq tries for ever, and says nothing. Four things are decided here out of what its monitor reports:
+libzmq retries silently and indefinitely. This module uses its monitor events to decide:
 
-- Whether the broker will never let this process in, and why: then there is a `denial`.
-- Which of several public keys of the broker is the right one: they are tried in turn.
-- Whether the IPv6 addresses of a host name are dialled or those of IPv4: libzmq tries the first one alone, and
-  `localhost` has one of each, of which a broker may have but one.
-- Which socket has to be opened anew, since libzmq gives up by itself after a violation of its protocol, such as one
-  damaged byte.
+- Whether access is permanently denied, and why (`denial`).
+- Which of the broker's public keys to use. They are tried in turn.
+- Whether to use IPv6 or IPv4. libzmq tries only a name's first address, but a name such as `localhost` has both
+  kinds and the broker may listen on only one.
+- Which sockets to reopen. libzmq stops reconnecting after a protocol error, such as one corrupt byte.
 
-A broker that does not have the key it is dialled with hangs up without a word, and so does a port forwarder whose
-broker is away. So before the key is called wrong, a probe without a key must have met a broker that wants one, twice,
-with nothing but failures on all three sockets in between.
+A broker with a different key disconnects silently, and so does a port forwarder whose broker is down. The key is
+therefore reported as wrong only after two keyless probes find a broker that requires keys, with only failures on all
+three sockets in between.
 """
 
 from __future__ import annotations
@@ -23,79 +22,79 @@ from isles.proto.auth.keys import ClientKey
 from isles.proto.messages import Channel
 
 REFUSALS_MIN: Final = 3
-"""Refusals in a row on one socket before they are believed."""
+"""Consecutive refusals on one socket before access counts as denied."""
 REFUSED_SECONDS: Final = 3.0
-"""A key is refused for so long before that is believed: it may be made a moment before its process starts, the broker
-reads its allow-list at its next tick, and a relay hears of it a heartbeat later."""
+"""Time that refusals must persist. A new key reaches the broker at its next tick, and a relay one heartbeat later."""
 TURNS_MIN: Final = 2
-"""Times that every public key of the broker failed on every socket before a probe asks who is there."""
+"""Times that every broker key must fail on every socket before a probe is sent."""
 PROBES_MIN: Final = 2
-"""Probes that met a broker with keys, with failed turns between them, before its key is called another one."""
+"""Probes that must find a broker with keys, with failures in between, before reporting a key mismatch."""
 SWITCH_SECONDS: Final = 0.2
-"""Between two public keys of the broker: as long as libzmq waits before it dials again."""
+"""Delay before trying the next broker key, equal to libzmq's reconnect interval."""
 CUT_SECONDS_MAX: Final = 5.0
-"""A handshake that ends later ran out of time: whoever has another key hangs up as soon as it is greeted, but a broker
-whose disk keeps it waiting answers nobody."""
+"""A handshake that fails later than this has timed out, for example on a broker blocked by its disk. A key mismatch
+fails immediately.
+"""
 MISSES_MIN: Final = 1
-"""Attempts of each socket that reach nobody before the other kind of addresses is tried, and one more each time."""
+"""Failed attempts per socket before switching address family. Grows by one with each switch."""
 MISSES_MAX: Final = 4
-"""However long nobody is there: a broker that comes at last is met some seconds later."""
+"""Cap on that number, so that a broker that starts late is found within seconds."""
 MISSES_PROVEN: Final = 20
-"""Where that kind of addresses has worked: then the broker is away, and comes back where it was."""
+"""Failed attempts before leaving an address family that has worked, since the broker will probably return there."""
 GIVEN_UP_SECONDS: Final = 0.2
-"""A lost connection that libzmq has not begun to restore by now is given up by it: it says at once when it tries."""
+"""Delay before reopening a disconnected socket. libzmq reports a retry at once, so by then it has given up."""
 
 
 class Outcome(StrEnum):
-    """What became of one connection."""
+    """A connection event from a socket monitor."""
 
     CONNECTED = "connected"
     """The handshake begins."""
     OPENED = "opened"
     """The handshake is done."""
     REFUSED = "refused"
-    """The broker knows this key not, or no more."""
+    """The client's key is unknown or revoked."""
     MISMATCHED = "mismatched"
     """One side has keys and the other has none."""
     CUT = "cut"
-    """It ended in the middle of its handshake."""
+    """The connection closed during the handshake."""
     LOST = "lost"
     RETRIED = "retried"
-    """libzmq dials again by itself."""
+    """libzmq is reconnecting automatically."""
 
 
-class Dialling:
-    """The state of one client's three sockets."""
+class HandshakeState:
+    """Handshake state of a client's three sockets."""
 
     def __init__(self, key: ClientKey | None, *, has_name: bool = False) -> None:
-        """`has_name`: the broker's host is a name."""
+        """Initialise the state. `has_name` is true if the broker's host is a DNS name."""
         self.denial: str | None = None
-        """One sentence: why this process will never be let in."""
+        """Reason why access is permanently denied, if it is."""
         self.wants_probe = False
-        """Whether a socket without a key should ask who is there; answer with `probed`."""
+        """Whether the driver should run a keyless probe and pass the result to `probed`."""
         self.uses_ipv6 = True
-        """Whether a host name stands for its IPv6 addresses; if it has none, libzmq takes those of IPv4."""
+        """Whether to prefer IPv6. libzmq falls back to IPv4 if the name has no IPv6 address."""
         self._has_name = has_name
         self._num_missed = 0
         self._misses_max = MISSES_MIN
         self._key = key
-        self._present = 0
+        self._key_index = 0
         self._connected_at: dict[Channel, float] = {}
         self._due_at: dict[Channel, float] = {}
         self._switch_at: float | None = None
         self._refusals: dict[tuple[Channel, Outcome], list[float]] = {}
-        """When each of those in a row came."""
+        """Times of consecutive refusals."""
         self._cut: set[Channel] = set()
         self._num_turns = 0
         self._num_probes = 0
 
     @property
     def broker_key(self) -> str | None:
-        """The public key to dial with; None without keys."""
-        return None if self._key is None else self._key.broker[self._present]
+        """The broker public key to try, or None without keys."""
+        return None if self._key is None else self._key.broker[self._key_index]
 
     def handle(self, channel: Channel, outcome: Outcome, now: float) -> None:
-        """Takes one report of a socket's monitor."""
+        """Process one socket monitor event."""
         if self.denial is not None:
             return
         match outcome:
@@ -104,22 +103,22 @@ class Dialling:
                 self._num_missed = 0
                 self._due_at.pop(channel, None)
             case Outcome.OPENED:
-                self._take_opened(channel)
+                self._handle_opened(channel)
             case Outcome.LOST:
                 self._due_at.setdefault(channel, now + GIVEN_UP_SECONDS)
             case Outcome.RETRIED:
                 self._due_at.pop(channel, None)
-                self._take_miss(now)
+                self._handle_miss(now)
             case Outcome.CUT:
-                self._take_cut(channel, now)
+                self._handle_aborted(channel, now)
             case Outcome.REFUSED | Outcome.MISMATCHED:
-                self._take_refusal(channel, outcome, now)
+                self._handle_refusal(channel, outcome, now)
 
     def due(self, now: float) -> set[Channel]:
-        """The sockets to open anew at this moment; each is named once."""
+        """Return the channels to reopen now, and clear their deadlines."""
         if self._key is not None and self._switch_at is not None and now >= self._switch_at:
             self._switch_at = None
-            self._present = (self._present + 1) % len(self._key.broker)
+            self._key_index = (self._key_index + 1) % len(self._key.broker)
             self._due_at = dict.fromkeys(Channel, now)
         due = {channel for channel, at in self._due_at.items() if now >= at}
         for channel in due:
@@ -127,37 +126,37 @@ class Dialling:
         return due
 
     def wait(self, now: float) -> float | None:
-        """Seconds until `due` may have something to say; None = nothing is expected."""
+        """Return the seconds until `due` should be called, or None if nothing is scheduled."""
         if self.denial is not None:
             return None
         times = [*self._due_at.values()] + ([] if self._switch_at is None else [self._switch_at])
         return max(0.0, min(times) - now) if times else None
 
     def probed(self, *, has_keys: bool) -> None:
-        """Takes what the probe met: a broker that has keys, or something else, or nobody."""
+        """Record whether the probe found a broker that requires keys."""
         self.wants_probe = False
         self._num_turns = 0
         self._cut = set()
         self._num_probes = self._num_probes + 1 if has_keys else 0
         if self._num_probes >= PROBES_MIN:
             self.denial = (
-                f"this broker is not the one that {self._named()} was made for, or has another key by now: it hung up "
-                "on every attempt; copy the key file from its key folder anew, or dial the broker it belongs to"
+                f"Broker key mismatch: {self._key_label()} was made for a different broker, or the broker's key has "
+                "changed. Copy the key file from the broker's key folder again, or check the address."
             )
 
     def adopt(self, key: ClientKey, now: float) -> None:
-        """Goes on with what stands in the key file by now; sockets are opened anew if this process has another pair."""
+        """Switch to a reloaded key, and reopen the sockets if the client's key pair changed."""
         if self._key is None or key.public != self._key.public:
             self._due_at = dict.fromkeys(Channel, now)
         kept = self.broker_key
         self._key = key
-        self._present = key.broker.index(kept) if kept in key.broker else 0
+        self._key_index = key.broker.index(kept) if kept in key.broker else 0
         self._refusals.clear()
-        self._begin_again()
+        self._reset_key_search()
 
-    # ---------------------------------------------------------------------------------------------------------- inside
+    # -------------------------------------------------------------------------------------------------------- internals
 
-    def _take_miss(self, now: float) -> None:
+    def _handle_miss(self, now: float) -> None:
         self._num_missed += 1
         if not self._has_name or self._num_missed < self._misses_max * len(Channel):
             return
@@ -165,19 +164,19 @@ class Dialling:
         self.uses_ipv6 = not self.uses_ipv6
         self._due_at = dict.fromkeys(Channel, now)
 
-    def _take_opened(self, channel: Channel) -> None:
+    def _handle_opened(self, channel: Channel) -> None:
         self._misses_max = MISSES_PROVEN
         self._due_at.pop(channel, None)
         self._refusals = {place: times for place, times in self._refusals.items() if place[0] is not channel}
-        self._begin_again()
+        self._reset_key_search()
 
-    def _begin_again(self) -> None:
+    def _reset_key_search(self) -> None:
         self._cut = set()
         self._num_turns = self._num_probes = 0
         self._switch_at = None
         self.wants_probe = False
 
-    def _take_cut(self, channel: Channel, now: float) -> None:
+    def _handle_aborted(self, channel: Channel, now: float) -> None:
         is_late = now - self._connected_at.get(channel, now) > CUT_SECONDS_MAX
         if self._key is None or self._switch_at is not None or is_late:
             return
@@ -185,14 +184,14 @@ class Dialling:
         if self._cut != set(Channel):
             return
         self._cut = set()
-        if self._present == len(self._key.broker) - 1:
+        if self._key_index == len(self._key.broker) - 1:
             self._num_turns += 1
         if len(self._key.broker) > 1:
             self._switch_at = now + SWITCH_SECONDS
         self.wants_probe = self.wants_probe or self._num_turns >= TURNS_MIN
 
-    def _take_refusal(self, channel: Channel, outcome: Outcome, now: float) -> None:
-        self._begin_again()  # whoever refuses has the key that it was dialled with
+    def _handle_refusal(self, channel: Channel, outcome: Outcome, now: float) -> None:
+        self._reset_key_search()  # a refusal shows that the broker key was correct
         times = self._refusals.setdefault((channel, outcome), [])
         times.append(now)
         is_early = outcome is Outcome.REFUSED and now - times[0] < REFUSED_SECONDS
@@ -200,20 +199,20 @@ class Dialling:
             return
         if outcome is Outcome.REFUSED:
             self.denial = (
-                f"{self._named()} does not stand in the allow-list of this broker, or no more; have one made where "
-                "the broker runs (`isles keys new`), and start again with its file"
+                f"{self._key_label()} is not in the allow-list of this broker. Create a key on the broker's machine "
+                "(`isles keys new`) and restart with its file."
             )
         elif self._key is None:
             self.denial = (
-                "nobody is let in here without a key; have one made where the broker runs (`isles keys new`), and "
-                "name its file with --key"
+                "this broker requires a key. Create one on the broker's machine (`isles keys new`) and pass its file "
+                "with --key."
             )
         else:
             self.denial = (
-                f"this broker has no keys, but this process was given {self._named()}; start the broker with --keys, "
-                "or dial the one that has them"
+                f"this broker has no keys, but this process was given {self._key_label()}. Start the broker with "
+                "--keys, or check the address."
             )
 
-    def _named(self) -> str:
+    def _key_label(self) -> str:
         assert self._key is not None
         return f"the key of {self._key.role} {self._key.name}"

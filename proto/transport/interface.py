@@ -1,7 +1,7 @@
-"""What a shell needs of a transport; ZeroMQ and the in-memory one offer it alike.
+"""Interfaces implemented by the ZeroMQ and in-memory transports.
 
-Nothing here blocks but `poll`, which has a timeout. A send that cannot be taken now returns False and is forgotten:
-protocols repeat themselves, transports do not.
+Only `poll` blocks, and it has a timeout. A message that cannot be queued is dropped and `send` returns False; retries
+are the protocol's responsibility.
 """
 
 from __future__ import annotations
@@ -20,53 +20,53 @@ class Arrival:
 
     channel: Channel
     connection: bytes
-    """Where it came from, on the broker's side; empty at a client."""
+    """The sender's routing ID at a broker. Empty at a client."""
     header: Bytes
     payload: Bytes | None = None
     key: str = ""
-    """The public key (z85) that its sender proved; empty at a client, and at a broker without keys."""
+    """The sender's authenticated public key (z85). Empty at a client or at a broker without keys."""
 
 
 class ClientTransport(Protocol):
-    """One process's way to its broker. All methods but `wake` belong to one thread."""
+    """Client side of a transport. Only `wake` is thread-safe."""
 
     @property
     def denial(self) -> str | None:
-        """One sentence: why the broker will never let this process in; None while it may."""
+        """Reason why the broker permanently denies access, or None."""
 
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:
-        """Hands one message over; False if it could not be taken (not connected, or full)."""
+        """Queue a message. Return False if disconnected or the queue is full."""
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
-        """Everything that has arrived, waiting for the first at most `timeout_seconds` or until `wake`."""
+        """Return received messages, waiting up to `timeout_seconds` for the first, or until `wake`."""
 
     def wake(self) -> None:
-        """Makes a `poll` under way return; callable from any thread."""
+        """Interrupt a blocked `poll`. Thread-safe."""
 
     def close(self) -> None:
-        """Drops what is unsent; idempotent."""
+        """Close the transport and drop unsent messages. Idempotent."""
 
 
 class BrokerTransport(Protocol):
-    """The broker's side. All methods but `wake` belong to one thread."""
+    """Broker side of a transport. Only `wake` is thread-safe."""
 
     def send(self, channel: Channel, connection: bytes, header: bytes, payload: Bytes | None = None) -> bool:
-        """Hands one message to one connection; False if it is gone or full."""
+        """Queue a message for one connection. Return False if it is closed or its queue is full."""
 
     def publish(self, header: bytes) -> None:
-        """Sends to every subscriber of the events channel; a slow one misses it."""
+        """Broadcast on the events channel. Slow subscribers miss the message."""
 
     def recheck(self) -> None:
-        """Asks anew whether everybody who hears hints may be here: for when the allow-list has changed."""
+        """Re-authenticate event subscribers. Call after the allow-list changes."""
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
-        """Everything that has arrived, waiting for the first at most `timeout_seconds` or until `wake`."""
+        """Return received messages, waiting up to `timeout_seconds` for the first, or until `wake`."""
 
     def take_cuts(self) -> dict[str, int]:
-        """How many connections were hung up on since the last call, by the reason; empty if none was."""
+        """Return and reset the counts of forcibly closed connections by reason. Empty if there were none."""
 
     def wake(self) -> None:
-        """Makes a `poll` under way return; callable from any thread."""
+        """Interrupt a blocked `poll`. Thread-safe."""
 
     def close(self) -> None:
-        """Unbinds; idempotent."""
+        """Unbind the sockets. Idempotent."""

@@ -1,6 +1,6 @@
-"""The transport inside one process: same interface, no sockets; for tests and simulations.
+"""In-process transport for tests and simulations.
 
-Messages are bytes here too, so everything that a wire would refuse is refused.
+Messages are still serialised, so they pass the same validation as on the network.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from isles.proto.transport.interface import Arrival, Bytes
 
 
 class _Inbox:
-    """Arrivals and the condition a poll waits for."""
+    """Thread-safe message queue with an interruptible wait."""
 
     def __init__(self) -> None:
         self._arrivals: deque[Arrival] = deque()
@@ -40,7 +40,7 @@ class _Inbox:
 
 
 class MemoryBroker:
-    """The broker's side; make clients with `connect`."""
+    """In-memory `BrokerTransport`. Create clients with `connect`."""
 
     def __init__(self) -> None:
         self._inbox = _Inbox()
@@ -48,18 +48,17 @@ class MemoryBroker:
         self._num_connected = 0
 
     def connect(self, key: str = "") -> MemoryClient:
-        """A new connection, of the owner of the public key `key` (z85) if it is not empty."""
+        """Create a client, treated as authenticated with the z85 public key `key` if one is given."""
         self._num_connected += 1
         client = MemoryClient(self, str(self._num_connected).encode(), key)
         self._clients[client.connection] = client
         return client
 
     def receive(self, arrival: Arrival) -> None:
-        """Takes what a client sent."""
+        """Enqueue a message from a client."""
         self._inbox.put(arrival)
 
     def disconnect(self, connection: bytes) -> None:
-        """Forgets a client."""
         self._clients.pop(connection, None)
 
     def send(self, channel: Channel, connection: bytes, header: bytes, payload: Bytes | None = None) -> bool:
@@ -74,13 +73,13 @@ class MemoryBroker:
             client.receive(Arrival(Channel.EVENTS, b"", header))
 
     def recheck(self) -> None:
-        """Nothing to do: who is let in here is for the test to say."""
+        """Do nothing, since this transport does not authenticate."""
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
         return self._inbox.take(timeout_seconds)
 
     def take_cuts(self) -> dict[str, int]:
-        """None ever: nothing waits anywhere here but in Python's own lists."""
+        """Return no counts, since this transport has no connection limits."""
         return {}
 
     def wake(self) -> None:
@@ -91,7 +90,7 @@ class MemoryBroker:
 
 
 class MemoryClient:
-    """A client's side; made by `MemoryBroker.connect`."""
+    """In-memory `ClientTransport`, created by `MemoryBroker.connect`."""
 
     def __init__(self, broker: MemoryBroker, connection: bytes, key: str = "") -> None:
         self.connection = connection
@@ -102,7 +101,7 @@ class MemoryClient:
         self._is_open = True
 
     def receive(self, arrival: Arrival) -> None:
-        """Takes what the broker sent."""
+        """Enqueue a message from the broker."""
         self._inbox.put(arrival)
 
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:

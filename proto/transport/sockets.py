@@ -1,4 +1,4 @@
-"""What the sockets of both sides do alike: poll them all, wake whoever polls, send and receive. One thread's."""
+"""ZeroMQ socket handling shared by clients and brokers: polling, waking, sending and receiving."""
 
 from __future__ import annotations
 
@@ -20,16 +20,15 @@ from isles.proto.transport.interface import Arrival, Bytes
 HEARTBEAT_MILLISECONDS: Final = round(1000 * HEARTBEAT_SECONDS)
 HEARTBEAT_TIMEOUT_MILLISECONDS: Final = round(1000 * HEARTBEAT_TIMEOUT_SECONDS)
 HANDSHAKE_MILLISECONDS: Final = 10_000
-"""For a connection to get through its handshake, which takes three round trips: a stranger that says nothing holds a
-descriptor for no longer."""
+"""Timeout for the three round trips of a handshake. Bounds how long a silent peer can hold a descriptor."""
 COPY_BELOW_BYTES: Final = 65_536
-"""Sending without a copy pays from about here."""
+"""Approximate size at which zero-copy sending becomes faster."""
 END_SECONDS: Final = 2.0
-"""Longest wait for libzmq's own threads at the end; they need some milliseconds."""
+"""Maximum wait for libzmq's threads on shutdown. They normally take milliseconds."""
 
 
 class Sockets(ABC):
-    """A poller over some sockets, a way to wake it, and what both sides do alike."""
+    """Base class for a set of polled sockets. Only `wake` is thread-safe."""
 
     def __init__(self, num_threads: int = 1) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=num_threads)
@@ -63,14 +62,14 @@ class Sockets(ABC):
         self._poller.register(socket, zmq.POLLIN)
         return socket
 
-    def _shut(self, channel: Channel) -> None:
-        """Drops one socket and what is under way on it."""
+    def _close_channel(self, channel: Channel) -> None:
+        """Close a channel's socket and drop its queued messages."""
         socket = self._channels.pop(channel)
         self._poller.unregister(socket)
         socket.close(linger=0)
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
-        """Everything that has arrived, waiting for the first at most `timeout_seconds` or until `wake`."""
+        """Return received messages, waiting up to `timeout_seconds` for the first, or until `wake`."""
         ready = self._await(self._wait(timeout_seconds))
         if self._wakee in ready:
             for _ in self._receive(self._wakee):
@@ -83,7 +82,7 @@ class Sockets(ABC):
                 )
                 read = (self._read(channel, frames) for frames in self._receive(socket, num_max))
                 arrivals += [arrival for arrival in read if arrival is not None]
-        self._attend(ready)
+        self._service(ready)
         return arrivals
 
     def _await(self, seconds: float) -> Ready:
@@ -91,15 +90,15 @@ class Sockets(ABC):
 
     @abstractmethod
     def _wait(self, timeout_seconds: float) -> float:
-        """How long a poll may wait at most: `timeout_seconds`, or less if something else is due."""
+        """Return the poll timeout, shortened if other work is due earlier."""
 
     @abstractmethod
-    def _attend(self, ready: Ready) -> None:
-        """Does what is due besides reading messages."""
+    def _service(self, ready: Ready) -> None:
+        """Run housekeeping after a poll."""
 
     @staticmethod
     def _receive(socket: zmq.Socket[bytes], num_max: int = connection_limits.ARRIVALS_MAX) -> Iterator[list[zmq.Frame]]:
-        """What waits on one socket. It is asked first: the exception for an empty one costs as much as a message."""
+        """Yield queued messages. Checks readability first, because raising zmq.Again costs as much as a message."""
         num_bytes = 0
         for _ in range(num_max):
             if num_bytes >= connection_limits.ARRIVAL_BYTES_MAX or not int(socket.getsockopt(zmq.EVENTS)) & int(
@@ -115,7 +114,7 @@ class Sockets(ABC):
 
     @abstractmethod
     def _read(self, channel: Channel, frames: list[zmq.Frame]) -> Arrival | None:
-        """What some received frames are; None to drop them."""
+        """Convert frames to an Arrival, or return None to drop them."""
 
     @staticmethod
     def _send_frames(socket: zmq.Socket[bytes], frames: list[Bytes]) -> bool:
@@ -127,14 +126,14 @@ class Sockets(ABC):
         return True
 
     def wake(self) -> None:
-        """Makes a `poll` under way return; callable from any thread."""
+        """Interrupt a blocked `poll`. Thread-safe."""
         with self._wake_lock:
             if not self._is_closed:
-                with contextlib.suppress(zmq.Again):  # so many wakes are waiting that the poll returns anyway
+                with contextlib.suppress(zmq.Again):  # the queue is full of wake-ups already
                     self._waker.send(b"", zmq.DONTWAIT)
 
     def close(self) -> None:
-        """Drops what is unsent; idempotent."""
+        """Close the transport and drop unsent messages. Idempotent."""
         with self._wake_lock:
             if self._is_closed:
                 return
@@ -142,7 +141,7 @@ class Sockets(ABC):
             self._close_others()
             for socket in (*self._channels.values(), self._waker, self._wakee):
                 socket.close(linger=0)
-            # Whoever looks up a host name at a server that does not answer is not to be waited for.
+            # Terminate in a thread, because libzmq may be stuck in a DNS lookup.
             ending = threading.Thread(target=self._context.term, name="sockets-end", daemon=True)
             try:
                 ending.start()
@@ -153,4 +152,4 @@ class Sockets(ABC):
 
     @abstractmethod
     def _close_others(self) -> None:
-        """Closes every socket that is no channel."""
+        """Close auxiliary sockets, such as monitors."""

@@ -1,8 +1,8 @@
-"""What the kernel knows of this process and of its connections; on other systems than Linux it is asked nothing.
+"""Kernel statistics for this process and its TCP connections. The counters are available only on Linux.
 
-libzmq owns the descriptors, and may close one and open another under its number at any moment. So they are borrowed for
-one question each, and whoever hangs up makes sure before that it is a connection to the port that is meant. Copies
-would be safer still, but there are none left when strangers hold all descriptors.
+libzmq owns the descriptors and may close or reuse one at any time. Each is therefore borrowed for a single operation,
+and its local port is checked before disconnecting. Duplicating it would be safer, but fails when a connection flood has
+exhausted the descriptors.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from isles.proto.transport.connection_limits import Counts
 
 IS_LINUX: Final = sys.platform == "linux"
 INFO_BYTES: Final = 216
-"""Of Linux's `struct tcp_info`, up to the bytes that were sent again: since Linux 4.19."""
+"""Size of `struct tcp_info` through the retransmitted bytes counter, added in Linux 4.19."""
 ACKNOWLEDGED_AT: Final = 120
 SENT_AT: Final = 200
-"""Where pairs of 64-bit counters stand: acknowledged and received; sent, and sent again."""
+"""Offsets of two pairs of 64-bit counters: (acknowledged, received) and (sent, retransmitted)."""
 STATM: Final = Path("/proc/self/statm")
 PAGE_BYTES: Final = resource.getpagesize()
 
 
 @contextlib.contextmanager
 def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    # Which family is said saves asking for it, and changes nothing.
+    # Passing a family avoids a system call. Its value does not matter here.
     borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, fileno=descriptor)
     try:
         yield borrowed
@@ -39,7 +39,7 @@ def _borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def count(descriptor: int) -> Counts | None:
-    """The counters of a connection; None if the descriptor is none (any more)."""
+    """Return a connection's byte counters, or None if the descriptor is not a TCP connection."""
     try:
         with _borrowed(descriptor) as borrowed:
             info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, INFO_BYTES)
@@ -52,10 +52,10 @@ def count(descriptor: int) -> Counts | None:
     return Counts(received, sent - sent_again, acknowledged)
 
 
-def hang_up(descriptor: int, port: int) -> None:
-    """Ends a connection to a local port, whatever of it is under way; its owner finds that out as if the other had.
+def disconnect(descriptor: int, port: int) -> None:
+    """Shut down a connection regardless of data in flight. libzmq sees a disconnect by the peer.
 
-    Does nothing if the descriptor is no such connection (any more).
+    Does nothing unless the descriptor is a connection on local port `port`.
     """
     with contextlib.suppress(OSError), _borrowed(descriptor) as borrowed:
         if borrowed.getsockname()[1] == port:
@@ -63,7 +63,7 @@ def hang_up(descriptor: int, port: int) -> None:
 
 
 def resident_bytes() -> int:
-    """Memory of this process; 0 where that is not known."""
+    """Return this process's resident memory in bytes, or 0 if unavailable."""
     try:
         return int(STATM.read_bytes().split()[1]) * PAGE_BYTES
     except (OSError, ValueError, IndexError):
@@ -71,9 +71,9 @@ def resident_bytes() -> int:
 
 
 def allow_descriptors() -> int:
-    """Lets this process open as many descriptors as its hard limit permits; how many that are.
+    """Raise the soft descriptor limit to the hard limit and return the resulting limit.
 
-    Every connection is one, those of strangers too: a broker with the usual 1024 would have none left for its store.
+    Even unauthenticated connections use a descriptor, so the usual 1024 could leave none for the store.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError, OSError):

@@ -1,10 +1,9 @@
-"""The ZeroMQ transport. Only the broker binds; everybody else dials out.
+"""ZeroMQ transport. The broker binds, and clients only make outbound connections.
 
-Sockets are touched by one thread. `wake` goes through an inproc pair guarded by a lock, the one thing that other
-threads may call.
+One thread owns the sockets. Other threads may call only `wake`, which uses a lock-protected inproc pair.
 
-With keys, everything is encrypted and both sides have proved who they are before the first message (`curve.py`); a
-client that will never be let in says why (`dialling.py`).
+With keys, connections are encrypted and mutually authenticated before the first message (`curve_auth.py`). A client
+that is denied access reports the reason (`handshake.py`).
 """
 
 from __future__ import annotations
@@ -21,31 +20,39 @@ from isles.proto.errors import ConfigError
 from isles.proto.messages import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, Channel
 from isles.proto.transport import connection_limits
 from isles.proto.transport.address import Address
-from isles.proto.transport.connection_monitor import Exchange, Ready
-from isles.proto.transport.curve_auth import Doors, Monitor, Probe, check_pair, prove_closed, show_key
-from isles.proto.transport.handshake import Dialling
+from isles.proto.transport.connection_monitor import ConnectionMonitor, Ready
+from isles.proto.transport.curve_auth import (
+    CurveAuthenticator,
+    Monitor,
+    Probe,
+    check_pair,
+    run_auth_self_test,
+    show_key,
+)
+from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.sockets import Sockets
 
 CONNECT_MILLISECONDS: Final = 5_000
-"""For a broker to be reached: the kernel would wait twice as long with each attempt that a dead link swallowed, and so
-for another minute when the link is back."""
+"""TCP connect timeout. Without it, the kernel's exponential backoff could delay reconnection by a minute after an
+outage.
+"""
 RECONNECT_MILLISECONDS: Final = 200
 RECONNECT_MILLISECONDS_MAX: Final = 2_000
 REOPEN_SECONDS: Final = 5.0
-"""For libzmq to give the events port back when that socket is opened anew; it takes some milliseconds."""
+"""Maximum wait for libzmq to release the events port when reopening it. It normally takes milliseconds."""
 REOPEN_POLL_SECONDS: Final = 0.01
 KEY_CHECK_SECONDS: Final = 2.0
-"""Between two looks at the key file of a client: a rotated key is used from then on."""
+"""Interval between checks of the client's key file for a rotated key."""
 
 
 class ZmqClient(Sockets):
     """A client's three sockets: DEALER, DEALER, SUB."""
 
     def __init__(self, address: Address, key: ClientKey | None = None) -> None:
-        """Dials at once. With `key`, only a broker that has one of the keys it names is talked to.
+        """Start connecting. With `key`, the broker must have one of the public keys that it lists.
 
-        A key that was read from a file is replaced by what stands there later. Raises ConfigError for a damaged one.
+        A key loaded from a file is reloaded when the file changes. Raises ConfigError for an invalid key pair.
         """
         if key is not None:
             check_pair(key, f"the key of {key.role} {key.name}")
@@ -54,7 +61,7 @@ class ZmqClient(Sockets):
         self._key = key
         self._key_watch = None if key is None else KeyWatch(key)
         self._key_checked_at = time.monotonic()
-        self._dialling = Dialling(key, has_name=address.has_name)
+        self._handshake = HandshakeState(key, has_name=address.has_name)
         self._monitors: dict[Channel, Monitor] = {}
         self._probe: Probe | None = None
         for channel in Channel:
@@ -62,11 +69,11 @@ class ZmqClient(Sockets):
 
     @property
     def denial(self) -> str | None:
-        """One sentence: why the broker will never let this process in; None while it may."""
-        return self._dialling.denial
+        """Reason why the broker permanently denies access, or None."""
+        return self._handshake.denial
 
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:
-        """Hands one message over; False if it could not be taken (not connected, or full)."""
+        """Queue a message. Return False if disconnected or the queue is full."""
         socket = self._channels.get(channel)
         return socket is not None and self._send_frames(socket, [header] if payload is None else [header, payload])
 
@@ -75,62 +82,62 @@ class ZmqClient(Sockets):
             return None
         return Arrival(channel, b"", frames[0].buffer, frames[1].buffer if len(frames) == 2 else None)
 
-    # -------------------------------------------------------------------------------------------------------- dialling
+    # ------------------------------------------------------------------------------------------------------- connecting
 
     def _dial(self, channel: Channel) -> None:
         kind = zmq.SUB if channel is Channel.EVENTS else zmq.DEALER
         socket = self._open(channel, kind)
-        socket.setsockopt(zmq.IPV6, self._dialling.uses_ipv6)
+        socket.setsockopt(zmq.IPV6, self._handshake.uses_ipv6)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MILLISECONDS)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MILLISECONDS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MILLISECONDS_MAX)
         if kind == zmq.DEALER:
-            # Nothing is queued for a broker that is away: the protocol repeats what matters when it is back.
+            # Queue nothing while disconnected. The protocol retries after reconnecting.
             socket.setsockopt(zmq.IMMEDIATE, 1)
         else:
             socket.setsockopt(zmq.SUBSCRIBE, b"")
-        broker_key = self._dialling.broker_key
+        broker_key = self._handshake.broker_key
         if self._key is not None and broker_key is not None:
             show_key(socket, self._key, broker_key)
         monitor = self._monitors[channel] = Monitor(self._context, socket)
         self._poller.register(monitor.socket, zmq.POLLIN)
         socket.connect(self.address.of(channel))
 
-    def _hang_up(self, channel: Channel) -> None:
+    def _disconnect(self, channel: Channel) -> None:
         monitor = self._monitors.pop(channel)
         self._poller.unregister(monitor.socket)
         monitor.close()
-        self._shut(channel)
+        self._close_channel(channel)
 
     def _wait(self, timeout_seconds: float) -> float:
-        wait = self._dialling.wait(time.monotonic())
+        wait = self._handshake.wait(time.monotonic())
         return timeout_seconds if wait is None else min(timeout_seconds, wait)
 
-    def _attend(self, ready: Ready) -> None:
+    def _service(self, ready: Ready) -> None:
         now = time.monotonic()
         for channel, monitor in self._monitors.items():
             if monitor.socket in ready:
                 for outcome in monitor.outcomes():
-                    self._dialling.handle(channel, outcome, now)
+                    self._handshake.handle(channel, outcome, now)
         if self.denial is not None:
             self._end_probe()
             for channel in list(self._monitors):
-                self._hang_up(channel)
+                self._disconnect(channel)
             return
-        self._ask_who_is_there(now)
+        self._run_probe(now)
         self._check_key(now)
-        for channel in self._dialling.due(now):
-            self._hang_up(channel)
+        for channel in self._handshake.due(now):
+            self._disconnect(channel)
             self._dial(channel)
 
-    def _ask_who_is_there(self, now: float) -> None:
-        if self._dialling.wants_probe and self._probe is None:
-            uses_ipv6 = self._dialling.uses_ipv6
+    def _run_probe(self, now: float) -> None:
+        if self._handshake.wants_probe and self._probe is None:
+            uses_ipv6 = self._handshake.uses_ipv6
             self._probe = Probe(self._context, self.address.control, now, uses_ipv6=uses_ipv6)
             self._poller.register(self._probe.socket, zmq.POLLIN)
         if self._probe is not None and (has_keys := self._probe.answer(now)) is not None:
             self._end_probe()
-            self._dialling.probed(has_keys=has_keys)
+            self._handshake.probed(has_keys=has_keys)
 
     def _end_probe(self) -> None:
         if self._probe is not None:
@@ -145,7 +152,7 @@ class ZmqClient(Sockets):
         key = self._key_watch.newer()
         if key is not None:
             self._key = key
-            self._dialling.adopt(key, now)
+            self._handshake.adopt(key, now)
 
     def _close_others(self) -> None:
         self._end_probe()
@@ -166,24 +173,32 @@ class ZmqBroker(Sockets):
         waiting_bytes_max: int = connection_limits.WAITING_BYTES_MAX,
         connections_per_key_max: int = connection_limits.CONNECTIONS_PER_KEY_MAX,
     ) -> None:
-        """Binds at once; port 0 takes a free one. With `keys`, only a client whose public key (z85) `is_allowed`
-        comes in (None = wait), and that strangers do not is tried out here. A chunk has at most `chunk_bytes` bytes.
-        Connections are hung up on while more than `waiting_bytes_max` bytes wait for all, or a key has too many.
+        """Bind the sockets and, with `keys`, run the authentication self-test.
 
-        Raises ConfigError if an address cannot be bound, or a stranger was not refused.
+        Args:
+            bind_host: Host to listen on.
+            ports: Control, bulk and events ports. 0 selects a free port.
+            keys: The broker's key pair, or None to disable authentication.
+            is_allowed: Returns whether a z85 public key may connect, or None to defer the decision.
+            chunk_bytes: Maximum chunk size.
+            waiting_bytes_max: Total buffered bytes above which connections are closed.
+            connections_per_key_max: Connections per key above which the newest are closed.
+
+        Raises:
+            ConfigError: If binding or the self-test fails.
         """
         super().__init__(num_threads=2)
-        self._doors: Doors | None = None
+        self._authenticator: CurveAuthenticator | None = None
         self._reopened_at: float | None = None
         self._subscribed_bytes = 0
         self._bind_host = bind_host
-        self._exchange = Exchange(
+        self._connection_monitor = ConnectionMonitor(
             self._context,
             bytes_max=waiting_bytes_max,
             per_key_max=connections_per_key_max,
             has_keys=keys is not None,
         )
-        # A stranger may fill one frame before its handshake fails: no socket takes a longer one than it must.
+        # An unauthenticated peer can send one full frame, so keep each frame limit as low as possible.
         self._frame_bytes = {
             Channel.CONTROL: HEADER_BYTES_MAX + connection_limits.FRAME_BYTES_SPARE,
             Channel.BULK: 2 * chunk_bytes + connection_limits.FRAME_BYTES_SPARE,
@@ -195,12 +210,12 @@ class ZmqBroker(Sockets):
         )
         try:
             if keys is not None:
-                self._doors = Doors(self._context, keys, is_allowed)
-                self._poller.register(self._doors.socket, zmq.POLLIN)
+                self._authenticator = CurveAuthenticator(self._context, keys, is_allowed)
+                self._poller.register(self._authenticator.socket, zmq.POLLIN)
             bound = [self._listen(channel, port) for channel, port in zip(Channel, ports, strict=True)]
             self.address = Address(bind_host, *bound)
-            if keys is not None and self._doors is not None:
-                prove_closed(self.address.from_here(), keys.public, self._doors.answer)
+            if keys is not None and self._authenticator is not None:
+                run_auth_self_test(self.address.from_here(), keys.public, self._authenticator.answer)
         except ConfigError:
             self.close()
             raise
@@ -208,9 +223,9 @@ class ZmqBroker(Sockets):
     def _listen(self, channel: Channel, port: int) -> int:
         kind = zmq.XPUB if channel is Channel.EVENTS else zmq.ROUTER
         socket = self._open(channel, kind)
-        # Bulk has a thread of libzmq's for itself: hints and control never wait until a chunk is encrypted.
+        # Bulk has its own I/O thread, so encrypting chunks never delays control messages or notifications.
         socket.setsockopt(zmq.AFFINITY, 2 if channel is Channel.BULK else 1)
-        # Those of the clients are enough: they have a time to live, after which whoever is silent is hung up on.
+        # Client heartbeats are enough: their TTL makes libzmq close silent connections.
         socket.setsockopt(zmq.HEARTBEAT_IVL, 0)
         if kind == zmq.ROUTER:
             socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -219,72 +234,73 @@ class ZmqBroker(Sockets):
         if channel is Channel.BULK:
             socket.setsockopt(zmq.SNDHWM, self._bulk_send_high_water)
         socket.setsockopt(zmq.MAXMSGSIZE, min(connection_limits.FRAME_BYTES_MAX, self._frame_bytes[channel]))
-        if self._doors is not None:
-            self._doors.guard(socket)
-        self._exchange.watch(channel, socket)
+        if self._authenticator is not None:
+            self._authenticator.guard(socket)
+        self._connection_monitor.watch(channel, socket)
         endpoint = f"tcp://{self._bind_host}:{port or '*'}"
         try:
             socket.bind(endpoint)
         except zmq.ZMQError as error:
             reason = zmq.strerror(error.errno or 0)
             raise ConfigError(
-                f"this broker cannot listen on {endpoint} ({reason}): is another process using the port, "
-                "and is the address one of this machine's?"
+                f"The broker cannot listen on {endpoint} ({reason}). Check that the port is free and the address "
+                "belongs to this machine."
             ) from error
         found = int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rsplit(":", 1)[1])
-        self._exchange.bound(channel, found)
+        self._connection_monitor.bound(channel, found)
         return found
 
-    def _shut(self, channel: Channel) -> None:
-        self._exchange.forget(channel)
-        super()._shut(channel)
+    def _close_channel(self, channel: Channel) -> None:
+        self._connection_monitor.forget(channel)
+        super()._close_channel(channel)
 
     def send(self, channel: Channel, connection: bytes, header: bytes, payload: Bytes | None = None) -> bool:
-        """Hands one message to one connection; False if it is gone or full."""
+        """Queue a message for one connection. Return False if it is closed or its queue is full."""
         frames: list[Bytes] = [connection, header]
         if payload is not None:
             frames.append(payload)
         is_sent = self._send_frames(self._channels[channel], frames)
         if is_sent:
-            self._exchange.give(channel, frames)
+            self._connection_monitor.record_sent(channel, frames)
         return is_sent
 
     def take_cuts(self) -> dict[str, int]:
-        """How many connections were hung up on since the last call, by the reason; empty if none was."""
-        cuts, self._exchange.cuts = self._exchange.cuts, {}
+        """Return and reset the counts of forcibly closed connections by reason. Empty if there were none."""
+        cuts, self._connection_monitor.cuts = self._connection_monitor.cuts, {}
         return {reason.value: num for reason, num in cuts.items()}
 
     def publish(self, header: bytes) -> None:
-        """Sends to every subscriber of the events channel; a slow one misses it."""
+        """Broadcast on the events channel. Slow subscribers miss the message."""
         socket = self._channels.get(Channel.EVENTS)
         if socket is not None:
             self._send_frames(socket, [header])
 
     def recheck(self) -> None:
-        """Asks anew whether everybody who hears hints may be here: for when the allow-list has changed.
+        """Re-authenticate event subscribers after an allow-list change. Does nothing without keys.
 
-        The events socket is opened anew: subscribers come back by themselves, those who may. A hint that is published
-        meanwhile is lost. Does nothing without keys.
+        Reopens the events socket, and allowed subscribers reconnect automatically. Notifications published in between
+        are lost.
         """
-        if self._doors is not None:
+        if self._authenticator is not None:
             self._renew_events()
 
     def _renew_events(self) -> None:
-        """Forgets all subscribers, and what they asked for."""
+        """Reopen the events socket to drop all subscribers and subscriptions."""
         if Channel.EVENTS in self._channels:
-            self._shut(Channel.EVENTS)
+            self._close_channel(Channel.EVENTS)
             self._reopened_at = time.monotonic()
             self._reopen()
 
     def _reopen(self) -> None:
-        """Listens for subscribers again, or later: libzmq gives a port back in its own time, and strangers may hold all
-        descriptors for a while. Raises what kept it from listening if that lasts.
+        """Try to bind the events socket again, raising the error only after REOPEN_SECONDS.
+
+        Failures can be temporary: libzmq releases ports asynchronously, and a connection flood may exhaust descriptors.
         """
         try:
             self._listen(Channel.EVENTS, self.address.events_port)
         except (ConfigError, zmq.ZMQError):
             if Channel.EVENTS in self._channels:
-                self._shut(Channel.EVENTS)
+                self._close_channel(Channel.EVENTS)
             if self._reopened_at is not None and time.monotonic() - self._reopened_at > REOPEN_SECONDS:
                 raise
         else:
@@ -295,30 +311,30 @@ class ZmqBroker(Sockets):
         return timeout_seconds if self._reopened_at is None else min(timeout_seconds, REOPEN_POLL_SECONDS)
 
     def _await(self, seconds: float) -> Ready:
-        return self._exchange.attend_while(super()._await, seconds)
+        return self._connection_monitor.service_while(super()._await, seconds)
 
-    def _attend(self, ready: Ready) -> None:
-        if self._doors is not None:
-            self._doors.answer()
-        self._exchange.attend()
+    def _service(self, ready: Ready) -> None:
+        if self._authenticator is not None:
+            self._authenticator.answer()
+        self._connection_monitor.service()
         if self._reopened_at is not None:
             self._reopen()
         elif self._subscribed_bytes > connection_limits.SUBSCRIBED_BYTES_MAX:
             self._renew_events()
 
     def _close_others(self) -> None:
-        self._exchange.close()
-        if self._doors is not None:
-            self._doors.close()
+        self._connection_monitor.close()
+        if self._authenticator is not None:
+            self._authenticator.close()
 
     def _read(self, channel: Channel, frames: list[zmq.Frame]) -> Arrival | None:
-        self._exchange.read(channel, frames)
-        if channel is Channel.EVENTS:  # subscriptions: hints go to everybody
+        self._connection_monitor.read(channel, frames)
+        if channel is Channel.EVENTS:  # only subscriptions arrive here; notifications go to all clients
             self._subscribed_bytes += sum(len(frame) for frame in frames if len(frame) > 1)
             return None
-        key = "" if self._doors is None else str(frames[0].get("User-Id"))
+        key = "" if self._authenticator is None else str(frames[0].get("User-Id"))
         if len(frames) < 2 or len(frames) > 3:
-            # No message of ours has such frames: answered as a bad one.
+            # Invalid frame count. The empty header produces a bad-message reply.
             return Arrival(channel, frames[0].bytes, b"", key=key)
         payload = frames[2].buffer if len(frames) == 3 else None
         return Arrival(channel, frames[0].bytes, frames[1].buffer, payload, key)

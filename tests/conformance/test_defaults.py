@@ -1,4 +1,4 @@
-"""What has its default is left out on the wire and in the index: another default would change what older bytes mean."""
+"""Field defaults are frozen: they are omitted on the wire and in the index, so a change would alter stored data."""
 
 from __future__ import annotations
 

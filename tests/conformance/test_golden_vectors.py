@@ -1,4 +1,4 @@
-"""Bytes that never change: a message written by an older isles must mean the same for ever."""
+"""Golden messages: bytes written by earlier releases must keep their meaning."""
 
 from __future__ import annotations
 

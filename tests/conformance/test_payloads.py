@@ -1,4 +1,4 @@
-"""Payloads that never change: what an older isles encoded must decode to the same values for ever."""
+"""Golden payloads: data encoded by earlier releases must decode to the same values."""
 
 from __future__ import annotations
 

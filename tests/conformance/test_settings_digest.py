@@ -1,4 +1,4 @@
-"""Recipes of existing stores name the settings of their run by a digest: it must come out the same for ever."""
+"""The settings digest must stay stable, because stored merge records refer to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What codecs are called, and that equal codecs have equal names."""
+"""Parsing and normalisation of codec names."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_anything_else_is_refused_with_what_there_is(name: str) -> None:
 
 
 def test_a_name_of_any_length_is_refused_in_one_short_sentence() -> None:
-    with pytest.raises(ValueError, match="there is no codec") as caught:
+    with pytest.raises(ValueError, match="unknown codec") as caught:
         canonical_name("step" * 10_000)
     assert len(str(caught.value)) < 300
 
@@ -67,7 +67,7 @@ def test_equal_settings_have_equal_digests_however_a_codec_is_written() -> None:
 
 
 def test_settings_with_a_codec_that_does_not_exist_say_what_there_is() -> None:
-    with pytest.raises(ValidationError, match="there is no codec 'step3'; set one of"):
+    with pytest.raises(ValidationError, match="unknown codec 'step3'; set one of"):
         SyncSettings(codec_down="step3")
 
 

@@ -1,4 +1,4 @@
-"""How errors quote what somebody else wrote."""
+"""Quoting of untrusted values in error messages."""
 
 from __future__ import annotations
 

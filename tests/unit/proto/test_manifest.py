@@ -1,4 +1,4 @@
-"""How a model is split, what a manifest refuses, and what it says about another one."""
+"""Manifest construction, validation and comparison."""
 
 from __future__ import annotations
 
@@ -175,9 +175,9 @@ def test_a_model_with_nothing_to_train_is_refused() -> None:
 @pytest.mark.parametrize(
     ("aliases", "match"),
     [
-        ({"head.weight": "nowhere"}, "no tensor of the model"),
-        ({"mask": "embedding.weight"}, "one owner"),
-        ({"a": "b", "b": "embedding.weight"}, "no tensor of the model"),
+        ({"head.weight": "nowhere"}, "not a tensor of the model"),
+        ({"mask": "embedding.weight"}, "tied tensors only once"),
+        ({"a": "b", "b": "embedding.weight"}, "not a tensor of the model"),
         ({"": "embedding.weight"}, "printable"),
     ],
 )
@@ -226,14 +226,23 @@ def test_the_constructor_refuses_fragments_that_do_not_cover_the_model_once(mani
         ((first, second, third), "in no fragment"),
         ((first, second, third, buffers, replace(third, fragment_id=4)), "twice"),
         ((first, second, third, buffers, Fragment(4, (), 0)), "empty"),
-        ((first, second, replace(third, tensor_names=(*third.tensor_names, "mask")), buffers), "no parameter"),
-        ((first, second, replace(third, tensor_names=(*third.tensor_names, "nowhere")), buffers), "no parameter"),
+        (
+            (first, second, replace(third, tensor_names=(*third.tensor_names, "mask")), buffers),
+            "not a non-empty parameter",
+        ),
+        (
+            (first, second, replace(third, tensor_names=(*third.tensor_names, "nowhere")), buffers),
+            "not a non-empty parameter",
+        ),
         ((first, second, replace(third, num_values=third.num_values + 1), buffers), "number of values"),
         ((first, second, third, replace(buffers, is_buffers=False)), "number of values"),
         ((second, first, third, buffers), "numbered"),
         ((first, second, replace(third, fragment_id=10**12), buffers), "numbered"),
-        ((first, second, buffers, third), "for themselves"),
-        ((first, second, replace(third, tensor_names=(*third.tensor_names, *buffers.tensor_names))), "for themselves"),
+        ((first, second, buffers, third), "exactly the merged"),
+        (
+            (first, second, replace(third, tensor_names=(*third.tensor_names, *buffers.tensor_names))),
+            "exactly the merged",
+        ),
     ]
     longest = max(manifest.fragments, key=lambda fragment: len(fragment.tensor_names))
     turned = replace(longest, tensor_names=longest.tensor_names[::-1])
@@ -370,43 +379,48 @@ def test_random_data_in_any_cell_is_refused_or_harmless(row: int, column: int, v
 @pytest.mark.parametrize(
     ("specs", "aliases", "num_fragments", "sentence"),
     [
-        (SPECS[1:], {}, 3, "tensor 'embedding.weight' (embedding) is only in the own model"),
+        (SPECS[1:], {}, 3, "tensor 'embedding.weight' (embedding) is only in the local model"),
         ((*SPECS, parameter("zzz", 1, role="frozen")), ALIASES, 3, "tensor 'zzz' (frozen) is only in the other model"),
         (
             (parameter("embedding.weight", 257, 64, role="embedding"), *SPECS[1:]),
             ALIASES,
             3,
-            "tensor 'embedding.weight' has shape (256, 64) in the own model and (257, 64) in the other",
+            "tensor 'embedding.weight' has shape (256, 64) in the local model and (257, 64) in the other",
         ),
         (
             (parameter("embedding.weight", 256, 64, dtype="float16", role="embedding"), *SPECS[1:]),
             ALIASES,
             3,
-            "tensor 'embedding.weight' has dtype float32 in the own model and float16 in the other",
+            "tensor 'embedding.weight' has dtype float32 in the local model and float16 in the other",
         ),
         (
             (parameter("embedding.weight", 256, 64, role="frozen"), *SPECS[1:]),
             ALIASES,
             3,
-            "tensor 'embedding.weight' has role embedding in the own model and frozen in the other",
+            "tensor 'embedding.weight' has role embedding in the local model and frozen in the other",
         ),
         (
             tuple(replace(spec, role="buffer_skip") if spec.name == "norm.mean" else spec for spec in SPECS),
             ALIASES,
             3,
-            "tensor 'norm.mean' has role buffer_average in the own model and buffer_skip in the other",
+            "tensor 'norm.mean' has role buffer_average in the local model and buffer_skip in the other",
         ),
         (
             tuple(replace(spec, values_digest="f" * 16) if spec.name == "norm.frozen" else spec for spec in SPECS),
             ALIASES,
             3,
             (
-                "the frozen tensor 'norm.frozen' has other values in the own model than in the other: they are never "
-                "sent, so every learner must load the same ones; a table that is computed can be a buffer"
+                "the frozen tensor 'norm.frozen' has different values in the two models. Frozen tensors are never "
+                "sent: load the same values on every learner, or register a computed table as a buffer"
             ),
         ),
-        (SPECS, {}, 3, "tensor 'head.weight' is tied to 'embedding.weight' in the own model and to None in the other"),
-        (SPECS, ALIASES, 2, "the own model has 3 fragments, the other 2"),
+        (
+            SPECS,
+            {},
+            3,
+            "tensor 'head.weight' is tied to 'embedding.weight' in the local model and to None in the other",
+        ),
+        (SPECS, ALIASES, 2, "the local model has 3 fragments, the other 2"),
     ],
 )
 def test_a_difference_names_the_first_tensor_that_differs(

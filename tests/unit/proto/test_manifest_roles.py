@@ -1,4 +1,4 @@
-"""What the log says is done with a model's tensors."""
+"""The summary of tensor roles in the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the wire takes and what it refuses."""
+"""Message serialisation and validation."""
 
 from __future__ import annotations
 

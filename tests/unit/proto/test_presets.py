@@ -1,4 +1,4 @@
-"""Presets: other defaults of the synchronisation settings, and nothing more."""
+"""Presets change only the defaults of the sync settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run agrees on."""
+"""Sync settings, budgets and the run record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files of keys: what was written is read again, and whatever else stands in them is one clear sentence."""
+"""Key file round trips and errors for invalid files."""
 
 from __future__ import annotations
 
@@ -148,13 +148,13 @@ def test_a_file_of_another_kind_is_called_what_it_is(tmp_path: Path, kind: str, 
         "broker.key": read_broker_key,
         "allowed.toml": read_allow_list,
     }
-    words = {"us-0.key": "the key of a process", "broker.key": "the broker's own key", "allowed.toml": "an allow-list"}
+    words = {"us-0.key": "a client key", "broker.key": "the broker's own key", "allowed.toml": "an allow-list"}
     (tmp_path / taken_for).write_bytes((tmp_path / kind).read_bytes())
     (tmp_path / taken_for).chmod(0o600)
     if kind == taken_for:
         readers[taken_for](tmp_path)
         return
-    with pytest.raises(ConfigError, match=f"it is {words[kind]}; put"):
+    with pytest.raises(ConfigError, match=rf"it is {words[kind]}\. Restore"):
         readers[taken_for](tmp_path)
 
 
@@ -164,7 +164,9 @@ def test_no_cure_is_named_that_the_damage_itself_stops(tmp_path: Path, damage: s
     for name, read in (("allowed.toml", read_allow_list), ("broker.key", read_broker_key)):
         (tmp_path / name).write_text(damage, encoding="utf-8")
         (tmp_path / name).chmod(0o600)
-        with pytest.raises(ConfigError, match="put a copy of it back, or make all keys anew in an empty folder"):
+        with pytest.raises(
+            ConfigError, match="Restore the file from a backup, or recreate all keys in an empty folder"
+        ):
             read(tmp_path)
 
 
@@ -211,14 +213,14 @@ def test_a_missing_file_says_where_to_get_one(tmp_path: Path) -> None:
         read_client_key(tmp_path / "us-0.key")
     with pytest.raises(ConfigError, match="no allow-list at "):
         read_allow_list(tmp_path)
-    with pytest.raises(ConfigError, match="no key file of the broker at "):
+    with pytest.raises(ConfigError, match="no broker key file at "):
         read_broker_key(tmp_path)
 
 
 def test_what_is_no_file_is_no_key_file_and_is_not_waited_for(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe.key", 0o600)
     for path in (tmp_path, tmp_path / "pipe.key"):
-        with pytest.raises(ConfigError, match="no plain file"):
+        with pytest.raises(ConfigError, match="not a regular file"):
             read_client_key(path)
 
 

@@ -1,4 +1,4 @@
-"""Proofs: right exactly for the words, the maker and the broker that they were made for."""
+"""A proof is valid only for its own data, sender and broker."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_a_point_that_everybody_shares_a_key_with_proves_nothing() -> None:
         tag = hmac.digest(shared, words, "sha256").hex()
         proof = prove(KEY, HELLO, "").proof.changed(public=zeros, tags=(tag,))
         assert not Verifier(HOME).verify(proof, words)
-    with pytest.raises(ConfigError, match="that is none"):
+    with pytest.raises(ConfigError, match="invalid broker public key"):
         Prover(make_key(KeyPair(public=zeros, secret=zeros)))
 
 
@@ -209,5 +209,8 @@ def test_without_pynacl_one_sentence_says_what_to_install() -> None:
     said = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True).stdout
     assert said.splitlines() == [
         "False",
-        "ConfigError relays with keys need PyNaCl, which is not installed here: pip install 'isles[relay]'",
+        (
+            "ConfigError Relays with keys need PyNaCl, which is not installed. "
+            "Run `pip install '.[relay]'` in the isles checkout."
+        ),
     ]

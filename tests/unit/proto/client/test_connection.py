@@ -1,4 +1,4 @@
-"""The shell around the client: performing orders, waiting, giving up."""
+"""Client I/O driver: sending, polling and timeouts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which way is taken: the relay as long as it answers, the home broker in its place, and back."""
+"""Failover from the relay to the home broker and back."""
 
 from __future__ import annotations
 
@@ -7,97 +7,99 @@ from typing import Any
 import pytest
 
 from isles.proto.client.connection import Connection
-from isles.proto.client.failover import LOOK_FOR_SECONDS, LOOK_SECONDS, Way, Ways
+from isles.proto.client.failover import LOOK_SECONDS, PROBE_TIMEOUT_SECONDS, RouteSelector, Way
 from isles.proto.client.protocol import Answered
 from isles.proto.messages import AskStatus, Channel, Error, Hello, Message, Status, Welcome, pack, unpack
 from isles.proto.runtime.clock import ManualClock
-from isles.proto.transport.failover import ASK_SECONDS, TwoWays
+from isles.proto.transport.failover import PROBE_RETRY_SECONDS, FailoverTransport
 from isles.proto.transport.interface import Arrival, Bytes
 
 TIMEOUT = 15.0
 STATUS = Status(run="r", broker_incarnation="ab" * 8, uptime_seconds=1.0, progress=0.0)
 
 
-def listen(ways: Ways, until: float, *, since: float, is_heard: bool = False, is_denied: bool = False) -> None:
+def listen(
+    selector: RouteSelector, until: float, *, since: float, is_heard: bool = False, is_denied: bool = False
+) -> None:
     """Listens in slices of half a second."""
     now = since
     while now < until:
-        ways.attend(now)
+        selector.begin_poll(now)
         now += 0.5
-        ways.listened(now, is_heard=is_heard, is_denied=is_denied)
+        selector.end_poll(now, is_heard=is_heard, is_denied=is_denied)
 
 
 def test_a_relay_that_answers_is_the_way() -> None:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, 1000.0, since=0.0, is_heard=True)
-    assert (ways.present, ways.should_ask(1000.0)) == (Way.RELAY, False)
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, 1000.0, since=0.0, is_heard=True)
+    assert (selector.active, selector.should_probe(1000.0)) == (Way.RELAY, False)
 
 
 def test_while_the_relay_is_silent_the_home_broker_is_asked_until_it_answers() -> None:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, TIMEOUT, since=0.0)
-    assert not ways.should_ask(TIMEOUT)
-    listen(ways, 500.0, since=TIMEOUT)
-    assert (ways.present, ways.should_ask(500.0)) == (Way.RELAY, True), "nobody answers there either"
-    ways.answered(500.0)
-    assert (ways.present, ways.should_ask(500.5)) == (Way.HOME, False)
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, TIMEOUT, since=0.0)
+    assert not selector.should_probe(TIMEOUT)
+    listen(selector, 500.0, since=TIMEOUT)
+    assert (selector.active, selector.should_probe(500.0)) == (Way.RELAY, True), "nobody answers there either"
+    selector.switch(500.0)
+    assert (selector.active, selector.should_probe(500.5)) == (Way.HOME, False)
 
 
 def test_a_relay_that_is_heard_again_before_the_home_broker_answers_stays_the_way() -> None:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, 20.0, since=0.0)
-    assert ways.should_ask(20.0)
-    listen(ways, 20.5, since=20.0, is_heard=True)
-    assert not ways.should_ask(20.5)
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, 20.0, since=0.0)
+    assert selector.should_probe(20.0)
+    listen(selector, 20.5, since=20.0, is_heard=True)
+    assert not selector.should_probe(20.5)
 
 
 def test_a_relay_that_lets_nobody_in_is_not_waited_for() -> None:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, 0.5, since=0.0, is_denied=True)
-    assert ways.should_ask(0.5)
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, 0.5, since=0.0, is_denied=True)
+    assert selector.should_probe(0.5)
 
 
 def test_who_did_not_listen_heard_nobody_and_blames_nobody() -> None:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, 10.0, since=0.0)
-    ways.attend(400.0)
-    ways.listened(400.5, is_heard=False, is_denied=False)
-    assert ways.silent_seconds(400.5) == 10.5
-    assert not ways.should_ask(400.5)
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, 10.0, since=0.0)
+    selector.begin_poll(400.0)
+    selector.end_poll(400.5, is_heard=False, is_denied=False)
+    assert selector.silent_seconds(400.5) == 10.5
+    assert not selector.should_probe(400.5)
 
 
-def home() -> Ways:
-    ways = Ways(TIMEOUT, 0.0)
-    listen(ways, 100.0, since=0.0)
-    ways.answered(100.0)
-    return ways
+def home() -> RouteSelector:
+    selector = RouteSelector(TIMEOUT, 0.0)
+    listen(selector, 100.0, since=0.0)
+    selector.switch(100.0)
+    return selector
 
 
 def test_the_relay_is_looked_after_now_and_then() -> None:
-    ways = home()
+    selector = home()
     asked = []
     for half in range(1, 400):
         now = 100.0 + half / 2
-        listen(ways, now, since=now - 0.5, is_heard=True)
-        if ways.should_ask(now):
+        listen(selector, now, since=now - 0.5, is_heard=True)
+        if selector.should_probe(now):
             asked.append(now - 100.0)
     assert asked[0] == LOOK_SECONDS
-    assert len([at for at in asked if at < 2 * LOOK_SECONDS]) == 2 * LOOK_FOR_SECONDS
-    assert asked[int(2 * LOOK_FOR_SECONDS)] == 2 * LOOK_SECONDS + LOOK_FOR_SECONDS
+    assert len([at for at in asked if at < 2 * LOOK_SECONDS]) == 2 * PROBE_TIMEOUT_SECONDS
+    assert asked[int(2 * PROBE_TIMEOUT_SECONDS)] == 2 * LOOK_SECONDS + PROBE_TIMEOUT_SECONDS
 
 
 def test_a_relay_that_answers_again_is_the_way_again() -> None:
-    ways = home()
-    listen(ways, 170.0, since=100.0, is_heard=True)
-    assert ways.should_ask(165.0)
-    ways.answered(165.0)
-    assert (ways.present, ways.should_ask(165.5)) == (Way.RELAY, False)
+    selector = home()
+    listen(selector, 170.0, since=100.0, is_heard=True)
+    assert selector.should_probe(165.0)
+    selector.switch(165.0)
+    assert (selector.active, selector.should_probe(165.5)) == (Way.RELAY, False)
 
 
 def test_while_the_home_broker_is_silent_the_relay_is_asked_all_the_time() -> None:
-    ways = home()
-    listen(ways, 130.0, since=100.0)
-    assert all(ways.should_ask(now) for now in (130.0, 131.0, 300.0))
+    selector = home()
+    listen(selector, 130.0, since=100.0)
+    assert all(selector.should_probe(now) for now in (130.0, 131.0, 300.0))
 
 
 # ----------------------------------------------------------------------------------------------------- the transport
@@ -139,7 +141,7 @@ class World:
     def __init__(self) -> None:
         self.clock = ManualClock()
         self.dialled: list[Line] = []
-        self.two = TwoWays(self._dial, TIMEOUT, self.clock)
+        self.two = FailoverTransport(self._dial, TIMEOUT, self.clock)
 
     def _dial(self, way: Way) -> Line:
         self.dialled.append(Line(way, self.clock))
@@ -166,7 +168,7 @@ def test_a_silent_relay_is_left_for_a_home_broker_that_answers(world: World) -> 
     relay = world.last
     world.poll(TIMEOUT - 1)
     assert world.dialled == [relay]
-    world.poll(2 + 3 * ASK_SECONDS)
+    world.poll(2 + 3 * PROBE_RETRY_SECONDS)
     home = world.last
     assert (home.way, relay.is_open) == (Way.HOME, True)
     assert {type(message) for message in home.said} == {AskStatus}
@@ -187,7 +189,7 @@ def test_only_the_status_is_an_answer(world: World) -> None:
     world.poll(TIMEOUT + 1)
     world.last.answers = [Error(code="internal", text="no")]
     world.poll(1.0)
-    assert world.two.ways.present is Way.RELAY
+    assert world.two.selector.active is Way.RELAY
 
 
 def test_a_home_broker_that_is_not_asked_any_more_is_hung_up_on(world: World) -> None:
@@ -241,12 +243,12 @@ def test_a_wake_and_an_end_reach_the_way_that_is_listened_on(world: World) -> No
 
 
 def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
-    from isles.proto.client.route import _TwoWayConnection
+    from isles.proto.client.route import _FailoverConnection
 
     told: list[tuple[str, float]] = []
     addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
     hello = Hello(role="worker", id="us-1", incarnation="a1" * 8)
-    connection: Connection = _TwoWayConnection(
+    connection: Connection = _FailoverConnection(
         hello, world.two, world.clock, None, addresses, lambda address, seconds: told.append((address, seconds))
     )
     connection.start()
@@ -272,11 +274,11 @@ def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
 
 
 def test_a_question_without_a_session_is_asked_again_by_the_other_way_and_gets_its_own_answer(world: World) -> None:
-    from isles.proto.client.route import _TwoWayConnection
+    from isles.proto.client.route import _FailoverConnection
 
     addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
     hello = Hello(role="operator", id="reader", incarnation="a1" * 8)
-    connection = _TwoWayConnection(hello, world.two, world.clock, None, addresses, None)
+    connection = _FailoverConnection(hello, world.two, world.clock, None, addresses, None)
     ask = AskStatus(wants_record=True)
     connection.ask(ask)
     while world.last.way is Way.RELAY:

@@ -1,4 +1,4 @@
-"""The client's protocol core, driven by hand: every wait, every repetition, every end."""
+"""Client state machine: timeouts, retries and refusals."""
 
 from __future__ import annotations
 
@@ -404,4 +404,4 @@ def test_the_channels_are_control_for_asks_and_bulk_for_bytes() -> None:
 def test_an_answer_of_another_kind_is_an_error_and_the_brokers_own_error_stays_what_it_is() -> None:
     own = Error(code="damaged", text="blob 12 is damaged")
     assert as_error(own) is own
-    assert (as_error(Done()).code, as_error(Done()).text) == ("bad-message", "answered by Done")
+    assert (as_error(Done()).code, as_error(Done()).text) == ("bad-message", "Unexpected reply Done")

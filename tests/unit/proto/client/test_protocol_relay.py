@@ -1,4 +1,4 @@
-"""What a client does otherwise where a relay may be in between: proofs, receipts, and words about others."""
+"""Client behaviour with relays: proofs, receipts and errors about forwarded contributions."""
 
 from __future__ import annotations
 

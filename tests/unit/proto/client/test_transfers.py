@@ -1,4 +1,4 @@
-"""Several uploads of one client: they share what may be under way, and none holds up the others."""
+"""Concurrent uploads share one window without blocking each other."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Uploading:
     """By transfer."""
     arrived: dict[int, bytes] = field(default_factory=dict)
     taken: dict[int, int] = field(default_factory=dict)
-    under_way: list[tuple[int, int]] = field(default_factory=list)
+    in_flight: list[tuple[int, int]] = field(default_factory=list)
     """(transfer, end) of pieces for which no CREDIT was given, in the order in which they were sent."""
     asks: dict[int, tuple[Message, int]] = field(default_factory=dict)
     stored: list[Message] = field(default_factory=list)
@@ -75,13 +75,13 @@ class Uploading:
                 chunk, piece = instruction.message, bytes(instruction.payload or b"")
                 assert chunk.offset == len(self.arrived[chunk.transfer]), "every byte once, and in order"
                 self.arrived[chunk.transfer] += piece
-                self.under_way.append((chunk.transfer, chunk.offset + len(piece)))
+                self.in_flight.append((chunk.transfer, chunk.offset + len(piece)))
                 transfers.append(chunk.transfer)
         return transfers
 
     def take(self, now: float) -> list[int]:
         """The broker takes the oldest piece; of which transfers more came for it."""
-        transfer, end = self.under_way.pop(0)
+        transfer, end = self.in_flight.pop(0)
         self.taken[transfer] = end
         transfers = self.hear(self.client.handle(Credit(transfer=transfer, offset=end), now))
         if end == len(self.data[transfer]):
@@ -92,7 +92,7 @@ class Uploading:
         return transfers
 
     @property
-    def bytes_under_way(self) -> int:
+    def bytes_in_flight(self) -> int:
         return sum(len(self.arrived[transfer]) - self.taken[transfer] for transfer in self.data)
 
 
@@ -100,12 +100,12 @@ def test_many_uploads_together_have_under_way_what_one_of_them_may() -> None:
     here = Uploading()
     for transfer in range(24):
         here.begin(transfer, 10 * CHUNK_BYTES + transfer)
-        assert here.bytes_under_way <= WINDOW_BYTES
+        assert here.bytes_in_flight <= WINDOW_BYTES
     now = 0.0
-    while here.under_way:
+    while here.in_flight:
         now += 0.001
         here.take(now)
-        assert here.bytes_under_way < WINDOW_BYTES + CHUNK_BYTES, "the last piece may run past it"
+        assert here.bytes_in_flight < WINDOW_BYTES + CHUNK_BYTES, "the last piece may run past it"
     assert here.arrived == here.data
     assert len(here.stored) == 24
 
@@ -134,11 +134,11 @@ def test_an_upload_without_credit_holds_up_the_others_until_it_is_overdue_and_no
     here.begin(1, 100 * CHUNK_BYTES)
     here.begin(2, 2 * CHUNK_BYTES, now=5.0)
     assert here.arrived[2] == b""
-    lost, here.under_way = here.under_way, []
+    lost, here.in_flight = here.in_flight, []
     assert here.hear(here.client.tick(STALL_SECONDS - 0.1)) == []
     assert 2 in here.hear(here.client.tick(STALL_SECONDS)), "without an answer to what was asked again"
     assert here.arrived[2] == here.data[2]
-    while here.under_way:
+    while here.in_flight:
         here.take(STALL_SECONDS + 0.1)
     assert [message for message, _ in [here.asks[2]]] == here.stored
 
@@ -146,7 +146,7 @@ def test_an_upload_without_credit_holds_up_the_others_until_it_is_overdue_and_no
     assert here.hear(here.client.handle(late, STALL_SECONDS + 0.2)) == [], "where it goes on a GRANT says"
     here.taken[1] = len(here.arrived[1])
     here.grant(1, STALL_SECONDS + 0.3)
-    while here.under_way:
+    while here.in_flight:
         here.take(STALL_SECONDS + 0.4)
     assert here.arrived == here.data
 
@@ -155,7 +155,7 @@ def test_credit_that_comes_late_but_in_time_goes_on_where_it_was() -> None:
     here = Uploading()
     here.begin(1, 20 * CHUNK_BYTES)
     now = 0.0
-    while here.under_way:
+    while here.in_flight:
         now += 0.9 * STALL_SECONDS
         assert here.hear(here.client.tick(now)) == []
         here.take(now)
@@ -166,11 +166,11 @@ def test_what_was_learnt_of_one_way_to_the_run_says_nothing_of_the_next() -> Non
     here = Uploading(limits=Limits(chunk_bytes=1 << 20, credit_chunks=8))
     here.begin(1, 32 << 20)
     now, most = 0.0, 0
-    while here.under_way:
+    while here.in_flight:
         now += 0.0001
         here.take(now)
-        most = max(most, here.bytes_under_way)
+        most = max(most, here.bytes_in_flight)
     assert most > 4 * FIRST_BYTES
     here.join(now)
     here.begin(2, 32 << 20, now)
-    assert here.bytes_under_way <= FIRST_BYTES
+    assert here.bytes_in_flight <= FIRST_BYTES

@@ -1,4 +1,4 @@
-"""How much is under way to one receiver, on links that are made up here."""
+"""The congestion window on simulated links."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Sender:
     """Has always something to send."""
 
     window: Window = field(default_factory=Window)
-    under_way: int = 0
+    in_flight: int = 0
     num_taken: int = 0
     pieces: deque[Piece] = field(default_factory=deque)
 
@@ -45,10 +45,10 @@ class Link:
 
     def _send(self, number: int) -> None:
         sender = self.senders[number]
-        while sender.under_way < CREDIT_BYTES and sender.window.room(sender.under_way):
+        while sender.in_flight < CREDIT_BYTES and sender.window.room(sender.in_flight):
             size = min(1 << 20, sender.window.piece_bytes)
-            sender.under_way += size
-            sender.pieces.append(Piece(0, size, self.now, sender.under_way))
+            sender.in_flight += size
+            sender.pieces.append(Piece(0, size, self.now, sender.in_flight))
             begin = max(self.now, self.free_at)
             self.queues.append((self.now, begin - self.now))
             self.free_at = begin + size / self.bytes_per_second
@@ -60,7 +60,7 @@ class Link:
             self.now, number = heapq.heappop(self._answers)
             sender = self.senders[number]
             piece = sender.pieces.popleft()
-            sender.under_way -= piece.num_bytes
+            sender.in_flight -= piece.num_bytes
             sender.num_taken += piece.num_bytes
             sender.window.take(piece, self.now)
             self._send(number)

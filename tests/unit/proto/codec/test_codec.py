@@ -1,4 +1,4 @@
-"""What a value becomes on its way through a codec, whichever implementation does it."""
+"""Codec round trips in the numpy and torch implementations."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ STEPS = ["step0.5", "step1", "step1.19", "step1.2", "step1.59", "step1.6", "step
 LOSSY = ["bf16", "int8", "int4", *STEPS]
 NAMES = [*codec.CODEC_NAMES, *STEPS]
 EDGE_SIZES = [1, 2, 127, 128, 129, CHUNK_VALUES - 1, CHUNK_VALUES, CHUNK_VALUES + 1]
-EDGE_SIZES += [n + border for n in (STEP_BLOCK_VALUES, 64 * STEP_BLOCK_VALUES) for border in (-1, 0, 1)]
+EDGE_SIZES += [n + threshold for n in (STEP_BLOCK_VALUES, 64 * STEP_BLOCK_VALUES) for threshold in (-1, 0, 1)]
 
 codec_names = st.sampled_from(NAMES)
 block_names = st.sampled_from(sorted(LEVELS))

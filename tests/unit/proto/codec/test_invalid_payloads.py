@@ -1,4 +1,4 @@
-"""Whatever a stranger sends instead of a payload: refused with PayloadError, by both implementations."""
+"""Both codec implementations reject invalid payloads with PayloadError."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_a_payload_cut_anywhere_or_followed_by_anything_is_refused(name: str) ->
 @pytest.mark.parametrize(
     ("fields", "match"),
     [
-        ({"magic": b"ISLE"}, "begin"),
+        ({"magic": b"ISLE"}, "magic number"),
         ({"format_version": 2}, "format version"),
         ({"codec_id": 0}, "codec id 0"),
         ({"codec_id": 255}, "codec id 255"),
@@ -246,7 +246,7 @@ def test_a_scale_that_no_encoder_writes_is_refused(name: str, bits: int, match: 
 def test_a_code_that_stands_for_no_level_is_refused(name: str, code: int) -> None:
     raw = raw_of(name)
     raw[-100] = code
-    assert_refused(forged(name, raw=bytes(raw)), "no level")
+    assert_refused(forged(name, raw=bytes(raw)), "not a valid level")
 
 
 @pytest.mark.parametrize("name", ["fp32", "bf16"])
@@ -282,7 +282,7 @@ STEP_BLOCKS = 1
 def test_a_byte_that_stands_for_no_levels_is_refused(name: str, byte: int) -> None:
     raw = raw_of(name)
     raw[-5] = byte
-    assert_refused(forged(name, raw=bytes(raw)), f"byte {byte} .*stands for no")
+    assert_refused(forged(name, raw=bytes(raw)), f"byte {byte} .*is not a valid")
 
 
 @pytest.mark.parametrize(
@@ -304,9 +304,9 @@ def test_a_scale_beyond_single_precision_is_refused_in_a_step_codec() -> None:
 @pytest.mark.parametrize(
     ("runs", "match"),
     [
-        (bytes([4 * 62 + 3] * 5), "go on to value 314, beyond its 300"),
+        (bytes([4 * 62 + 3] * 5), "extend to value 314, beyond its 300"),
         (bytes([3, 252]), "last run has no level"),
-        (bytes([252] * 4 + [4 * 48]), "go on to value 300"),
+        (bytes([252] * 4 + [4 * 48]), "extend to value 300"),
     ],
 )
 def test_runs_that_no_encoder_writes_are_refused(runs: bytes, match: str) -> None:

@@ -1,4 +1,4 @@
-"""The step codecs: what their levels and scales are, and what comes of values that no Gaussian gives."""
+"""Step codec levels and scales, including non-Gaussian input."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ def levels_of(one: Decoded) -> npt.NDArray[np.int64]:
 
 
 def entropy_bits(levels: npt.NDArray[np.int64]) -> float:
-    shares = np.unique(levels, return_counts=True)[1] / levels.size
-    return float(-(shares * np.log2(shares)).sum())
+    relative_energies = np.unique(levels, return_counts=True)[1] / levels.size
+    return float(-(relative_energies * np.log2(relative_energies)).sum())
 
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
@@ -102,7 +102,7 @@ def test_a_coarse_codec_sends_the_same_share_of_values_whatever_their_distributi
     found = decoded(one.name, values).values
     is_sent = found != 0
     clipped = np.mean(np.abs(values) == np.abs(values).max())
-    assert is_sent.mean() == pytest.approx(max(one.share, clipped), rel=0.15)
+    assert is_sent.mean() == pytest.approx(max(one.nonzero_fraction, clipped), rel=0.15)
     assert np.abs(values[is_sent]).mean() > 1.3 * np.abs(values[~is_sent]).mean()
     assert np.square(values - found).sum() < np.square(values).sum()
 
@@ -228,8 +228,8 @@ def test_a_block_too_small_beside_another_is_sent_as_zeros(hundredths: int) -> N
 def test_the_padding_of_the_last_block_is_no_reason_to_send_more_of_it(size: int) -> None:
     one = codec_named("step2")
     assert isinstance(one, StepCodec)
-    shares = [np.count_nonzero(decoded("step2", gaussian(size, seed)).values) / size for seed in range(200)]
-    assert one.share / 2 < np.mean(shares) < one.share * 1.25
+    relative_energies = [np.count_nonzero(decoded("step2", gaussian(size, seed)).values) / size for seed in range(200)]
+    assert one.nonzero_fraction / 2 < np.mean(relative_energies) < one.nonzero_fraction * 1.25
 
 
 def test_the_padding_of_the_last_block_does_not_make_its_step_smaller() -> None:

@@ -1,4 +1,4 @@
-"""How waiting times must fit each other, over the whole table."""
+"""Consistency checks for every timeout relation."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from isles.proto.messages import Limits
 from isles.proto.observability.logs import ListLogger
 from isles.workers.comm.thread import LOST_SECONDS
 
-MUSTS = [relation for relation in RELATIONS if relation.is_must]
-DOUBTS = [relation for relation in RELATIONS if not relation.is_must]
+MUSTS = [relation for relation in RELATIONS if relation.is_required]
+DOUBTS = [relation for relation in RELATIONS if not relation.is_required]
 FREE = [relation for relation in MUSTS if not is_constant(relation.longer)]
 """Those whose longer side somebody can set too low."""
 
@@ -45,7 +45,7 @@ def called(relation: Relation) -> str:
 
 
 def test_the_defaults_fit_each_other() -> None:
-    assert [relation for relation in RELATIONS if not relation.is_kept(all_times())] == []
+    assert [relation for relation in RELATIONS if not relation.is_satisfied(all_times())] == []
 
 
 def test_every_relation_is_about_times_that_exist() -> None:
@@ -54,30 +54,30 @@ def test_every_relation_is_about_times_that_exist() -> None:
 
 def test_somebody_can_mend_every_relation_but_those_between_constants() -> None:
     assert all(
-        not is_constant(one.longer) or not is_constant(one.shorter) or one.is_kept(CONSTANTS) for one in RELATIONS
+        not is_constant(one.longer) or not is_constant(one.shorter) or one.is_satisfied(CONSTANTS) for one in RELATIONS
     )
 
 
 @pytest.mark.parametrize("relation", RELATIONS, ids=called)
 def test_a_relation_holds_up_to_its_bound(relation: Relation) -> None:
-    assert relation.is_kept({relation.longer: relation.factor * 7.0, relation.shorter: 7.0})
-    assert not relation.is_kept(broken(relation))
+    assert relation.is_satisfied({relation.longer: relation.factor * 7.0, relation.shorter: 7.0})
+    assert not relation.is_satisfied(broken(relation))
 
 
 @pytest.mark.parametrize("relation", RELATIONS, ids=called)
 def test_a_relation_of_which_one_time_is_unknown_or_switched_off_holds(relation: Relation) -> None:
-    assert relation.is_kept({relation.longer: 0.001})
-    assert relation.is_kept({relation.shorter: 1e9})
-    assert relation.is_kept({relation.longer: 0.0, relation.shorter: 1e9})
+    assert relation.is_satisfied({relation.longer: 0.001})
+    assert relation.is_satisfied({relation.shorter: 1e9})
+    assert relation.is_satisfied({relation.longer: 0.0, relation.shorter: 1e9})
 
 
 @pytest.mark.parametrize("relation", MUSTS, ids=called)
 def test_times_that_cannot_work_are_refused_with_both_names_and_the_remedy(relation: Relation) -> None:
-    [sentence] = faults(broken(relation), [relation])
-    assert relation.longer in sentence
-    assert relation.shorter in sentence
-    assert ("raise the first" in sentence) is not is_constant(relation.longer)
-    assert ("lower the second" in sentence) is not is_constant(relation.shorter)
+    [describe_violation] = faults(broken(relation), [relation])
+    assert relation.longer in describe_violation
+    assert relation.shorter in describe_violation
+    assert ("raise the first" in describe_violation) is not is_constant(relation.longer)
+    assert ("lower the second" in describe_violation) is not is_constant(relation.shorter)
 
 
 @pytest.mark.parametrize("relation", FREE, ids=called)

@@ -1,4 +1,4 @@
-"""Log lines as people and programs read them."""
+"""Log formats and destinations."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_notebook_that_takes_its_stream_away_does_not_end_the_threads_that_log
 
 def test_a_log_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match=r"the log file .*file/w.jsonl cannot be written"):
+    with pytest.raises(ConfigError, match=r"The log file .*file/w.jsonl cannot be written"):
         make_logger("worker", "us-0", file=tmp_path / "file" / "w.jsonl")
 
 

@@ -1,4 +1,4 @@
-"""Files that are written whole or not at all."""
+"""Atomic file writes."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_file_is_written_where_folders_cannot_be_made_durable(
 def test_what_others_have_made_no_ordinary_file_is_not_replaced(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with pytest.raises(OSError, match="no ordinary file"), replacing(pipe, has_rivals=True):
+    with pytest.raises(OSError, match="not a regular file"), replacing(pipe, has_rivals=True):
         pass
     assert pipe.is_fifo()
 

@@ -1,4 +1,4 @@
-"""The setting that names a broker is checked where it is given."""
+"""Validation of broker address settings."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("mark", "._-")
 def test_a_host_that_no_socket_takes_is_refused_in_a_sentence(mark: str) -> None:
-    with pytest.raises(ConfigError, match=f"a host begins with a letter or a digit, not with '{mark}'"):
+    with pytest.raises(ConfigError, match=f"the host must start with a letter or digit, not '{mark}'"):
         Address.parse(f"tcp://{mark}home:7700")

@@ -1,4 +1,4 @@
-"""What waits in the sockets of a broker is bounded, for a peer that floods it and for one that never reads."""
+"""Broker socket buffers stay bounded when a peer floods them or never reads."""
 
 from __future__ import annotations
 
@@ -99,9 +99,9 @@ def test_a_broker_beats_no_heart_of_its_own(broker: ZmqBroker) -> None:
 
 
 def test_what_peers_do_not_take_is_bounded_for_all_of_them_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ATTEND_SECONDS", "LOOK_SECONDS"):
+    for name in ("SERVICE_SECONDS", "SCAN_SECONDS"):
         monkeypatch.setattr(connection_monitor, name, 0.0)
-    monkeypatch.setattr(connection_monitor, "SEEN_SHARE", -1.0)
+    monkeypatch.setattr(connection_monitor, "PRESSURE_FRACTION", -1.0)
     broker = ZmqBroker("127.0.0.1", chunk_bytes=CHUNK, waiting_bytes_max=40 * CHUNK)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     peers = []
@@ -120,7 +120,9 @@ def test_what_peers_do_not_take_is_bounded_for_all_of_them_together(monkeypatch:
             broker.poll(0.05)
             cuts = broker.take_cuts()
         assert set(cuts) == {"overfull"}
-        assert sum(line.waiting(0.0) for line in broker._exchange._backlog.lines.values()) <= 40 * CHUNK
+        assert (
+            sum(stats.waiting(0.0) for stats in broker._connection_monitor._backlog.connections.values()) <= 40 * CHUNK
+        )
     finally:
         for peer in peers:
             peer.close(linger=0)
@@ -135,15 +137,15 @@ def test_what_was_read_and_given_is_what_the_kernel_has_counted(broker: ZmqBroke
         [arrival] = broker.poll(10.0)
         assert broker.send(Channel.BULK, arrival.connection, b"header", bytes(size))
         peer.recv_multipart()
-    [(place, line)] = broker._exchange._backlog.lines.items()
-    counts = tcp_info.count(place.descriptor)
+    [(conn_id, stats)] = broker._connection_monitor._backlog.connections.items()
+    counts = tcp_info.count(conn_id.descriptor)
     assert counts is not None
     greeting = 64 + len(b"\x04\x29\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00")
-    assert abs(counts.received - line.read - greeting) < 32
-    assert abs(counts.sent - line.given - greeting) < 32
+    assert abs(counts.received - stats.read - greeting) < 32
+    assert abs(counts.sent - stats.given - greeting) < 32
     while counts.acknowledged < counts.sent:
         broker.poll(0.01)
-        counts = tcp_info.count(place.descriptor) or counts
+        counts = tcp_info.count(conn_id.descriptor) or counts
 
 
 def test_who_closes_its_sockets_waits_for_no_thread_of_libzmq_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Both transports behave alike: what a shell may rely on."""
+"""The ZeroMQ and in-memory transports implement the same contract."""
 
 from __future__ import annotations
 
@@ -142,7 +142,9 @@ def test_a_send_without_a_broker_returns_false_at_once() -> None:
 
 def test_a_taken_port_is_a_clear_error() -> None:
     broker = ZmqBroker("127.0.0.1")
-    with pytest.raises(ConfigError, match=r"cannot listen on tcp://127\.0\.0\.1:\d+ \(Address already in use\): is"):
+    with pytest.raises(
+        ConfigError, match=r"cannot listen on tcp://127\.0\.0\.1:\d+ \(Address already in use\)\. Check"
+    ):
         ZmqBroker("127.0.0.1", (broker.address.control_port, 0, 0))
     broker.close()
 

@@ -1,4 +1,4 @@
-"""A house: a broker with keys, its allow-list, and clients over real sockets."""
+"""Fixtures: a broker transport with keys, its allow-list, and clients on real sockets."""
 
 from __future__ import annotations
 
@@ -166,14 +166,14 @@ def lone_forwarder() -> Iterator[Address]:
     """Three ports where every connection is taken and closed, as a forwarder does whose broker is away."""
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in Channel]
 
-    def hang_up(listener: socket.socket) -> None:
+    def disconnect(listener: socket.socket) -> None:
         while True:
             try:
                 listener.accept()[0].close()
             except OSError:
                 return
 
-    threads = [threading.Thread(target=hang_up, args=(listener,)) for listener in listeners]
+    threads = [threading.Thread(target=disconnect, args=(listener,)) for listener in listeners]
     for thread in threads:
         thread.start()
     yield Address("127.0.0.1", *(listener.getsockname()[1] for listener in listeners))

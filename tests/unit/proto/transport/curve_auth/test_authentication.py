@@ -1,4 +1,4 @@
-"""Who gets through the doors of a broker with keys, and how whoever does not learns why."""
+"""Client authentication and the reasons reported for a denial."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.handshake import Outcome
 
 if TYPE_CHECKING:
-    from tests.unit.proto.doors.conftest import House
+    from tests.unit.proto.transport.curve_auth.conftest import House
 
 BOTH_WAYS = (Channel.CONTROL, Channel.BULK)
 
@@ -42,22 +42,22 @@ def test_a_broker_without_keys_knows_no_key(house: House) -> None:
 def test_an_unknown_key_is_refused_at_every_socket_and_says_so(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     client = house.dial(house.make_key(is_allowed=False))
     seen: set[tuple[Channel, Outcome]] = set()
-    handle = client._dialling.handle
+    handle = client._handshake.handle
 
     def listen(channel: Channel, outcome: Outcome, now: float) -> None:
         seen.add((channel, outcome))
         if {place for place, what in seen if what is Outcome.REFUSED} == set(Channel):
             handle(channel, outcome, now)
 
-    monkeypatch.setattr(client._dialling, "handle", listen)
-    assert house.denial(client).startswith("the key of worker us does not stand in the allow-list of this broker")
+    monkeypatch.setattr(client._handshake, "handle", listen)
+    assert house.denial(client).startswith("the key of worker us is not in the allow-list of this broker")
     assert Outcome.OPENED not in {outcome for _, outcome in seen}
     assert house.arrivals == []
     assert client.send(Channel.CONTROL, b"anyway") is False
 
 
 def test_without_a_key_nobody_is_let_in_and_it_says_so(house: House) -> None:
-    assert house.denial(house.dial(None)).startswith("nobody is let in here without a key")
+    assert house.denial(house.dial(None)).startswith("this broker requires a key")
     assert house.arrivals == []
 
 
@@ -72,7 +72,7 @@ def test_a_key_is_not_shown_to_a_broker_without_keys(house: House) -> None:
 def test_a_broker_that_has_another_key_is_not_talked_to_and_it_says_so(house: House, num_keys: int) -> None:
     others = tuple(generate_pair().public for _ in range(num_keys))
     client = house.dial(house.make_key(broker=others))
-    assert house.denial(client).startswith("this broker is not the one that the key of worker us was made for")
+    assert house.denial(client).startswith("Broker key mismatch: the key of worker us was made for")
     assert house.arrivals == []
 
 
@@ -82,7 +82,7 @@ def test_a_port_where_everybody_is_hung_up_on_is_no_denial(
     monkeypatch.setattr(curve_auth, "PROBE_SECONDS", 0.05)
     probes: list[bool] = []
     client = house.dial(house.make_key(), lone_forwarder)
-    monkeypatch.setattr(client._dialling, "probed", lambda *, has_keys: probes.append(has_keys))
+    monkeypatch.setattr(client._handshake, "probed", lambda *, has_keys: probes.append(has_keys))
     house.until(lambda: client.poll(0.0) == [] and len(probes) >= 3)
     assert not any(probes)
     assert client.denial is None
@@ -102,7 +102,7 @@ def test_a_denial_ends_whoever_waits_for_the_broker_with_its_sentence(house: Hou
     key = house.make_key(is_allowed=False) if has_key else None
     connection = Connection(hello, house.dial(key), SystemClock())
     try:
-        with pytest.raises(RefusedError, match=r"\(denied\): (the key of worker us does not|nobody is let in here)"):
+        with pytest.raises(RefusedError, match=r"\(denied\): (the key of worker us is not|this broker requires a key)"):
             connection.wait_for_welcome(60.0, address="here")
         assert connection.client.is_refused
     finally:

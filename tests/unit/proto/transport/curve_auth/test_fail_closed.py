@@ -1,4 +1,4 @@
-"""A door stays shut, whatever was forgotten or fails, and an open one is found at the start."""
+"""Authentication fails closed, and the self-test detects unprotected sockets."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from isles.proto.errors import ConfigError
 from isles.proto.messages import Channel
 from isles.proto.transport import curve_auth, handshake, sockets
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve_auth import prove_closed
+from isles.proto.transport.curve_auth import run_auth_self_test
 from isles.proto.transport.handshake import Outcome
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
 if TYPE_CHECKING:
-    from tests.unit.proto.doors.conftest import House
+    from tests.unit.proto.transport.curve_auth.conftest import House
 
 
 def test_an_allow_list_that_fails_lets_nobody_in_and_works_again_afterwards(
@@ -34,7 +34,7 @@ def test_an_allow_list_that_fails_lets_nobody_in_and_works_again_afterwards(
     key = house.make_key()
     sound = house.allowed
     monkeypatch.setattr(house, "allowed", None)
-    assert "does not stand in the allow-list" in house.denial(house.dial(key))
+    assert "is not in the allow-list" in house.denial(house.dial(key))
     house.allowed = sound
     assert house.send(house.dial(key)).key == key.public
 
@@ -42,22 +42,22 @@ def test_an_allow_list_that_fails_lets_nobody_in_and_works_again_afterwards(
 def heard_by(client: ZmqClient, monkeypatch: pytest.MonkeyPatch) -> list[Outcome]:
     """What the monitors of a client report from now on."""
     outcomes: list[Outcome] = []
-    handle = client._dialling.handle
+    handle = client._handshake.handle
 
     def listen(channel: Channel, outcome: Outcome, now: float) -> None:
         outcomes.append(outcome)
         handle(channel, outcome, now)
 
-    monkeypatch.setattr(client._dialling, "handle", listen)
+    monkeypatch.setattr(client._handshake, "handle", listen)
     return outcomes
 
 
 def test_nobody_is_let_in_when_nobody_answers_at_the_door(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    doors = house.broker._doors
+    doors = house.broker._authenticator
     assert doors is not None
     house.broker._poller.unregister(doors.socket)
     doors.close()
-    house.broker._doors = None
+    house.broker._authenticator = None
     monkeypatch.setattr(sockets, "HANDSHAKE_MILLISECONDS", 200)  # some wait for an answer that never comes
     client = house.dial(house.make_key())
     outcomes = heard_by(client, monkeypatch)
@@ -82,11 +82,11 @@ def test_who_knocks_before_it_is_known_whom_to_let_in_waits_and_is_not_turned_aw
     assert house.arrivals == []
     house.knows_whom_to_let_in = True
     assert house.send(friend).channel is Channel.CONTROL
-    assert "does not stand in the allow-list" in house.denial(stranger)
+    assert "is not in the allow-list" in house.denial(stranger)
 
 
 def test_a_broker_that_lets_everybody_in_does_not_start(house: House) -> None:
-    with pytest.raises(ConfigError, match=r"let an unknown key in at tcp://127.0.0.1:.* tried its own doors"):
+    with pytest.raises(ConfigError, match=r"self-test failed: tcp://127.0.0.1:.* accepted an unknown key"):
         ZmqBroker("127.0.0.1", keys=house.key, is_allowed=lambda public: True)
 
 
@@ -115,16 +115,16 @@ def test_the_self_test_finds_the_one_door_that_is_open(house: House, channel: Ch
     with left_open(kind, house.key, channel) as port:
         ports = dict(zip(Channel, house.ports, strict=True)) | {channel: port}
         address = Address("127.0.0.1", *ports.values())
-        with pytest.raises(ConfigError, match=f"in at {address.of(channel)} when it tried its own doors"):
-            prove_closed(address, house.key.public, house.turn)
+        with pytest.raises(ConfigError, match=f"self-test failed: {address.of(channel)} accepted"):
+            run_auth_self_test(address, house.key.public, house.turn)
 
 
 def test_a_door_that_does_not_answer_the_self_test_is_no_proof(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(curve_auth, "SELF_TEST_SECONDS", 0.1)
     with pytest.raises(
-        ConfigError, match=r"strangers were not refused at tcp://\S+, tcp://\S+, tcp://\S+ within 0.1 s"
+        ConfigError, match=r"test clients were not refused at tcp://\S+, tcp://\S+, tcp://\S+ within 0.1 s"
     ):
-        prove_closed(house.broker.address, house.key.public, lambda: None)
+        run_auth_self_test(house.broker.address, house.key.public, lambda: None)
 
 
 def test_halves_that_do_not_belong_together_are_found_at_once(house: House) -> None:

@@ -1,4 +1,4 @@
-"""Strangers, garbage and damage at the doors stop nobody who is let in."""
+"""Unauthenticated peers and corrupt traffic do not disrupt authenticated clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from isles.proto.transport.tcp_info import allow_descriptors
 from isles.proto.transport.zmq_transport import ZmqBroker
 
 if TYPE_CHECKING:
-    from tests.unit.proto.doors.conftest import House
+    from tests.unit.proto.transport.curve_auth.conftest import House
 
 
 def test_strangers_who_knock_all_the_time_do_not_stop_those_inside(house: House) -> None:
@@ -57,8 +57,8 @@ def test_a_damaged_byte_costs_one_connection_not_the_socket(
     with relay(house.broker.address.control_port, 3) as port:
         client = house.dial(house.make_key(), with_control_port(house.broker.address, port))
         lost: list[Channel] = []
-        due = client._dialling.due
-        monkeypatch.setattr(client._dialling, "due", lambda now: (lost.extend(found := due(now)), found)[1])
+        due = client._handshake.due
+        monkeypatch.setattr(client._handshake, "due", lambda now: (lost.extend(found := due(now)), found)[1])
         house.until(lambda: client.poll(0.0) == [] and len(lost) >= 3)
         assert set(lost) == {Channel.CONTROL}
         house.send(client)

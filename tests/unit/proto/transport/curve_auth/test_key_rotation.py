@@ -1,4 +1,4 @@
-"""Keys that are revoked or changed while connections stand."""
+"""Key revocation and rotation on open connections."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from isles.proto.transport import zmq_transport
 from isles.proto.transport.zmq_transport import ZmqBroker
 
 if TYPE_CHECKING:
-    from tests.unit.proto.doors.conftest import House
+    from tests.unit.proto.transport.curve_auth.conftest import House
 
 BOTH_WAYS = (Channel.CONTROL, Channel.BULK)
 
@@ -36,7 +36,7 @@ def test_a_revoked_key_hears_no_hints_and_ends_while_others_go_on(house: House) 
         house.hint(client)
         house.send(client)
     house.revoke(keys["us"])
-    assert "us does not stand in the allow-list" in house.denial(clients["us"])
+    assert "us is not in the allow-list" in house.denial(clients["us"])
     house.hint(clients["eu"])
     assert clients["us"].poll(0.0) == []
     # Whatever a revoked process had sent arrives with its key: the router sees that nobody has it any more.
