@@ -1,1 +1,1 @@
-
+"""The broker: routes messages, tracks membership and stores contributions and versions durably."""

@@ -1,7 +1,4 @@
-"""What the shells of a broker and of a relay share: how they read what sockets bring, and log their own faults.
-
-What a shell that owns a broker's sockets says of messages and connections that came to nothing, now and then.
-"""
+"""Event loop helpers for brokers and relays: decode messages, and log internal errors and dropped traffic."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from isles.proto.messages import Channel, unpack
 from isles.proto.observability.logs import Logger
 from isles.proto.transport.interface import Arrival
 
-OWN_FAULTS: Final = (
+INTERNAL_ERRORS: Final = (
     ArithmeticError,
     AssertionError,
     AttributeError,
@@ -24,11 +21,11 @@ OWN_FAULTS: Final = (
     TypeError,
     ValueError,
 )
-"""What a mistake of ours raises: it costs the one event that ran into it, not the process."""
+"""Exceptions that indicate a bug. They fail the current event, not the process."""
 
 
 def read_arrival(arrival: Arrival) -> MessageArrived | GarbageArrived:
-    """The event that something arrived, which may be no message."""
+    """Decode received bytes into a message event, or into GarbageArrived if they are malformed."""
     try:
         message = unpack(arrival.header)
     except MessageError as error:
@@ -37,41 +34,41 @@ def read_arrival(arrival: Arrival) -> MessageArrived | GarbageArrived:
     return MessageArrived(arrival.channel, arrival.connection, message, payload, arrival.key)
 
 
-def log_own_fault(logger: Logger, error: Exception, about: str) -> None:
-    """Logs the error that is being handled as a mistake of ours, with where it was made."""
+def log_internal_error(logger: Logger, error: Exception, about: str) -> None:
+    """Log the exception being handled as an internal error, with its traceback."""
     text = f"{type(error).__name__}: {error}"
     where = traceback.format_exc(limit=-3)
     logger.error("message.refused", code="internal", text=text, about=about, traceback=where)
 
 
-TOLD_SECONDS: Final = 10.0
-"""Shortest time between two lines about one kind of loss: strangers decide how often there is something to say."""
+LOG_INTERVAL_SECONDS: Final = 10.0
+"""Minimum interval between log lines about one kind of drop, since unauthenticated peers can trigger them."""
 
 
-class Losses:
-    """Counts them, and tells them."""
+class DropCounter:
+    """Counts dropped messages and closed connections, and logs them at a limited rate."""
 
     def __init__(self, logger: Logger, now: float) -> None:
         self._logger = logger
         self._num_dropped = 0
-        """Messages that a transport did not take since the last line about them."""
-        self._dropped_told_at = now
-        self._cuts: Counter[str] = Counter()
-        """Connections that were hung up on since the last line about them, by the reason."""
-        self._cuts_told_at: float | None = None
+        """Messages that the transport refused since the last log line."""
+        self._dropped_logged_at = now
+        self._closed: Counter[str] = Counter()
+        """Connections closed since the last log line, by reason."""
+        self._closed_logged_at: float | None = None
 
     def drop(self) -> None:
-        """A message was not taken. Some are normal, as when somebody died; whoever lives asks again."""
+        """Count a dropped message. Some are normal, such as replies to a dead client; live clients retry."""
         self._num_dropped += 1
 
-    def tell(self, cuts: dict[str, int], now: float) -> None:
-        """Says what there is to say; `cuts` are the connections that were hung up on since the last call."""
-        if self._num_dropped and now - self._dropped_told_at >= TOLD_SECONDS:
+    def log_due(self, cuts: dict[str, int], now: float) -> None:
+        """Log the counts that are due. `cuts` counts the connections closed since the last call, by reason."""
+        if self._num_dropped and now - self._dropped_logged_at >= LOG_INTERVAL_SECONDS:
             self._logger.info("messages.dropped", unsent=self._num_dropped, unread=0, hints=0)
-            self._num_dropped, self._dropped_told_at = 0, now
-        self._cuts.update(cuts)
-        if self._cuts and (self._cuts_told_at is None or now - self._cuts_told_at >= TOLD_SECONDS):
-            counts = {reason: self._cuts[reason] for reason in ("stranger", "surplus", "overfull")}
+            self._num_dropped, self._dropped_logged_at = 0, now
+        self._closed.update(cuts)
+        if self._closed and (self._closed_logged_at is None or now - self._closed_logged_at >= LOG_INTERVAL_SECONDS):
+            counts = {reason: self._closed[reason] for reason in ("stranger", "surplus", "overfull")}
             self._logger.warning("connections.cut", **counts)
-            self._cuts.clear()
-            self._cuts_told_at = now
+            self._closed.clear()
+            self._closed_logged_at = now

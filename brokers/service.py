@@ -1,6 +1,6 @@
-"""The broker process: one thread that owns the sockets and the index, some that work on the disk.
+"""The broker process: one thread that owns the sockets and the index, and a disk thread pool.
 
-arrivals and finished disk work  ->  events  ->  Router, in one transaction  ->  instructions, once it is durable
+messages and disk results  ->  events  ->  Router, in one transaction  ->  instructions, once it is durable
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from isles.brokers.core.events import (
     Tick,
 )
 from isles.brokers.core.router import Router
-from isles.brokers.loop import OWN_FAULTS, Losses, log_own_fault, read_arrival
+from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.errors import store_error
 from isles.brokers.store.index import DamagedEntryError
@@ -45,11 +45,11 @@ from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import BrokerTransport
 
 TOKEN_BYTES: Final = 16
-"""Of a session's name: nobody guesses 128 bits."""
+"""Random bytes in a session token. 128 bits cannot be guessed."""
 
 
 class Broker:
-    """One broker. It owns the store from `run` on; its transport stays its maker's."""
+    """The broker's I/O driver. It owns the store once `run` is called; the caller owns the transport."""
 
     def __init__(
         self,
@@ -62,9 +62,10 @@ class Broker:
         allow_list: AllowListFile | None = None,
         verifier: Verifier | None = None,
     ) -> None:
-        """Starts nothing. Without `disk`, threads of its own do the disk work; without `allow_list` it has no keys.
+        """Set up the broker without starting threads.
 
-        With keys but no `verifier` it takes no relays.
+        `disk` defaults to a thread pool. Without `allow_list`, keys are disabled. With keys but no `verifier`, relays
+        are refused.
         """
         self._settings = settings
         self._transport = transport
@@ -74,7 +75,7 @@ class Broker:
         self._disk = disk or DiskThreads(store.blobs, settings.num_disk_threads, transport.wake)
         self._allow_list = allow_list
         self._ticked_at: float | None = None
-        self._losses = Losses(logger, clock.now())
+        self._drops = DropCounter(logger, clock.now())
         self.incarnation = secrets.token_hex(TOKEN_BYTES)
         with self._store_faults():
             self.router = Router(
@@ -90,7 +91,7 @@ class Broker:
             )
 
     def run(self, stop: threading.Event) -> None:
-        """Works until `stop` is set. Raises StoreError if the disk or the index failed."""
+        """Run until `stop` is set. Raises StoreError if the disk or the index fails."""
         self.start()
         try:
             while not stop.is_set():
@@ -99,7 +100,7 @@ class Broker:
             self.close()
 
     def start(self) -> None:
-        """Clears away what an earlier process left half done, and versions that its settings kept and these do not."""
+        """Apply the current retention settings, delete partial and orphaned files, and start the disk threads."""
         with self._store_faults(), self._store.index.transaction():
             self.router.let_go()
         num_blobs, num_bytes = self._store.sweep()
@@ -108,7 +109,7 @@ class Broker:
         self._disk.start()
 
     def work(self, timeout_seconds: float) -> None:
-        """One turn: takes what has come, decides in one transaction, and answers when that is durable."""
+        """Run one loop iteration: collect events, handle them in one transaction and reply once it is durable."""
         events = self._gather(timeout_seconds)
         if not events:
             return
@@ -118,7 +119,7 @@ class Broker:
             self._perform(instruction)
 
     def close(self) -> None:
-        """Ends the disk work and gives the store back; what was not answered was not promised."""
+        """Stop disk I/O and close the store. Unfinished work was never acknowledged, so it can be dropped."""
         self._disk.close()
         try:
             with self._store_faults(), self._store.index.transaction():
@@ -133,24 +134,24 @@ class Broker:
         now = self._clock.now()
         if self._ticked_at is None or now - self._ticked_at >= self._settings.tick_seconds:
             self._ticked_at = now
-            self._losses.tell(self._transport.take_cuts(), now)
+            self._drops.log_due(self._transport.take_cuts(), now)
             events.append(Tick(self._store.blobs.free_bytes()))
             if self._allow_list is not None:
-                events += self._look_at(self._allow_list, now)
+                events += self._poll_allow_list(self._allow_list, now)
         return events
 
-    def _look_at(self, allow_list: AllowListFile, now: float) -> list[Event]:
+    def _poll_allow_list(self, allow_list: AllowListFile, now: float) -> list[Event]:
         before = allow_list.allowed
         try:
-            allowed = allow_list.look()
+            allowed = allow_list.poll()
         except ConfigError as error:
-            if allow_list.should_complain(now):
-                text = f"{error}; until then those are let in whom it named before, and nobody else"
+            if allow_list.should_log_error(now):
+                text = f"{str(error).rstrip('.')}. The previous allow-list stays in force until this is fixed."
                 self._logger.error("keys.unreadable", text=text)
             return []
         if allowed is None:
             return []
-        self._logger.info("keys.changed", **_facts(allowed))
+        self._logger.info("keys.changed", **_log_fields(allowed))
         if any(allowed.find(key.public) is None for key in before):
             self._transport.recheck()
         return [AllowListChanged(allowed)]
@@ -162,15 +163,19 @@ class Broker:
         except DamagedEntryError as error:
             self._logger.error("message.refused", code="damaged", text=str(error), about=_subject(event))
             return _answer(event, "damaged", str(error))
-        except (*OWN_FAULTS, sqlite3.IntegrityError) as error:
-            log_own_fault(self._logger, error, _subject(event))
-            return _answer(event, "internal", f"this broker made a mistake with {_subject(event)}; its log says more")
+        except (*INTERNAL_ERRORS, sqlite3.IntegrityError) as error:
+            log_internal_error(self._logger, error, _subject(event))
+            return _answer(
+                event,
+                "internal",
+                f"Internal broker error while handling {_subject(event)}. See the broker log for details.",
+            )
 
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
             case Send(channel, connection, message, payload):
                 if not self._transport.send(channel, connection, pack(message), payload):
-                    self._losses.drop()
+                    self._drops.drop()
             case Publish(hint):
                 self._transport.publish(pack(hint))
             case Log(level, event, fields):
@@ -180,42 +185,44 @@ class Broker:
 
     @contextmanager
     def _store_faults(self) -> Iterator[None]:
-        """Turns a failure of the index into the sentence that ends this process.
+        """Convert an index failure into a fatal StoreError.
 
-        Even where the disk is merely full: what the router remembers of a transaction that was not written, such as the
-        epoch of a lease, holds no longer, and only the next start is sure of what does.
+        Even a full disk is fatal: the router may hold state from the unwritten transaction, such as a lease epoch, and
+        only a restart makes it consistent with the index.
         """
         try:
             yield
         except sqlite3.Error as error:
             text = (
-                f"the index of the store failed ({error}): nothing of it was answered; check the disk, then start "
-                "this broker again"
+                f"The index of the store failed ({error}). The failed transaction was not acknowledged. Check the "
+                "disk, then restart the broker."
             )
             raise store_error(text, error, self._settings.store) from error
 
 
 def _subject(event: Event) -> str:
-    """What an event is about."""
+    """Return the type name of an event, or of the message that it carries."""
     return type(event.message if isinstance(event, MessageArrived) else event).__name__
 
 
 def _answer(event: Event, code: ErrorCode, text: str) -> list[Instruction]:
-    """An error for whoever asked, if anybody did."""
+    """Build an error reply if the event is a client request."""
     if not isinstance(event, MessageArrived):
         return []
     return [Send(event.channel, event.connection, Error(request=event.message.request, code=code, text=text))]
 
 
-def _facts(allowed: AllowList) -> dict[str, int]:
+def _log_fields(allowed: AllowList) -> dict[str, int]:
     return {"num_keys": len(allowed.keys), "num_names": len({key.name for key in allowed})}
 
 
 def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Event) -> int:
-    """Runs a broker until `should_stop`, a relay if it has an upstream; the exit code.
+    """Run a broker, or a relay if `upstream` is set, until `should_stop` is set. Return the exit code.
 
-    Raises ConfigError if it cannot listen or its keys cannot be used, StoreLockedError if another one has the store,
-    StoreError if the disk fails.
+    Raises:
+        ConfigError: If the broker cannot listen or its keys are unusable.
+        StoreLockedError: If another process holds the store.
+        StoreError: If the disk fails.
     """
     keep_freed_memory()
     if settings.upstream is not None:
@@ -230,14 +237,14 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
     allow_list = None if settings.keys is None else AllowListFile(settings.keys)
     keys = None if settings.keys is None else read_broker_key(settings.keys)
     verifier = None if keys is None or not is_available() else Verifier(keys)
-    lets_in = allow_list.lets_in if allow_list is not None else _nobody
+    is_allowed = allow_list.is_allowed if allow_list is not None else _deny_all
     store = Store.open(settings.store)
     try:
         transport = ZmqBroker(
             settings.host,
             settings.ports,
             keys,
-            lets_in,
+            is_allowed,
             settings.chunk_bytes,
             settings.waiting_bytes_max,
             settings.connections_per_key_max,
@@ -255,7 +262,7 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
             incarnation=broker.incarnation,
         )
         if allow_list is not None:
-            logger.info("keys.changed", **_facts(allow_list.allowed))
+            logger.info("keys.changed", **_log_fields(allow_list.allowed))
         broker.run(should_stop)
     finally:
         transport.close()
@@ -263,14 +270,14 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
     return 0
 
 
-def _nobody(_public: str) -> bool:
+def _deny_all(_public: str) -> bool:
     return False
 
 
 def _write_address(path: Path, address: str) -> None:
-    """Says where this broker listens; whole or not at all, since others read it. Raises StoreError."""
+    """Write the listening address atomically, since other processes read it. Raises StoreError."""
     try:
         write_whole(path, f"{address}\n")
     except OSError as error:
-        text = f"{path} cannot be written ({error}): mend the store folder, then start this broker again"
+        text = f"{path} cannot be written ({error}). Fix the store folder, then restart the broker."
         raise store_error(text, error, path.parent) from error

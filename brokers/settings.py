@@ -1,6 +1,4 @@
-"""Every setting of a broker process, a home broker or a relay: where it listens and keeps its store, and what its cores
-need.
-"""
+"""Settings of a home broker or relay process: addresses, keys, store folder and limits."""
 
 from __future__ import annotations
 
@@ -20,55 +18,55 @@ BIND_PATTERN = r"^tcp://(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)$"
 class BrokerSettings(RelayingSettings):
     """All settings of a broker process."""
 
-    store: Path = Field(default=Path("store"), description="folder of the store")
+    store: Path = Field(default=Path("store"), description="Store folder.")
     keys: Path | None = Field(
         default=None,
-        description="key folder made by `isles keys`: the broker's own key, and whom it lets in; needed for any "
-        "address but loopback",
+        description="Key folder created by `isles keys`, with the broker's key and allow-list. Required for any "
+        "address except loopback.",
     )
     bind: Annotated[str, StringConstraints(max_length=255, pattern=BIND_PATTERN)] = Field(
         default="tcp://127.0.0.1",
-        description="address to listen on, as tcp://HOST; anything but loopback needs keys",
+        description="Address to listen on, as tcp://HOST. Any address except loopback requires keys.",
     )
     port: Annotated[int, Field(ge=0, le=65_533)] = Field(
-        default=7700, description="port for control; bulk and events are the next two; 0 takes three free ones"
+        default=7700, description="Control port. Bulk and events use the next two. 0 selects three free ports."
     )
     upstream: BrokerAddress | None = Field(
         default=None,
-        description="address of the home broker, as tcp://HOST:PORT: with it this is a relay, which hands over to that "
-        "broker what the workers of its region send; without it this is the home broker of a run",
+        description="Address of the home broker, as tcp://HOST:PORT. If set, this process is a relay for the "
+        "workers of its region; otherwise it is the run's home broker.",
     )
     upstream_key: Path | None = Field(
         default=None,
-        description="key file of a relay, made by `isles keys`: it shows it to the home broker, and to its workers",
+        description="Key file, created by `isles keys`, that authenticates a relay to the home broker and its workers.",
     )
     waiting_bytes_max: Annotated[int, Field(ge=64 << 20, lt=2**53)] = Field(
         default=WAITING_BYTES_MAX,
-        description="memory for what waits in the sockets to be read or to be sent, in bytes; beyond it, the "
-        "connections that hold the most are cut",
+        description="Memory for socket send and receive buffers, in bytes. Above it, the connections that use the "
+        "most are closed.",
     )
     connections_per_key_max: Annotated[int, Field(ge=8, le=1 << 20)] = Field(
         default=CONNECTIONS_PER_KEY_MAX,
-        description="connections that one key may have open; each process has three",
+        description="Maximum number of open connections per key. Each process uses three.",
     )
     num_disk_threads: Annotated[int, Field(ge=1, le=64)] = Field(
-        default=2, description="threads that write, hash and read payloads"
+        default=2, description="Number of threads that write, hash and read payloads."
     )
     tick_seconds: Seconds = Field(
-        default=0.25, description="longest wait between two looks at leases and deadlines, in seconds"
+        default=0.25, description="Maximum interval between checks of leases and deadlines, in seconds."
     )
 
     @model_validator(mode="after")
     def _check_exposure(self) -> Self:
         if not is_loopback(self.host) and self.keys is None and self.upstream_key is None:
             remedy = (
-                "Make keys with `isles keys new` and name their folder with keys = ..., or listen on tcp://127.0.0.1"
+                "Create keys with `isles keys new` and set keys to their folder, or listen on tcp://127.0.0.1"
                 if self.upstream is None
-                else "Make a key with the role relay where the home broker's keys are, and name it with --key"
+                else "Create a key with the role relay in the home broker's key folder, and pass it with --key"
             )
             raise ValueError(
-                f"bind = {self.bind} can be reached from other machines, and there are no keys: whoever reaches it "
-                f"could read and change the run. {remedy}"
+                f"bind = {self.bind} can be reached from other machines, and there are no keys: any client could "
+                f"read and change the run. {remedy}"
             )
         return self
 
@@ -76,18 +74,18 @@ class BrokerSettings(RelayingSettings):
     def _check_relay(self) -> Self:
         if self.upstream is None and self.upstream_key is not None:
             raise ValueError(
-                "upstream_key is a relay's, and upstream is not set: name the home broker with upstream = ..., or, "
-                "for a home broker, its key folder with keys = ..."
+                "upstream_key is only for relays, but upstream is not set. Set upstream to the home broker's "
+                "address or, for a home broker, set keys to its key folder"
             )
         if self.upstream is not None and self.keys is not None:
             raise ValueError(
-                "keys is the folder of a home broker, and upstream makes this a relay, whom the home broker tells whom "
-                "to let in: name the relay's own key with upstream_key = ... instead"
+                "keys is only for a home broker, but upstream makes this a relay, which gets its allow-list from "
+                "the home broker. Set upstream_key to the relay's key file instead"
             )
         return self
 
     def named(self, key_name: str) -> Self:
-        """These settings with a name, for a relay that was given none: that of its key, or else of its region."""
+        """Return these settings with a default relay ID, taken from the key name or else the region."""
         if self.upstream is None or self.id:
             return self
         return self.model_copy(update={"id": key_name or f"relay-{self.region}"})
@@ -99,5 +97,5 @@ class BrokerSettings(RelayingSettings):
 
     @property
     def ports(self) -> tuple[int, int, int]:
-        """Control, bulk and events; zeros take free ones."""
+        """The control, bulk and events ports. Zeros select free ports."""
         return (self.port, self.port + 1, self.port + 2) if self.port else (0, 0, 0)

@@ -1,0 +1,1 @@
+"""Client authentication, the allow-list, key revocation and quarantine."""

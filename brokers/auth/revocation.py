@@ -1,7 +1,6 @@
-"""Whom the broker no longer lets in has to go: sessions of keys taken off the allow-list end at once. Pure.
+"""Key revocation: end sessions as soon as their key is removed from the allow-list. Pure.
 
-Whoever came through a relay that is let in no more is not to blame: their sessions end, too, without a word, and they
-say HELLO again by another way.
+Sessions opened through a revoked relay end without an error, so that their clients can rejoin by another route.
 """
 
 from __future__ import annotations
@@ -13,25 +12,25 @@ from isles.brokers.core.state import State
 from isles.proto.messages import Channel, Error
 
 
-def take_allow_list(state: State, event: AllowListChanged) -> list[Instruction]:
-    """Takes another allow-list; whoever is in a session that its key opens no longer is told so and is out."""
-    state.doors.allowed = event.allowed
+def apply_allow_list(state: State, event: AllowListChanged) -> list[Instruction]:
+    """Install a new allow-list, and notify and end the sessions that it no longer permits."""
+    state.access.allowed = event.allowed
     state.share_memory(event.allowed)
     if event.allowed is None:
         return []
     instructions: list[Instruction] = []
     for session in state.sessions:
-        if state.doors.is_revoked(session):
+        if state.access.is_revoked(session):
             instructions += _end(state, session)
-        elif state.doors.is_cut_off(session):
+        elif state.access.is_cut_off(session):
             state.sessions.end(session)
-    unsigned = state.uploads.drop_where(lambda one: bool(one.signer) and not state.doors.lets_in(one.signer))
+    unsigned = state.uploads.drop_where(lambda one: bool(one.signer) and not state.access.is_allowed(one.signer))
     instructions += [AbandonUpload(upload.transfer, upload.blob) for upload in unsigned]
     return [*instructions, *state.downloads.serve()]
 
 
 def _end(state: State, session: Session) -> list[Instruction]:
-    """What it held is free for others. What was accepted of it stays accepted."""
+    """End a session and release its resources. Its accepted contributions stay accepted."""
     state.sessions.end(session)
     state.downloads.drop_session(session.token)
     dropped = state.uploads.drop_where(lambda upload: upload.session == session.token)
@@ -41,11 +40,11 @@ def _end(state: State, session: Session) -> list[Instruction]:
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
         state.relays.leave(session.id)
-    text = f"the key {session.key_name} of {session.role} {session.id} is not in the allow-list any more"
-    told = [
+    text = f"Key {session.key_name} of {session.role} {session.id} is not in the allow-list any more."
+    notices = [
         Send(Channel.CONTROL, connection, Error(code="denied", text=text))
         for channel, connection in session.connections.items()
-        if channel is Channel.CONTROL and not session.via  # a relay would take it for a word about itself
+        if channel is Channel.CONTROL and not session.via  # a relay would treat the denial as its own
     ]
-    said = log("warning", "client.revoked", role=session.role, id=session.id, key=session.key_name)
-    return [*(AbandonUpload(upload.transfer, upload.blob) for upload in dropped), *told, said]
+    logged = log("warning", "client.revoked", role=session.role, id=session.id, key=session.key_name)
+    return [*(AbandonUpload(upload.transfer, upload.blob) for upload in dropped), *notices, logged]

@@ -1,0 +1,1 @@
+"""The broker's state machine: routing, sessions, membership, leases, the ledger and retention."""

@@ -1,4 +1,4 @@
-"""What the broker's pure cores are told (events) and what they order (instructions)."""
+"""Inputs (events) and outputs (instructions) of the broker's state machine."""
 
 from __future__ import annotations
 
@@ -17,19 +17,17 @@ Bytes = bytes | memoryview
 
 @value
 class MessageArrived:
-    """A client said something."""
-
     channel: Channel
     connection: bytes
     message: Message
     payload: Bytes | None = None
     key: str = ""
-    """The public key (z85) that its sender proved; empty = a broker without keys."""
+    """The sender's authenticated public key (Z85); empty on a broker without keys."""
 
 
 @value
 class GarbageArrived:
-    """A client sent bytes that are no message; `text` says why."""
+    """A client sent bytes that do not parse as a message. `text` gives the reason."""
 
     channel: Channel
     connection: bytes
@@ -39,7 +37,7 @@ class GarbageArrived:
 
 @value
 class ChunkWritten:
-    """Everything of an upload below `offset` is on its way to the disk and no longer in memory."""
+    """An upload's bytes below `offset` have been written, though not synced, and have left memory."""
 
     transfer: int
     offset: int
@@ -47,14 +45,14 @@ class ChunkWritten:
 
 @value
 class UploadDurable:
-    """All bytes of an upload are on the disk, have the announced digest and survive a crash."""
+    """An upload is complete, matches its announced digest and is synced to disk."""
 
     transfer: int
 
 
 @value
 class UploadFailed:
-    """An upload is gone: its bytes do not have their digest, or the disk is full."""
+    """An upload was discarded because of a digest mismatch or a full disk."""
 
     transfer: int
     code: Literal["damaged", "full"]
@@ -63,7 +61,7 @@ class UploadFailed:
 
 @value
 class ChunkRead:
-    """Some bytes of a blob that a client fetches."""
+    """A chunk of a download has been read from disk."""
 
     download: int
     offset: int
@@ -72,7 +70,7 @@ class ChunkRead:
 
 @value
 class ReadFailed:
-    """A blob that a client fetches is not there or not what it should be."""
+    """The blob of a download is missing or corrupt."""
 
     download: int
     code: Literal["not-found", "damaged"]
@@ -81,14 +79,14 @@ class ReadFailed:
 
 @value
 class Tick:
-    """Time has passed; `disk_free_bytes` as the disk says now."""
+    """Periodic timer event, with the current free disk space."""
 
     disk_free_bytes: int
 
 
 @value
 class AllowListChanged:
-    """Whom the broker lets in from now on; None = it has no keys."""
+    """The allow-list was replaced. None means a broker without keys."""
 
     allowed: AllowList | None
 
@@ -102,7 +100,7 @@ Event = MessageArrived | GarbageArrived | DiskEvent | Tick | AllowListChanged
 
 @value
 class Send:
-    """Hand this to one connection."""
+    """Send a message on one connection."""
 
     channel: Channel
     connection: bytes
@@ -112,7 +110,7 @@ class Send:
 
 @value
 class Publish:
-    """Tell every subscriber."""
+    """Broadcast a notification to all subscribers."""
 
     hint: Hint
 
@@ -151,20 +149,20 @@ class ReadChunk:
     blob: BlobRef
     offset: int
     num_bytes: int
-    is_doubted: bool = False
-    """Check all of the blob first, even if it was found to be right before."""
+    is_suspect: bool = False
+    """Verify the whole blob first, even if it was verified before."""
 
 
 @value
 class DeleteBlob:
-    """Delete a blob to which nothing refers any more."""
+    """Delete an unreferenced blob."""
 
     blob: BlobRef
 
 
 @value
 class Log:
-    """Say what happened."""
+    """Write a log event."""
 
     level: Literal["debug", "info", "warning", "error"]
     event: str

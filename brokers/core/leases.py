@@ -1,7 +1,7 @@
-"""Which outer merges which fragment. Pure.
+"""Fragment leases, which decide the outer that merges each fragment. Pure.
 
-The holder and the epoch are in the index; the time is not, so after a restart of the broker a lease that was held
-continues for one lease time. An epoch grows exactly when the holder changes, and a holder is one incarnation.
+The holder and epoch are stored in the index but the expiry time is not, so after a broker restart a held lease lasts
+one more lease period. A holder is one incarnation, and the epoch increases exactly when the holder changes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Leases:
     def grant(
         self, fragments: tuple[int, ...], holder: str, incarnation: str, now: float
     ) -> tuple[dict[int, int], bool]:
-        """Renews what is the asker's and gives it what is free: fragment -> epoch, and whether an epoch is new."""
+        """Renew the holder's leases and grant free ones. Return the epochs by fragment and whether any is new."""
         epochs: dict[int, int] = {}
         is_new = False
         for fragment in fragments:
@@ -42,24 +42,24 @@ class Leases:
         return lease.is_released or now >= self._expires_at.get(fragment, now)
 
     def epoch(self, fragment: int) -> int:
-        """The newest epoch of a fragment; 0 before the first lease."""
+        """Return a fragment's current epoch, or 0 before its first lease."""
         lease = self._index.lease(fragment)
         return 0 if lease is None else lease.epoch
 
     def release(self, holder: str, incarnation: str) -> None:
-        """An outer goes on purpose: its fragments are free at once."""
+        """Release all leases of a departing outer immediately."""
         for fragment, lease in self._index.leases().items():
             if (lease.holder, lease.incarnation) == (holder, incarnation) and not lease.is_released:
                 self._index.put_lease(fragment, StoredLease(holder, incarnation, lease.epoch, is_released=True))
 
     def release_older(self, holder: str, incarnation: str) -> None:
-        """A newer incarnation of an outer is here: what the older ones held is free at once, since they are fenced."""
+        """Release the leases of an outer's earlier incarnations, which are fenced."""
         for lease in list(self._index.leases().values()):
             if lease.holder == holder and lease.incarnation != incarnation:
                 self.release(holder, lease.incarnation)
 
     def infos(self, now: float) -> tuple[LeaseInfo, ...]:
-        """All leases, for people."""
+        """Return all leases for the status report."""
         return tuple(
             LeaseInfo(
                 fragment=fragment,

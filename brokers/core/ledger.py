@@ -1,7 +1,7 @@
-"""What is kept, and what is answered from it: the books of one run. Pure rules over an index.
+"""The ledger: rules for a run's durable state, as pure functions over an index.
 
-Each function here is called inside a transaction of its caller, and its answer is sent only after that transaction is
-durable. So an answer never promises what a crash could take back.
+Callers run each function inside a transaction and send its reply only once the transaction is durable, so a crash
+cannot undo anything that was acknowledged.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from isles.proto.messages import (
 from isles.proto.run_record import RunRecord
 
 TEXT_MAX: Final = 1000
-"""Characters of another's words that are repeated in an answer."""
+"""Characters of externally supplied text to quote in a reply."""
 LISTING_BYTES_MAX: Final = HEADER_BYTES_MAX // 2
-"""Of the contributions in one LISTING, which a COMMIT then repeats; those that are left out come with the next one."""
+"""Size limit for the contributions in a LISTING, which COMMIT repeats. The rest go into the next listing."""
 CONTRIBUTION_BYTES_MAX: Final = 400
-"""Of a contribution without its cursor, when packed."""
+"""Packed size of a contribution's metadata, excluding its cursor."""
 
 STORE_NAME = "store_name"
 RUN_RECORD = "run_record"
@@ -67,12 +67,12 @@ BYTES_UP_COUNTER = "bytes_up"
 
 
 def is_retired(index: Index, role: str, name: str, incarnation: str) -> bool:
-    """The fence: whether a newer incarnation of this process has been seen. Never undone."""
+    """Return whether this incarnation has been fenced by a newer one. Fencing is permanent."""
     return index.is_retired(role, name, incarnation)
 
 
 def make_current(index: Index, role: str, name: str, incarnation: str) -> bool:
-    """From now on every other incarnation of this process is refused; whether it was not current before."""
+    """Fence all other incarnations of this process. Return False if this one was already current."""
     if index.current_incarnation(role, name) == incarnation:
         return False
     index.put_current_incarnation(role, name, incarnation)
@@ -83,20 +83,20 @@ def make_current(index: Index, role: str, name: str, incarnation: str) -> bool:
 
 
 def store_name(index: Index, incarnation: str) -> str:
-    """What tells this store from all others: the random name of the first broker process that opened it."""
+    """Return the store's unique ID: the random incarnation of the first broker that opened it."""
     if index.value(STORE_NAME) is None:
         index.put_value(STORE_NAME, incarnation.encode())
     return (index.value(STORE_NAME) or b"").decode()
 
 
 def run_record(index: Index) -> RunRecord | None:
-    """The record of the run, once it has one."""
+    """Return the run record, or None before INIT."""
     found = index.value(RUN_RECORD)
     return None if found is None else RunRecord.model_validate_json(found)
 
 
 def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Message:
-    """The first writer makes the run, atomically; everybody later learns that it exists."""
+    """Create the run atomically. The first writer wins; later ones are told that it exists."""
     if index.value(RUN_RECORD) is not None:
         return Initialised(is_mine=index.value(INITIALISER) == initialiser.encode())
     record = message.run_record
@@ -145,25 +145,25 @@ def _init_fault(index: Index, message: Init, manifest: Manifest) -> str | None:
 
 
 def is_answered(index: Index, contribution_id: ContributionId) -> bool:
-    """The row kept for ever: whether this number, or a later one, was answered to this incarnation."""
+    """Return whether this incarnation got a reply for this number or a later one. The record is never pruned."""
     answered = index.answered(contribution_id.learner, contribution_id.fragment)
     return answered is not None and answered[0] == contribution_id.incarnation and contribution_id.number <= answered[1]
 
 
 def has_pending_row(index: Index, learner: str, fragment: int) -> bool:
-    """Whether the fate of this learner's last accepted contribution to the fragment is still open."""
+    """Return whether the learner's last accepted contribution to the fragment is neither merged nor rejected."""
     row = index.row(learner, fragment)
     return row is not None and row.state == "pending"
 
 
 def is_expired(head: int, base_version: int, horizon_versions: int) -> bool:
-    """Whether a contribution was measured from parameters that are too old to be useful."""
+    """Return whether a contribution's base version exceeds the staleness limit."""
     return head - base_version > horizon_versions
 
 
-def judge_offer(index: Index, contribution: Contribution, *, horizon_versions: int) -> Message | None:
-    """The answer to an OFFER whose upload is not under way; None if its bytes are wanted."""
-    if (answer := _judge(index, contribution)) is not None:
+def check_offer(index: Index, contribution: Contribution, *, horizon_versions: int) -> Message | None:
+    """Return the reply to an OFFER that has no open upload, or None if its payload should be uploaded."""
+    if (answer := _check_contribution(index, contribution)) is not None:
         return answer
     head = index.head_version(contribution.id.fragment)
     if head is None:
@@ -171,8 +171,8 @@ def judge_offer(index: Index, contribution: Contribution, *, horizon_versions: i
     if contribution.base_version > head:
         return Error(
             code="broken-rule",
-            text=f"contribution {contribution.id} has base version {contribution.base_version}, and the newest version "
-            f"is {head}: was the store replaced by an older one?",
+            text=f"Contribution {contribution.id} has base version {contribution.base_version}, but the newest "
+            f"version is {head}. Check whether the store was replaced by an older one.",
         )
     if is_expired(head, contribution.base_version, horizon_versions):
         _put_answered(index, contribution.id)
@@ -182,8 +182,8 @@ def judge_offer(index: Index, contribution: Contribution, *, horizon_versions: i
 
 
 def accept(index: Index, contribution: Contribution, *, unix: float) -> Message:
-    """Makes a contribution whose bytes are durable the pending row. ACCEPTED, or why not."""
-    if (answer := _judge(index, contribution)) is not None:
+    """Record a contribution with a durable payload as pending. Return ACCEPTED or a refusal."""
+    if (answer := _check_contribution(index, contribution)) is not None:
         return answer
     learner, fragment = contribution.id.learner, contribution.id.fragment
     index.put_blob(contribution.blob, unix)
@@ -196,7 +196,7 @@ def accept(index: Index, contribution: Contribution, *, unix: float) -> Message:
     return Accepted(id=contribution.id)
 
 
-def _judge(index: Index, contribution: Contribution) -> Message | None:
+def _check_contribution(index: Index, contribution: Contribution) -> Message | None:
     contribution_id = contribution.id
     if is_retired(index, "worker", contribution_id.learner, contribution_id.incarnation):
         return Fenced()
@@ -205,7 +205,7 @@ def _judge(index: Index, contribution: Contribution) -> Message | None:
     if has_pending_row(index, contribution_id.learner, contribution_id.fragment):
         return Error(
             code="broken-rule",
-            text=f"contribution {contribution_id} comes while the fate of the one before it is open: wait for it",
+            text=f"Contribution {contribution_id} was offered while the previous one is pending. Wait for its result.",
         )
     return None
 
@@ -220,18 +220,18 @@ def _answer_already_given(index: Index, contribution: Contribution) -> Message:
     row = index.row(contribution_id.learner, contribution_id.fragment)
     if row is not None and row.id == contribution_id:
         if row.contribution.blob != contribution.blob:
-            text = f"contribution {contribution_id} is stored with other bytes: an id never names two payloads"
+            text = f"Contribution {contribution_id} is already stored with a different payload. Use a new id."
             return Error(code="conflict", text=text)
         return row_answer(row)
     answered = index.answered(contribution_id.learner, contribution_id.fragment)
     head = index.head_version(contribution_id.fragment)
     if head is not None and answered is not None and answered[1] == contribution_id.number:
         return Expired(id=contribution_id, head=head)
-    return Error(code="broken-rule", text=f"contribution {contribution_id} comes after a later one was answered")
+    return Error(code="broken-rule", text=f"Contribution {contribution_id} is older than one already answered.")
 
 
 def row_answer(row: StoredRow) -> Message:
-    """What the learner of a row is told when it offers the row's contribution again."""
+    """Return the reply to a repeated offer of a stored contribution."""
     if row.state == "merged":
         return Merged(id=row.id, version=row.settled_in or 0)
     if row.state == "rejected":
@@ -243,7 +243,7 @@ def row_answer(row: StoredRow) -> Message:
 
 
 def listing(index: Index, fragment: int, damaged: AbstractSet[str] = frozenset()) -> Listing | None:
-    """What one round needs, but for the learners; None if there is no such fragment."""
+    """Return the inputs of a round, except the learners, or None for an unknown fragment."""
     head = index.head(fragment)
     if head is None:
         return None
@@ -256,7 +256,7 @@ def listing(index: Index, fragment: int, damaged: AbstractSet[str] = frozenset()
 
 
 def _that_fit(pending: list[Contribution]) -> list[Contribution]:
-    """As many as one LISTING can hold, the oldest bases first, in order of their ids."""
+    """Select the contributions that fit in one LISTING, oldest base first, and sort them by ID."""
     fitting: list[Contribution] = []
     bytes_left = LISTING_BYTES_MAX
     for contribution in sorted(pending, key=lambda one: (one.base_version, one.id)):
@@ -268,7 +268,7 @@ def _that_fit(pending: list[Contribution]) -> list[Contribution]:
 
 
 def settle(index: Index, message: Settle) -> list[StoredRow]:
-    """Rejects what is pending with exactly these ids; a repeated SETTLE finds nothing to do. Returns the new rows."""
+    """Reject the pending contributions with exactly these IDs and return their new rows. Idempotent."""
     rejected = []
     for rejection in message.rejections:
         row = index.row(rejection.id.learner, message.fragment)
@@ -282,7 +282,7 @@ def settle(index: Index, message: Settle) -> list[StoredRow]:
 
 
 def row_fault(index: Index, recipe: Recipe) -> str | None:
-    """The states in COMMIT: why what a version consumes may not be merged; None if all of it is pending."""
+    """Return why a COMMIT's inputs cannot be merged, or None if all are pending with matching digests."""
     for ingredient in recipe.ingredients:
         row = index.row(ingredient.id.learner, ingredient.id.fragment)
         if row is None or row.id != ingredient.id:
@@ -290,7 +290,7 @@ def row_fault(index: Index, recipe: Recipe) -> str | None:
         if row.state != "pending":
             return f"contribution {ingredient.id} is {row.state}"
         if row.contribution.blob.digest != ingredient.digest:
-            return f"contribution {ingredient.id} has other bytes than the recipe says"
+            return f"contribution {ingredient.id} does not match the digest in the merge record"
     return None
 
 
@@ -303,7 +303,7 @@ def commit(
     unix: float,
     damaged: AbstractSet[str] = frozenset(),
 ) -> Message:
-    """Compare and set: version `base_version + 1`, if nothing it stands on has changed. `epoch` is the newest one."""
+    """Compare and set version `base_version + 1`, if its base and inputs are unchanged. `epoch` is the current one."""
     repeated = index.version_of_commit(message.commit_id)
     if repeated is not None:
         return Committed(fragment=repeated[0], version=repeated[1], is_repeat=True)
@@ -347,7 +347,7 @@ def _write_version(index: Index, message: Commit, head: VersionInfo, unix: float
         assert row is not None
         tokens += row.contribution.tokens
         index.put_row(StoredRow(row.contribution, "merged", version))
-        index.reset_standing(row.id.learner)
+        index.reset_rejections(row.id.learner)
         index.move_references(_row_owner(row.id.learner, row.id.fragment), version_owner(message.fragment, version))
     info = VersionInfo(
         fragment=message.fragment,
@@ -363,8 +363,8 @@ def _write_version(index: Index, message: Commit, head: VersionInfo, unix: float
         committed_unix=unix,
     )
     staleness = sum(max(0, head.version - ingredient.base_version) for ingredient in ingredients)
-    commitment = Commitment(message.commit_id, tokens, len(ingredients), message.recipe.fraction, staleness)
-    index.put_version(info, commitment)
+    stats = Commitment(message.commit_id, tokens, len(ingredients), message.recipe.fraction, staleness)
+    index.put_version(info, stats)
     index.add_reference(message.update.digest, version_owner(message.fragment, version))
 
 
@@ -376,11 +376,11 @@ def _row_owner(learner: str, fragment: int) -> str:
 
 
 def rows_of(index: Index, learner: str) -> tuple[Row, ...]:
-    """A learner's own rows, one per fragment that it ever contributed to."""
+    """Return a learner's contribution status for each fragment that it has contributed to."""
     return tuple(row.shown() for row in index.rows_of(learner))
 
 
 def own_row(index: Index, learner: str, fragment: int) -> Row | None:
-    """The row in a VERSION reply: what became of the asker's last contribution, as of the very same head."""
+    """Return a learner's contribution status for a VERSION reply, consistent with that reply's head."""
     row = index.row(learner, fragment)
     return None if row is None else row.shown()

@@ -1,11 +1,10 @@
-"""Which learners are live, how fast they work, and which data shards they hold. Pure.
+"""Track learner liveness, throughput and data shard leases. Pure.
 
-Live means: heard within the lease. It says nothing about participation, which is what a round counts. A learner's
-counters and its liveness are in the index, so a broker that starts again finds them; a lease that was held then
-continues for one lease time.
+A learner is live if it sent a message within its lease period, whether or not it takes part in rounds. Counters and
+liveness are stored in the index; after a broker restart, a held lease lasts one more lease period.
 
-Whoever ever was stays in the index. In memory are those that are here or were lately, and the owners of pending work.
-The others are dormant, and wake when they are heard of again: a run may last for months with machines that come and go.
+The index keeps every learner ever seen. Only active learners (live, recently seen or with pending work) stay in memory.
+The rest are archived ("dormant" in the index) until they return, since a run may see months of machine churn.
 """
 
 from __future__ import annotations
@@ -21,15 +20,17 @@ from isles.brokers.store.index import Index, StoredLearner
 from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, Workload
 
 RATE_SECONDS: Final = 10.0
-"""Time constant of the moving average of a learner's rate: a few heartbeats, a few rounds."""
+"""Time constant of the moving average of throughput: a few heartbeats or rounds."""
 RATE_INTERVAL_SECONDS_MIN: Final = 0.2
-"""Two PROGRESS messages closer than this say little about a rate; the second one waits for the next."""
+"""Minimum interval between throughput samples. Shorter intervals are too noisy."""
 OVERDUE_STEPS: Final = 3.0
-"""So many times as long as its steps take, a learner may tell of nothing new before its rate falls: whose steps take a
-minute says nothing new in most of its PROGRESS messages."""
-DORMANT_SECONDS: Final = 3 * 3600.0
-"""So long after it was last heard, a learner without pending work is dormant. People who look after an outage still see
-it, and a thousand machines that are each replaced every hour still have places, of which there are `LEARNERS_MAX`."""
+"""Step durations without progress before a learner's throughput decays. With minute-long steps, most PROGRESS
+messages report nothing new.
+"""
+ARCHIVE_SECONDS: Final = 3 * 3600.0
+"""Silence after which a learner without pending work is archived. Long enough to investigate an outage, and short
+enough that a thousand machines replaced hourly stay below `LEARNERS_MAX`.
+"""
 
 
 @dataclass
@@ -40,7 +41,7 @@ class _Learner:
     heard_at: float
     last_seen_unix: float
     tokens_before: int = 0
-    """Of all earlier incarnations, like steps_before."""
+    """Total over earlier incarnations, like `steps_before`."""
     steps_before: int = 0
     tokens: int = 0
     steps: int = 0
@@ -55,8 +56,8 @@ class _Learner:
     has_lost_shards: bool = False
     is_changed: bool = True
     info: LearnerInfo | None = None
-    """What rounds were last told, made of these facts."""
-    facts: dict[str, Any] = field(default_factory=dict)
+    """Cached result of `_info`, built from `info_fields`."""
+    info_fields: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +69,16 @@ class Expiry:
 
 
 class Holder(NamedTuple):
-    """Whose a learner's id is."""
+    """The owner of a learner ID."""
 
     key_name: str
-    """Empty = nobody with a key has used it."""
+    """Empty if the ID has never been used with a key."""
     rejoin_digest: str
-    """Of the token that takes it again; empty = it was not given."""
+    """Digest of the rejoin token; empty if the ID was not assigned by a broker."""
 
 
 class Membership:
-    """All learners that were ever seen; most questions are about those that are awake."""
+    """Registry of all learners ever seen. Most queries cover only the active ones."""
 
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
         self.work = UnmergedWork(index)
@@ -85,7 +86,7 @@ class Membership:
         self._lease_seconds = lease_seconds
         self._num_shards = self._num_shards_created = num_shards
         index.create_shards(num_shards)
-        self._learners = {stored.learner: _restore(index, stored, now) for stored in index.learners_awake()}
+        self._learners = {stored.learner: _restore(index, stored, now) for stored in index.active_learners()}
 
     # -------------------------------------------------------------------------------------------------------- learners
 
@@ -101,10 +102,10 @@ class Membership:
         rejoin_digest: str = "",
         has_rejoin: bool = False,
     ) -> None:
-        """A worker said HELLO. A newer incarnation starts its counters anew and keeps the learner's shards.
+        """Register a worker's HELLO. A new incarnation gets fresh counters and keeps the learner's shards.
 
-        With a key, the learner is that name's from now on, and needs the token of this digest to come again;
-        `has_rejoin` says whether it has shown that it has it.
+        With a key, the learner is bound to `key_name` and needs the token matching `rejoin_digest` to return.
+        `has_rejoin` is True if the worker has shown that it holds the token.
         """
         known = self._find(learner)
         holder = self.holder(learner) or Holder("", "")
@@ -119,18 +120,18 @@ class Membership:
         known.key_name, known.rejoin_digest = (key_name, rejoin_digest) if key_name else holder
         known.has_rejoin = has_rejoin
         known.region, known.is_live, known.heard_at, known.last_seen_unix = region, True, now, unix
-        known.has_lost_shards = False  # the answer to HELLO says which it has
+        known.has_lost_shards = False  # WELCOME lists its shards
         self._put(learner, known)
 
     def hear(self, learner: str, now: float, unix: float) -> bool:
-        """A worker said anything: its lease is renewed. True if it had expired."""
+        """Renew a learner's lease and return whether it had expired."""
         known = self._wake(learner)
         was_live, known.is_live = known.is_live, True
         known.heard_at, known.last_seen_unix, known.is_changed = now, unix, True
         return not was_live
 
     def progress(self, learner: str, message: Progress, now: float) -> None:
-        """Takes a learner's counters, which only grow, and measures its rate on this broker's clock."""
+        """Record a learner's monotonic counters and measure its throughput on the broker's clock."""
         known = self._wake(learner)
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
@@ -141,7 +142,7 @@ class Membership:
         if elapsed < RATE_INTERVAL_SECONDS_MIN or (not gained and elapsed < OVERDUE_STEPS * known.step_seconds):
             return
         is_first = known.tokens_per_second == 0
-        rate = gained / (max(elapsed, known.step_seconds) if is_first else elapsed)  # that step may have begun before
+        rate = gained / (max(elapsed, known.step_seconds) if is_first else elapsed)  # the step may have begun earlier
         share = 1.0 if is_first else 1 - math.exp(-elapsed / RATE_SECONDS)
         known.tokens_per_second += share * (rate - known.tokens_per_second)
         known.measured_at, known.measured_tokens = now, known.tokens
@@ -161,50 +162,50 @@ class Membership:
         )
 
     def keep(self, learner: str) -> None:
-        """Writes a learner's counters, in the transaction that accepts its work: none may be merged unaccounted for."""
+        """Store a learner's counters. Call in the transaction that accepts its work, so all merged work is counted."""
         if self.holder(learner) is not None:
             self._put(learner, self._wake(learner))
 
     @property
     def typical_step_seconds(self) -> float:
-        """The median step of the live learners that have told theirs, in seconds; 0 if none has."""
+        """Median step time of live learners in seconds, or 0 if none has reported one."""
         known = [one.step_seconds for one in self._learners.values() if one.is_live and one.step_seconds > 0]
         return statistics.median(known) if known else 0.0
 
     def has_lost_shards(self, learner: str) -> bool:
-        """Whether its shards were set free since it last heard which ones it has."""
+        """Return whether the learner's shards were freed since it last received its shard list."""
         return self._wake(learner).has_lost_shards
 
     @property
     def live(self) -> frozenset[str]:
-        """The learners that were heard within their lease."""
+        """The learners with an unexpired lease."""
         return frozenset(name for name, one in self._learners.items() if one.is_live)
 
     @property
     def training(self) -> frozenset[str]:
-        """The live learners that have taken a step since they started and go on."""
+        """The live learners that have taken a step since starting and are not draining."""
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
         )
 
     def holder(self, learner: str) -> Holder | None:
-        """Whose a learner's id is; None = nobody's yet."""
+        """Return the owner of a learner ID, or None if the ID is unused."""
         known = self._find(learner)
         return None if known is None else Holder(known.key_name, known.rejoin_digest)
 
     def confirm(self, learner: str) -> None:
-        """A learner has heard which id it was given, durably: from now on it needs its token."""
+        """Record durably that a learner received its assigned ID. From now on, rejoining requires the token."""
         known = self._wake(learner)
         known.has_rejoin = True
         self._put(learner, known)
 
     def is_current(self, learner: str, incarnation: str) -> bool:
-        """Whether this is the newest incarnation of the learner."""
+        """Return whether this is the learner's newest incarnation."""
         known = self._find(learner)
         return known is not None and known.incarnation == incarnation
 
-    def unheard_of(self, key_name: str, incarnation: str) -> str:
-        """The id that was given to this incarnation, if perhaps it has not heard so; empty if there is none."""
+    def unconfirmed_id(self, key_name: str, incarnation: str) -> str:
+        """Return the ID assigned to this incarnation if its receipt is unconfirmed, or else an empty string."""
         return next(
             (
                 known.learner
@@ -215,27 +216,27 @@ class Membership:
         )
 
     def knows_incarnation(self, incarnation: str) -> bool:
-        """Whether this is the newest incarnation of some learner."""
+        """Return whether this is the newest incarnation of any learner."""
         return bool(self._index.learners_of(incarnation))
 
-    def is_awake(self, learner: str) -> bool:
-        """Whether it is here or was lately, or has pending work; only such learners count towards limits."""
+    def is_active(self, learner: str) -> bool:
+        """Return whether the learner is live, recently seen or has pending work. Only these count towards limits."""
         return learner in self._learners
 
     @property
-    def num_awake(self) -> int:
+    def num_active(self) -> int:
         return len(self._learners)
 
     def num_awake_of(self, key_name: str) -> int:
-        """Those whose ids belong to this key name."""
+        """Count the active learners that belong to a key name."""
         return sum(known.key_name == key_name for known in self._learners.values())
 
     def leave(self, learner: str) -> None:
-        """A learner goes on purpose: its shards are free at once."""
+        """End a learner's lease and free its shards immediately."""
         self._end(learner)
 
     def expire(self, now: float) -> list[Expiry]:
-        """Ends the leases that have run out."""
+        """End and return the expired leases."""
         expired = [
             Expiry(name, now - known.heard_at)
             for name, known in self._learners.items()
@@ -255,14 +256,14 @@ class Membership:
         self.work.forget(learner)
 
     def infos(self) -> tuple[LearnerInfo, ...]:
-        """The learners that are awake, in order of their names, for people."""
+        """Return the active learners for the status report, sorted by name."""
         return self._infos(self._learners)
 
     def infos_for_round(self, contributors: Collection[str]) -> tuple[LearnerInfo, ...]:
-        """The learners of which a round of pending work by `contributors` reads anything, in order of their names.
+        """Return the learners relevant to a round with pending work from `contributors`, sorted by name.
 
-        These are the live ones and the contributors; whoever was heard last, since that tells an outer the time; and,
-        once no live one trains any more, those that left while they drained, which then count as present.
+        These are the live learners, the contributors and the most recently seen learner, which gives the outer the
+        time. Once no live learner is training, learners that left while draining are included and count as present.
         """
         if not self._learners:
             return ()
@@ -274,50 +275,50 @@ class Membership:
         return self._infos(live | drained | {last} | self._learners.keys() & set(contributors))
 
     def _infos(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:
-        if len(learners) > LEARNERS_MAX:  # relays may bring work of more, and no message holds them all
+        if len(learners) > LEARNERS_MAX:  # relays may forward work of more learners than fit in a message
             learners = sorted(learners, key=lambda name: not self._learners[name].is_live)[:LEARNERS_MAX]
         num_shards = self._index.num_shards_of()
         return tuple(_info(name, self._learners[name], num_shards.get(name, 0)) for name in sorted(learners))
 
     @property
     def tokens_produced(self) -> int:
-        """Of all learners and all their incarnations.
+        """Tokens trained by all learners over all incarnations.
 
-        Each learner's counters up to their last PROGRESS, or the tokens of its accepted contributions if these are
-        more: an incarnation that dies has often handed in work that no PROGRESS told of.
+        Each learner counts with the larger of its PROGRESS counter and its accepted tokens, because an incarnation that
+        crashes has often submitted work that it never reported.
         """
-        awake = sum(self._tokens_of(name, known) for name, known in self._learners.items())
-        return min(COUNT_MAX, self._index.dormant_tokens() + awake)
+        active = sum(self._tokens_of(name, known) for name, known in self._learners.items())
+        return min(COUNT_MAX, self._index.dormant_tokens() + active)
 
     def _tokens_of(self, learner: str, known: _Learner) -> int:
         return min(COUNT_MAX, max(known.tokens_before + known.tokens, self._index.tokens_accepted(learner)))
 
     def flush(self) -> None:
-        """Writes what has changed since the last time; a broker that dies loses at most that."""
+        """Write changed learners to the index. A crash loses at most the changes since the last flush."""
         for name, known in self._learners.items():
             if known.is_changed:
                 self._put(name, known)
 
-    def put_aside(self, unix: float) -> None:
-        """Leaves to the index alone who has not been here for long and has no pending work.
+    def archive_idle(self, unix: float) -> None:
+        """Evict long-absent learners without pending work from memory.
 
-        A clock that was set, to whatever time, only makes that earlier.
+        A wall clock jump in either direction only makes this happen earlier.
         """
         for name, known in list(self._learners.items()):
-            is_old = not known.is_live and abs(unix - known.last_seen_unix) > DORMANT_SECONDS
+            is_old = not known.is_live and abs(unix - known.last_seen_unix) > ARCHIVE_SECONDS
             if is_old and not self._index.has_pending(name):
                 self._put(name, known, dormant_tokens=self._tokens_of(name, known))
                 del self._learners[name]
 
     def _find(self, learner: str) -> _Learner | None:
-        """What is known of a learner, dormant or not; None = nothing."""
+        """Look up an active or archived learner without activating it."""
         if (known := self._learners.get(learner)) is None and (stored := self._index.learner(learner)) is not None:
             known = _restore(self._index, stored, now=0.0)
             known.has_lost_shards = True
         return known
 
     def _wake(self, learner: str) -> _Learner:
-        """The same of a learner that there is, which is heard of: from now on it is awake."""
+        """Return an existing learner, activating it if it is archived."""
         if (known := self._learners.get(learner)) is None:
             known = self._find(learner)
             assert known is not None
@@ -347,7 +348,7 @@ class Membership:
     # ---------------------------------------------------------------------------------------------------------- shards
 
     def shards_of(self, learner: str) -> dict[int, int]:
-        """The data shards that a learner holds, with their cursors."""
+        """Return the data shards that a learner holds, with their cursors."""
         return self._index.shards_of(learner)
 
     def lease_shards(
@@ -372,13 +373,13 @@ class Membership:
         return self._index.shards_of(learner)
 
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:
-        """An accepted contribution carries its work's place in the data, in the transaction that accepts it."""
+        """Advance the shard cursors of a contribution. Call in the transaction that accepts it."""
         self._index.advance_shards(learner, cursor)
 
 
 def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
-    """What the broker knows of a learner; mostly nothing has changed since the last round but when it was heard."""
-    facts: dict[str, Any] = {
+    """Build a LearnerInfo, reusing the cached one: usually only the last-seen time has changed."""
+    info_fields: dict[str, Any] = {
         "region": known.region,
         "incarnation": known.incarnation,
         "is_live": known.is_live,
@@ -389,9 +390,9 @@ def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
         "num_shards": num_shards,
         "is_draining": known.is_draining,
     }
-    if known.info is None or known.facts != facts:
-        known.facts = facts
-        known.info = LearnerInfo(learner=learner, last_seen_unix=known.last_seen_unix, **facts)
+    if known.info is None or known.info_fields != info_fields:
+        known.info_fields = info_fields
+        known.info = LearnerInfo(learner=learner, last_seen_unix=known.last_seen_unix, **info_fields)
     elif known.info.last_seen_unix != known.last_seen_unix:
         known.info = known.info.changed(last_seen_unix=known.last_seen_unix)
     return known.info

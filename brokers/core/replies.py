@@ -1,4 +1,4 @@
-"""Small words that every answer is made of. Pure."""
+"""Helpers that build reply and log instructions. Pure."""
 
 from __future__ import annotations
 
@@ -13,35 +13,33 @@ Level = Literal["debug", "info", "warning", "error"]
 
 
 def reply(arrival: MessageArrived, message: Message) -> list[Instruction]:
-    """Answers where the question came from, with its number."""
+    """Reply on the request's connection, with its request number."""
     answer = message.addressed(request=arrival.message.request)
     return [Send(arrival.channel, arrival.connection, answer)]
 
 
 def refuse(arrival: MessageArrived | GarbageArrived, error: Error, *, level: Level = "warning") -> list[Instruction]:
-    """Answers with an error and says so in the log."""
+    """Reply with an error and log it."""
     request = arrival.message.request if isinstance(arrival, MessageArrived) else 0
     answer = error.addressed(request=request)
     return [Send(arrival.channel, arrival.connection, answer), refusal_log(error.code, error.text, level=level)]
 
 
 def respond(arrival: MessageArrived, message: Message) -> list[Instruction]:
-    """A reply, or a refusal if it is an error."""
+    """Reply, and log a refusal if the message is an error."""
     return refuse(arrival, message) if isinstance(message, Error) else reply(arrival, message)
 
 
 def log(level: Level, event: str, /, **fields: Any) -> Log:
-    """An event of `isles.proto.observability.events` with its fields."""
+    """Build a log instruction for an event of `isles.proto.observability.events`."""
     return Log(level, event, fields)
 
 
 def refusal_log(code: str, text: str, *, level: Level = "warning") -> Log:
-    """Says what was refused and why."""
     return log(level, "message.refused", code=code, text=text)
 
 
 def joined_log(session: Session) -> Log:
-    """Says who came."""
     return log(
         "info",
         "client.joined",
@@ -53,7 +51,7 @@ def joined_log(session: Session) -> Log:
 
 
 def named(name: ContributionId) -> dict[str, Any]:
-    """The fields that say which contribution is meant."""
+    """Return the log fields that identify a contribution."""
     return {
         "learner": name.learner,
         "fragment": name.fragment,

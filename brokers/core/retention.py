@@ -1,11 +1,11 @@
-"""What is kept of versions, and the ways to the head that lead over it. Pure rules over an index.
+"""Version retention, and the update chains that lead to the head. Pure rules over an index.
 
     version    0 ........ c ....... h - versions_kept ....... h
-    kept       parameters |-- updates, payloads and whole states --|
+    kept       parameters |-- updates, payloads, full states --|
 
-A version is a checkpoint if its whole state is in the store: version 0 always is, others once CHECKPOINT says so. From
-the newest checkpoint c at or before `h - versions_kept` on everything is kept, so whoever begins at c, or at any later
-checkpoint, can recompute every version up to the head h from recipes and payloads, or follow the updates there.
+A checkpoint is a version whose full state is stored: version 0, and any version registered by CHECKPOINT. Everything is
+kept from the newest checkpoint c at or before `h - versions_kept`. Starting at c or a later checkpoint, a client can
+apply the updates up to the head h, or recompute every version from merge records and payloads.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from isles.proto.messages import (
 )
 
 UPDATES_MAX: Final = 4096
-"""Most updates in one VERSION reply, and so most versions after a checkpoint: with more of them nobody could join."""
+"""Maximum updates in a VERSION reply. It also bounds the versions after a checkpoint, so that clients can join."""
 
 
 def version_owner(fragment: int, version: int) -> str:
-    """Refers to a version's update, and to the payloads that it was made from."""
+    """Return the owner key of the references to a version's update and input payloads."""
     return f"version/{fragment}/{version}"
 
 
@@ -41,20 +41,20 @@ def _state_owner(fragment: int, version: int) -> str:
 
 
 def heads(index: Index) -> tuple[Head, ...]:
-    """The newest version of every fragment, in short."""
+    """Summarise the newest version of every fragment."""
     return tuple(
         Head(fragment=info.fragment, version=info.version, tokens_total=info.tokens_total) for info in index.heads()
     )
 
 
 def state_blobs(version: Checkpoint | VersionInfo) -> list[BlobRef]:
-    """The whole state of a version; nothing if it is no checkpoint."""
+    """Return the blobs of a version's full state; empty if it is not a checkpoint."""
     candidates = (version.parameters, version.momentum, version.remainder)
     return [] if version.parameters is None else [blob for blob in candidates if blob is not None]
 
 
 def blob_fault(index: Index, blob: BlobRef, damaged: AbstractSet[str] = frozenset()) -> str | None:
-    """Why a message may not refer to this blob; None if it is stored."""
+    """Return why a message may not refer to this blob, or None if it is stored intact."""
     stored = index.blob(blob.digest)
     if stored is None:
         return f"blob {blob.digest[:12]} is not in the store: UPLOAD it first"
@@ -69,9 +69,9 @@ def blob_fault(index: Index, blob: BlobRef, damaged: AbstractSet[str] = frozense
 
 
 def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> VersionInfo | None:
-    """Where a new outer begins: the newest checkpoint that can be read, or, if there is none, the newest at all.
+    """Return a new outer's starting point: the newest readable checkpoint, or the newest if none is readable.
 
-    The run's origin is always kept, and of no use once what comes after it was let go.
+    Version 0 is always kept, but is skipped once its successors have been pruned.
     """
     found = index.checkpoints(fragment, head)
     if len(found) > 1 and found[-1].version == 0 and not index.retained(fragment, 1):
@@ -80,12 +80,12 @@ def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractS
 
 
 def is_readable(checkpoint: VersionInfo, damaged: AbstractSet[str]) -> bool:
-    """Whether nothing of a checkpoint's state is known to be damaged."""
+    """Return whether none of a checkpoint's blobs is known to be damaged."""
     return not any(blob.digest in damaged for blob in state_blobs(checkpoint))
 
 
 def num_since_checkpoint(index: Index, fragment: int, head: int) -> int:
-    """Versions after the newest checkpoint."""
+    """Count the versions after the newest checkpoint."""
     found = index.checkpoints(fragment, head)
     return head - found[0].version if found else head
 
@@ -93,9 +93,9 @@ def num_since_checkpoint(index: Index, fragment: int, head: int) -> int:
 def checkpoint(
     index: Index, message: Checkpoint, *, epoch: int, versions_kept: int, damaged: AbstractSet[str]
 ) -> Message:
-    """Makes a retained version a checkpoint, and lets go of what it makes needless. `epoch` is the newest one.
+    """Make a retained version a checkpoint and prune the versions it supersedes. `epoch` is the current epoch.
 
-    A repeated one changes nothing; a version whose state turned out to be damaged gets the new one.
+    Idempotent, except that a damaged state is replaced by the new one.
     """
     fragment, version = message.fragment, message.version
     if message.epoch < epoch:
@@ -108,7 +108,7 @@ def checkpoint(
     if info.parameters is not None and is_readable(info, damaged):
         return Done()
     if info.update is None and version:
-        text = f"CHECKPOINT: version {version} of fragment {fragment} has been let go: a later checkpoint covers it"
+        text = f"CHECKPOINT: version {version} of fragment {fragment} has been pruned: a later checkpoint covers it"
         return Error(code="not-found", text=text)
     for blob in state_blobs(message):
         if fault := blob_fault(index, blob, damaged):
@@ -130,13 +130,13 @@ def _refer_to_state(index: Index, message: Checkpoint) -> None:
 
 
 def keep_from(index: Index, fragment: int, head: int, *, versions_kept: int, damaged: AbstractSet[str]) -> int:
-    """The version from which on everything is kept: the newest readable checkpoint that is `versions_kept` old."""
+    """Return the oldest version to retain: the newest readable checkpoint at least `versions_kept` old."""
     old = index.checkpoints(fragment, max(0, head - versions_kept))
     return next((info.version for info in old if is_readable(info, damaged)), 0)
 
 
 def let_go(index: Index, fragment: int, head: int, *, versions_kept: int, damaged: AbstractSet[str]) -> None:
-    """Drops what is kept of old versions, but for their rows and for version 0, which is the run's origin."""
+    """Release the blobs of old versions. Their index entries and version 0 are kept."""
     first = keep_from(index, fragment, head, versions_kept=versions_kept, damaged=damaged)
     for version in index.retained(fragment, first - 1):
         index.drop_references(version_owner(fragment, version))
@@ -144,7 +144,7 @@ def let_go(index: Index, fragment: int, head: int, *, versions_kept: int, damage
         index.put_not_retained(fragment, version)
 
 
-# ---------------------------------------------------------------------------------------------------- ways to the head
+# -------------------------------------------------------------------------------------------------------- update chains
 
 
 def version_reply(
@@ -154,9 +154,9 @@ def version_reply(
     row: Row | None,
     damaged: AbstractSet[str] = frozenset(),
 ) -> Message:
-    """The way from a version to the head: updates from there, or a checkpoint and updates, whichever is fewer bytes.
+    """Return the smaller download to the head: updates from `base_version`, or a checkpoint plus updates.
 
-    `row` is the asker's own. Digests in `damaged` cannot be read at the moment; no way leads over one of them.
+    `row` is the requester's contribution status. Blobs in `damaged` are currently unreadable and are never used.
     """
     head = index.head(fragment)
     if head is None:
@@ -164,8 +164,8 @@ def version_reply(
     if base_version is not None and base_version > head.version:
         return Error(
             code="broken-rule",
-            text=f"version {base_version} of fragment {fragment} is not in this store, whose newest is {head.version}: "
-            "was the store replaced by an older one?",
+            text=f"Version {base_version} of fragment {fragment} is not in this store, whose newest is "
+            f"{head.version}. Check whether the store was replaced by an older one.",
         )
     if base_version == head.version:
         return VersionReply(head=head, row=row)
@@ -175,29 +175,29 @@ def version_reply(
     if chain is not None and (whole is None or _num_bytes(chain) < _num_bytes(whole[1], whole[0])):
         return VersionReply(head=head, updates=chain, row=row)
     if whole is None:
-        text = f"fragment {fragment} has no undamaged way to its head; the outer's next checkpoint will be one"
+        text = f"Fragment {fragment} has no intact update chain to its head. Wait for the outer's next checkpoint."
         return Error(code="not-found", text=text)
     return VersionReply(head=head, snapshot=whole[0], updates=whole[1], row=row)
 
 
 def has_way(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> bool:
-    """Whether somebody who has nothing can come to the head."""
+    """Return whether a client without any state can reach the head."""
     return _from_checkpoint(index, fragment, head, damaged, None) is not None
 
 
 def _from_checkpoint(
     index: Index, fragment: int, head: int, damaged: AbstractSet[str], bytes_max: int | None
 ) -> tuple[VersionInfo, tuple[BlobRef, ...]] | None:
-    """The newest readable checkpoint with an unbroken chain; an older one could only be more bytes.
+    """Return the newest readable checkpoint and its unbroken update chain. Older ones can only be larger.
 
-    None also if it alone is more than `bytes_max`: who has something to begin with seldom wants a whole one.
+    Return None early if the checkpoint alone exceeds `bytes_max`, as is usual for a client that has a base version.
     """
     for info in index.checkpoints(fragment, head):
         if bytes_max is not None and _num_bytes((), info) > bytes_max:
             return None
         chain = _chain(index, fragment, info.version, head, damaged)
         if chain is None:
-            return None  # what is broken here is broken for all older ones
+            return None  # the chains of older checkpoints have the same gap
         if info.parameters is not None and info.parameters.digest not in damaged:
             return info.changed(recipe=None), chain
     return None

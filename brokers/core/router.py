@@ -1,13 +1,13 @@
-"""The broker's core: what is answered to whom. Pure.
+"""The broker's state machine: authorises messages and dispatches events to handlers. Pure.
 
-`handle` takes one event and returns instructions. Its caller wraps it in a transaction of the index and performs the
-instructions only after that transaction is durable, so nothing is answered that a crash could take back.
+`handle` takes one event and returns instructions. The caller wraps it in an index transaction and executes the
+instructions only once that is durable, so a crash cannot undo anything that was acknowledged.
 
-    who may come in            doors; quarantine
-    who may say what           here, in VERBS
-    the books                  retained, versions
-    what each message does     admission, contributing, fetching, merging, reading
-    leases and transfers       membership, leases, uploads, downloads
+    authentication         auth.access, auth.quarantine
+    permitted messages     HANDLERS, below
+    durable state          core.ledger, core.retention
+    message handling       handlers
+    leases and transfers   core.membership, core.leases, transfer
 """
 
 from __future__ import annotations
@@ -16,8 +16,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from isles.brokers.auth.quarantine import SHUT, is_quarantined, quarantine_error, shorten, take_pardon
-from isles.brokers.auth.revocation import take_allow_list
+from isles.brokers.auth.quarantine import (
+    BLOCKED_MESSAGES,
+    cap_deadlines,
+    handle_unquarantine,
+    is_quarantined,
+    quarantine_error,
+)
+from isles.brokers.auth.revocation import apply_allow_list
 from isles.brokers.core import ledger
 from isles.brokers.core.events import (
     AbandonUpload,
@@ -40,22 +46,22 @@ from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, rep
 from isles.brokers.core.retention import let_go
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.brokers.handlers.download import chunk_read, read_failed, take_credit, take_fetch
-from isles.brokers.handlers.join import take_hello, take_init, take_leave, take_progress, take_shards
-from isles.brokers.handlers.outer import take_checkpoint, take_commit, take_lease, take_list, take_settle
+from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
+from isles.brokers.handlers.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
+from isles.brokers.handlers.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
 from isles.brokers.handlers.queries import (
-    take_ask_heads,
-    take_ask_history,
-    take_ask_status,
-    take_ask_version,
-    take_report,
+    handle_ask_heads,
+    handle_ask_history,
+    handle_ask_status,
+    handle_ask_version,
+    handle_report,
 )
-from isles.brokers.handlers.relay import PASSED, take_relay_beat
+from isles.brokers.handlers.relay import PROXIED_MESSAGES, handle_relay_beat
 from isles.brokers.handlers.upload import (
     chunk_written,
-    take_chunk,
-    take_offer,
-    take_upload,
+    handle_chunk,
+    handle_offer,
+    handle_upload,
     upload_durable,
     upload_failed,
 )
@@ -95,8 +101,8 @@ from isles.proto.messages import (
 
 
 @dataclass(frozen=True)
-class Verb:
-    """Who may say a message, on which channel, and what is done about it."""
+class Handler:
+    """A message type's handler function, permitted roles and channel."""
 
     roles: frozenset[Role]
     act: Callable[[State, Session, MessageArrived, Any], list[Instruction]]
@@ -106,41 +112,41 @@ class Verb:
 
 _WORKER: Final[frozenset[Role]] = frozenset({"worker"})
 _OUTER: Final[frozenset[Role]] = frozenset({"outer"})
-_ONLOOKER: Final[frozenset[Role]] = frozenset({"evaluator", "operator"})
-_ANYBODY: Final[frozenset[Role]] = _WORKER | _OUTER | _ONLOOKER
+_OBSERVER: Final[frozenset[Role]] = frozenset({"evaluator", "operator"})
+_CLIENT: Final[frozenset[Role]] = _WORKER | _OUTER | _OBSERVER
 _OPERATOR: Final[frozenset[Role]] = frozenset({"operator"})
 _STARTER: Final[frozenset[Role]] = _WORKER | {"operator"}
-"""A run is started by its first worker, or by whoever has weights to begin with."""
+"""A run is initialised by its first worker, or by an operator with initial weights."""
 _RELAY: Final[frozenset[Role]] = frozenset({"relay"})
-"""Hands over what others made, and fetches for them."""
+"""Relays upload and fetch on behalf of their clients."""
 
-VERBS: Final[dict[type[Message], Verb]] = {
-    Init: Verb(_STARTER, take_init, needs_run=False),
-    Progress: Verb(_ANYBODY, take_progress, needs_run=False),
-    Leave: Verb(_ANYBODY | _RELAY, take_leave, needs_run=False),
-    Shards: Verb(_WORKER, take_shards, needs_run=False),
-    Offer: Verb(_WORKER | _RELAY, take_offer),
-    Upload: Verb(_STARTER | _OUTER | _RELAY, take_upload, needs_run=False),
-    Chunk: Verb(_STARTER | _OUTER | _RELAY, take_chunk, Channel.BULK, needs_run=False),
-    Fetch: Verb(_ANYBODY | _RELAY, take_fetch, Channel.BULK),
-    Credit: Verb(_ANYBODY | _RELAY, take_credit, Channel.BULK),
-    AskVersion: Verb(_ANYBODY, take_ask_version),
-    AskHeads: Verb(_ANYBODY, take_ask_heads, needs_run=False),
-    AskHistory: Verb(_ANYBODY, take_ask_history),
-    Report: Verb(_ONLOOKER, take_report),
-    Lease: Verb(_OUTER, take_lease),
-    List: Verb(_OUTER, take_list),
-    Settle: Verb(_OUTER, take_settle),
-    Commit: Verb(_OUTER, take_commit),
-    Checkpoint: Verb(_OUTER, take_checkpoint),
-    Pardon: Verb(_OPERATOR, take_pardon, needs_run=False),
-    RelayBeat: Verb(_RELAY, take_relay_beat, needs_run=False),
+HANDLERS: Final[dict[type[Message], Handler]] = {
+    Init: Handler(_STARTER, handle_init, needs_run=False),
+    Progress: Handler(_CLIENT, handle_progress, needs_run=False),
+    Leave: Handler(_CLIENT | _RELAY, handle_leave, needs_run=False),
+    Shards: Handler(_WORKER, handle_shards, needs_run=False),
+    Offer: Handler(_WORKER | _RELAY, handle_offer),
+    Upload: Handler(_STARTER | _OUTER | _RELAY, handle_upload, needs_run=False),
+    Chunk: Handler(_STARTER | _OUTER | _RELAY, handle_chunk, Channel.BULK, needs_run=False),
+    Fetch: Handler(_CLIENT | _RELAY, handle_fetch, Channel.BULK),
+    Credit: Handler(_CLIENT | _RELAY, handle_credit, Channel.BULK),
+    AskVersion: Handler(_CLIENT, handle_ask_version),
+    AskHeads: Handler(_CLIENT, handle_ask_heads, needs_run=False),
+    AskHistory: Handler(_CLIENT, handle_ask_history),
+    Report: Handler(_OBSERVER, handle_report),
+    Lease: Handler(_OUTER, handle_lease),
+    List: Handler(_OUTER, handle_list),
+    Settle: Handler(_OUTER, handle_settle),
+    Commit: Handler(_OUTER, handle_commit),
+    Checkpoint: Handler(_OUTER, handle_checkpoint),
+    Pardon: Handler(_OPERATOR, handle_unquarantine, needs_run=False),
+    RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
-"""Everything that needs a session; HELLO and ASK_STATUS do not, only a key where keys are needed."""
+"""Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""
 
 
 class Router:
-    """One broker process's core."""
+    """The state machine of one broker process."""
 
     def __init__(
         self,
@@ -154,27 +160,28 @@ class Router:
         allowed: AllowList | None = None,
         verify: Callable[[Proof, bytes], bool] | None = None,
     ) -> None:
-        """`incarnation` is random per start of the process; `draw_token` draws names of sessions that nobody can guess.
+        """Load the broker's state from the index.
 
-        `now` is monotonic, `unix` what gets stored, both in seconds; `version` is that of isles, `allowed` whom
-        it lets in, None = it has no keys; `verify` says whether a proof is of some words, None = it cannot tell.
+        `incarnation` is random per process start, and `draw_token` generates unguessable session tokens. `now` is
+        monotonic time and `unix` is the wall time to store, both in seconds. `version` is the isles version. `allowed`
+        is the allow-list, or None without keys. `verify` checks proofs, or is None if they cannot be checked.
         """
         self.state = State(index, settings, incarnation, draw_token, now, unix, version=version)
-        self.state.doors.verify = verify
+        self.state.access.verify = verify
         self._flushed_at = now
-        take_allow_list(self.state, AllowListChanged(allowed))
+        apply_allow_list(self.state, AllowListChanged(allowed))
 
     def handle(self, event: Event, now: float, unix: float) -> list[Instruction]:
-        """Takes one event, inside a transaction of the index."""
+        """Handle one event. Call inside an index transaction."""
         self.state.now, self.state.unix = now, unix
         match event:
             case MessageArrived():
-                return self._hear(event)
+                return self._handle_message(event)
             case GarbageArrived():
-                error = self.state.doors.key_error(event.key)
+                error = self.state.access.key_error(event.key)
                 return refuse(event, error or Error(code="bad-message", text=event.text))
             case AllowListChanged():
-                return take_allow_list(self.state, event)
+                return apply_allow_list(self.state, event)
             case ChunkWritten():
                 return chunk_written(self.state, event)
             case UploadDurable():
@@ -188,43 +195,45 @@ class Router:
             case Tick():
                 return self._tick(event)
 
-    def _hear(self, arrival: MessageArrived) -> list[Instruction]:
+    def _handle_message(self, arrival: MessageArrived) -> list[Instruction]:
         state, message, kind = self.state, arrival.message, type(arrival.message)
-        if error := state.doors.key_error(arrival.key):
+        if error := state.access.key_error(arrival.key):
             return refuse(arrival, error)
         if type(message) is Hello and arrival.channel is Channel.CONTROL:
-            return take_hello(state, arrival, message)
+            return handle_hello(state, arrival, message)
         if type(message) is AskStatus and arrival.channel is Channel.CONTROL:
-            return take_ask_status(state, arrival, message)
+            return handle_ask_status(state, arrival, message)
         session = state.sessions.get(message.session)
         if session is None:
-            text = "this broker does not know the session; was it restarted? Say HELLO"
+            text = "Unknown session; the broker may have restarted. Send HELLO."
             return refuse(arrival, Error(code="unknown-session", text=text), level="info")
-        if error := state.doors.session_error(arrival.key, session):
+        if error := state.access.session_error(arrival.key, session):
             return refuse(arrival, error)
-        is_relayed = state.doors.is_relayed(arrival.key, session)
-        if is_relayed and kind not in PASSED:
-            text = f"no relay may pass {kind.__name__} in the session of {session.role} {session.id}"
+        is_relayed = state.access.is_relayed(arrival.key, session)
+        if is_relayed and kind not in PROXIED_MESSAGES:
+            text = f"A relay may not forward {kind.__name__} in the session of {session.role} {session.id}."
             return refuse(arrival, Error(code="bad-message", text=text))
         if session.rejoin:
             state.membership.confirm(session.id)
-        state.sessions.hear(session, arrival.channel, arrival.connection, state.now, arrival.key, is_relayed=is_relayed)
-        verb = VERBS.get(kind)
-        if verb is None or verb.channel is not arrival.channel or session.role not in verb.roles:
+        state.sessions.touch(
+            session, arrival.channel, arrival.connection, state.now, arrival.key, is_relayed=is_relayed
+        )
+        handler = HANDLERS.get(kind)
+        if handler is None or handler.channel is not arrival.channel or session.role not in handler.roles:
             text = f"{session.role} {session.id} may not send {kind.__name__} on the {arrival.channel} channel"
             return refuse(arrival, Error(code="bad-message", text=text))
         if ledger.is_retired(state.index, session.role, session.id, session.incarnation):
             text = f"{session.role} {session.id} has a newer incarnation than {session.incarnation[:8]}"
             return [*reply(arrival, Fenced()), refusal_log("fenced", text, level="info")]
-        if session.role == "worker" and kind in SHUT and (error := quarantine_error(state, session.id)):
+        if session.role == "worker" and kind in BLOCKED_MESSAGES and (error := quarantine_error(state, session.id)):
             return refuse(arrival, error)
-        if verb.needs_run and state.record is None:
+        if handler.needs_run and state.record is None:
             text = f"{kind.__name__}: this run has no parameters yet; wait for the first worker's INIT"
             return reply(arrival, Error(code="not-initialised", text=text))
-        return [*self._renew(session), *verb.act(state, session, arrival, message)]
+        return [*self._renew(session), *handler.act(state, session, arrival, message)]
 
     def _renew(self, session: Session) -> list[Instruction]:
-        """Whatever a worker says shows that it lives."""
+        """Renew a worker's lease: any message counts as a heartbeat."""
         state = self.state
         if session.role != "worker" or session.has_left or is_quarantined(state, session.id):
             return []
@@ -247,35 +256,35 @@ class Router:
         if now - self._flushed_at >= settings.flush_seconds:
             self._flushed_at = now
             self.flush()
-            shorten(state)
-            if state.uploads.lacks_room:
-                state.uploads.lacks_room = False
+            cap_deadlines(state)
+            if state.uploads.lacks_space:
+                state.uploads.lacks_space = False
                 self.let_go(VERSIONS_KEPT_MIN)
             instructions += self._sweep()
-            instructions += self._look(event)
-            state.membership.put_aside(state.unix)  # last: what fails before is rolled back, and this is memory
-        if now - state.hinted_at >= settings.beat_seconds:
+            instructions += self._poll_alerts(event)
+            state.membership.archive_idle(state.unix)  # last, because a rollback would not undo it in memory
+        if now - state.notified_at >= settings.beat_seconds:
             instructions.append(state.hint("beat"))
         return instructions
 
     def let_go(self, versions_kept: int | None = None) -> None:
-        """Drops old versions as after a new one, which a full store has no room for; None = as many stay as usual."""
+        """Prune without waiting for a commit, which a full store cannot accept. None uses the configured retention."""
         state = self.state
         versions_kept = versions_kept or state.settings.versions_kept
         for head in state.index.heads():
             let_go(state.index, head.fragment, head.version, versions_kept=versions_kept, damaged=state.damaged)
 
     def flush(self) -> None:
-        """Writes the counters that are kept in memory for a moment; also when the process ends."""
+        """Write buffered counters to the index. Call periodically and at shutdown."""
         self.state.membership.flush()
         if self.state.bytes_down:
             self.state.index.add_to_counter(BYTES_DOWN_COUNTER, self.state.bytes_down)
             self.state.bytes_down = 0
 
-    def _look(self, event: Tick) -> list[Log]:
-        """Notices what nobody says."""
+    def _poll_alerts(self, event: Tick) -> list[Log]:
+        """Update the alerts that no message triggers."""
         state = self.state
-        return state.warnings.look(
+        return state.alerts.poll(
             disk_free_bytes=event.disk_free_bytes,
             stored_bytes=state.index.stored_bytes(),
             live=state.membership.live,
@@ -283,9 +292,9 @@ class Router:
         )
 
     def _sweep(self) -> list[Instruction]:
-        """Gives up blobs that nothing refers to, but for those that are just being sent again, or still fetched.
+        """Delete unreferenced blobs, except those being uploaded or downloaded.
 
-        Whoever fetches slower than the run goes on would otherwise begin anew each time.
+        Without that exception, a client that downloads more slowly than the run advances would never finish.
         """
         state = self.state
         unused = state.index.unused_blobs()

@@ -1,4 +1,4 @@
-"""Who is connected: sessions by token, with where to answer them. Pure; nothing here is durable."""
+"""Client sessions and their connections, indexed by token. Pure; not persisted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from isles.proto.messages import Channel, Hello, Role, Shards
 
 
 class Owner(NamedTuple):
-    """A process, whichever of its incarnations."""
+    """A client's identity across incarnations."""
 
     role: Role
     id: str
@@ -22,7 +22,7 @@ class Owner(NamedTuple):
 
 @dataclass
 class Session:
-    """One incarnation of one process that said HELLO."""
+    """One incarnation of a client that has sent HELLO."""
 
     token: str
     role: Role
@@ -31,30 +31,29 @@ class Session:
     region: str
     heard_at: float
     key_name: str = ""
-    """Of the keys that it is for; empty = a broker without keys."""
+    """Key name that owns the session; empty on a broker without keys."""
     public: str = ""
-    """The key with which it was last used; through a relay, that of the proof in its HELLO."""
+    """The last key used; for a relayed session, the key proved in its HELLO."""
     via: str = ""
-    """The relay through which it was opened; empty = none."""
+    """The relay through which the session was opened, or empty."""
     rejoin: str = ""
-    """What its WELCOME tells, as long as that may have been lost; empty if its id was not given."""
-    is_given: bool = False
-    """Whether its HELLO had no id."""
+    """Rejoin token, held while the WELCOME may have been lost; empty if the ID was not assigned."""
+    is_assigned: bool = False
+    """Whether the broker assigned the ID."""
     connections: dict[Channel, bytes] = field(default_factory=dict)
-    """Where it was last heard on each channel, other than through a relay."""
+    """Latest connection on each channel. Relayed messages do not update it."""
     has_left: bool = False
     last_shards: Shards | None = None
     """Its last SHARDS request that stated a shard count."""
 
     @property
     def owner(self) -> Owner:
-        """The same for all incarnations of a process."""
         return Owner(self.role, self.id, self.key_name)
 
 
 @dataclass
 class Sessions:
-    """All open sessions; at most one per incarnation, so that a repeated HELLO gets the answer it got before."""
+    """Open sessions, at most one per incarnation so that HELLO is idempotent."""
 
     draw_token: Callable[[], str]
     num_max: int
@@ -65,7 +64,7 @@ class Sessions:
     def open(
         self, hello: Hello, connection: bytes, now: float, *, key_name: str = "", public: str = "", via: str = ""
     ) -> tuple[Session, bool] | None:
-        """The session of who says HELLO, and whether it is new or had ended; None if there are too many."""
+        """Return a HELLO's session and whether it is new or reopened, or None at the session limit."""
         identity = (hello.role, hello.id, hello.incarnation)
         session = self._by_identity.get(identity)
         is_new = session is None or session.has_left
@@ -82,7 +81,7 @@ class Sessions:
     def adopt(
         self, token: str, hello: Hello, connection: bytes, now: float, *, key_name: str = "", public: str = ""
     ) -> Session:
-        """The session that another broker opened for who said HELLO; it takes the place of that incarnation's last."""
+        """Register a session opened by the home broker, replacing the incarnation's previous one."""
         identity = (hello.role, hello.id, hello.incarnation)
         earlier = self._by_identity.get(identity)
         if earlier is not None:
@@ -93,14 +92,14 @@ class Sessions:
         return session
 
     def is_full(self, key_name: str) -> bool:
-        """Whether no more sessions may be opened by keys of this name."""
+        """Return whether the global limit or this key name's limit is reached."""
         if len(self._by_token) >= self.num_max:
             return True
         if not key_name:
             return False
         return sum(session.key_name == key_name for session in self._by_token.values()) >= self.num_per_key_max
 
-    def hear(
+    def touch(
         self,
         session: Session,
         channel: Channel,
@@ -110,14 +109,14 @@ class Sessions:
         *,
         is_relayed: bool = False,
     ) -> None:
-        """Something was said in a session, whichever connection it came on; through a relay that tells no more."""
+        """Record activity in a session and, unless the message was relayed, its key and connection."""
         session.heard_at, session.rejoin = now, ""
         if not is_relayed:
             session.public, session.via = public, ""
             session.connections[channel] = connection
 
     def relay_at(self, connection: bytes) -> str:
-        """The id of the relay that was last heard on a control connection; empty if it is nobody's, or no relay's."""
+        """Return the ID of the relay on a control connection, or an empty string if there is none."""
         found = (
             session.id
             for session in self._by_token.values()
@@ -129,22 +128,20 @@ class Sessions:
         return self._by_token.get(token)
 
     def find(self, role: Role, name: str, incarnation: str) -> Session | None:
-        """The session of one incarnation of a process."""
         return self._by_identity.get((role, name, incarnation))
 
-    def find_given(self, key_name: str, incarnation: str) -> Session | None:
-        """The session of an incarnation that was given its id."""
+    def find_assigned(self, key_name: str, incarnation: str) -> Session | None:
+        """Return the session of an incarnation whose ID the broker assigned."""
         return next(
             (
                 session
                 for session in self._by_token.values()
-                if session.is_given and (session.key_name, session.incarnation) == (key_name, incarnation)
+                if session.is_assigned and (session.key_name, session.incarnation) == (key_name, incarnation)
             ),
             None,
         )
 
     def end(self, session: Session) -> None:
-        """Forgets a session."""
         del self._by_token[session.token]
         del self._by_identity[session.role, session.id, session.incarnation]
 
@@ -152,7 +149,7 @@ class Sessions:
         return iter(list(self._by_token.values()))
 
     def forget_idle(self, heard_before: float) -> list[Session]:
-        """Ends and returns the sessions that were last heard before a time."""
+        """End and return the sessions that were last active before the given time."""
         idle = [session for session in self._by_token.values() if session.heard_at < heard_before]
         for session in idle:
             self.end(session)

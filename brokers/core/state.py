@@ -1,4 +1,4 @@
-"""What the parts of a broker's core share: the index, the time, and who is there. Pure."""
+"""State shared by the broker's handlers: the index, the time and the connected clients. Pure."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.brokers.auth.access import Doors
+from isles.brokers.auth.access import AccessControl
 from isles.brokers.core import ledger
 from isles.brokers.core.events import Bytes, Instruction, Publish, Send
 from isles.brokers.core.leases import Leases
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership
-from isles.brokers.core.relay_registry import RelayWatch
+from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.sessions import Sessions
-from isles.brokers.monitoring.alerts import Warnings
+from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.transfer.downloads import Downloads
-from isles.brokers.transfer.quotas import Flight, OfferRates, UnusedBlobs, shares_of
+from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
 from isles.proto.manifest import Manifest
@@ -25,11 +25,11 @@ from isles.proto.messages import Channel, Hint, Message
 from isles.proto.run_record import RunRecord
 
 BYTES_PER_VALUE_MAX: Final = 8
-"""Of a contribution: the longest codec takes 4, compression that fails and the header add little."""
+"""Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""
 CONTRIBUTION_BYTES_MIN: Final = 16 << 20
-"""So long any contribution may be, however small its fragment: the longest single chunk costs no broker much."""
+"""Size allowed for any contribution, however small its fragment. One maximum-size chunk is cheap to accept."""
 
-HintKind = Literal["contribution", "version", "settled", "initialised", "report", "beat"]
+NotificationKind = Literal["contribution", "version", "settled", "initialised", "report", "beat"]
 
 
 @dataclass
@@ -41,28 +41,29 @@ class State:
     incarnation: str
     """Random per start of the process."""
     draw_token: Callable[[], str]
-    """Random, hard to guess: names sessions, and lets a worker take an id again."""
+    """Generates unguessable session and rejoin tokens."""
     now: float
-    """Monotonic seconds of the event that is being handled; at first, of the start."""
+    """Monotonic time of the current event in seconds; initially the start time."""
     unix: float
-    """The same moment in seconds since 1970: what gets stored."""
+    """The same instant in Unix seconds, for stored timestamps."""
     seq: int = 0
-    """Of the last hint."""
+    """Sequence number of the last notification."""
     bytes_down: int = 0
     """Payload bytes sent to workers, evaluators and relays, not yet in the index."""
     damaged: set[str] = field(default_factory=set)
-    """Digests of blobs that could not be read; sending one again mends it."""
+    """Digests of unreadable blobs. Uploading a blob again repairs it."""
     unused_since: dict[str, float] = field(default_factory=dict)
-    """Digests of blobs to which nothing refers yet, and since when: by a clock that nobody sets. What an earlier
-    process stored counts from the start of this one."""
+    """Digest -> monotonic time since which the blob is unreferenced. Blobs stored by an earlier process count from
+    the start of this one.
+    """
     unused: UnusedBlobs = field(default_factory=UnusedBlobs)
-    """The same blobs by the keys that sent them to this process."""
-    doors: Doors = field(default_factory=Doors)
+    """The same blobs, by the key name that uploaded them to this process."""
+    access: AccessControl = field(default_factory=AccessControl)
     version: str = ""
-    """Of this broker's isles."""
+    """The broker's isles version."""
     num_required: int = 0
-    """Live learners without which the outer that leads merges nothing, as its last LEASE says."""
-    hinted_at: float = field(init=False)
+    """Live learners that the leading outer requires for a merge, from its last LEASE."""
+    notified_at: float = field(init=False)
     started_at: float = field(init=False)
     sessions: Sessions = field(init=False)
     uploads: Uploads = field(init=False)
@@ -70,10 +71,10 @@ class State:
     membership: Membership = field(init=False)
     leases: Leases = field(init=False)
     offers: OfferRates = field(init=False)
-    relays: RelayWatch = field(init=False)
+    relays: RelayRegistry = field(init=False)
     quarantined: dict[str, float] = field(init=False)
-    """Learner -> when its quarantine ends, in seconds since 1970; perhaps it has."""
-    warnings: Warnings = field(init=False)
+    """Learner -> end of its quarantine in Unix seconds, possibly in the past."""
+    alerts: Alerts = field(init=False)
     store: str = field(init=False)
     """Random name of the store."""
     _record: RunRecord | None = None
@@ -81,14 +82,14 @@ class State:
 
     def __post_init__(self) -> None:
         settings, now = self.settings, self.now
-        self.started_at = self.hinted_at = now
+        self.started_at = self.notified_at = now
         self.sessions = Sessions(self.draw_token, settings.sessions_max, settings.sessions_per_key_max)
         first_transfer = int(self.incarnation[:8], 16) << 20
-        self.uploads = Uploads(settings, Flight.one_way(settings), first_transfer=first_transfer)
-        self.downloads = Downloads(settings, Flight.one_way(settings))
+        self.uploads = Uploads(settings, MemoryQuota.per_direction(settings), first_transfer=first_transfer)
+        self.downloads = Downloads(settings, MemoryQuota.per_direction(settings))
         self.offers = OfferRates(settings.offers_per_minute_max)
-        self.relays = RelayWatch(settings.learner_lease_seconds)
-        self.warnings = Warnings(settings)
+        self.relays = RelayRegistry(settings.learner_lease_seconds)
+        self.alerts = Alerts(settings)
         with self.index.transaction():
             self.store = ledger.store_name(self.index, self.incarnation)
             self.quarantined = self.index.quarantined()
@@ -98,13 +99,13 @@ class State:
             )
 
     def share_memory(self, allowed: AllowList | None) -> None:
-        """From now on these key names have a share each; what is under way beyond a share ends as it may."""
+        """Divide transfer memory among the key names. In-flight data over a new quota is left to finish."""
         for flight in (self.uploads.flight, self.downloads.flight):
             flight.share(shares_of(allowed))
 
     @property
     def record(self) -> RunRecord | None:
-        """The run record, once there is one; it never changes."""
+        """The immutable run record, or None before INIT."""
         if self._record is None:
             try:
                 self._record = ledger.run_record(self.index)
@@ -116,30 +117,30 @@ class State:
         return self._record
 
     def num_values(self, fragment: int) -> int:
-        """How many values a fragment of the run has; 0 if there is no such fragment."""
+        """Return the number of values in a fragment, or 0 for an unknown fragment."""
         if self._num_values is None:
             assert self.record is not None
             self._num_values = [one.num_values for one in Manifest.from_text(self.record.manifest).fragments]
         return self._num_values[fragment] if fragment < len(self._num_values) else 0
 
     def contribution_bytes_max(self, fragment: int) -> int:
-        """More than any codec needs for a contribution to this fragment, in bytes."""
+        """Return an upper bound in bytes on a contribution to this fragment, under any codec."""
         return CONTRIBUTION_BYTES_MIN + BYTES_PER_VALUE_MAX * self.num_values(fragment)
 
     def send(self, token: str, channel: Channel, message: Message, payload: Bytes | None = None) -> list[Instruction]:
-        """Says something to a session, wherever it was last heard on the channel.
+        """Send a message on a session's latest connection for the channel.
 
-        Not through a relay, which passes on only answers to what it passed: whoever is behind it asks again.
+        Relayed sessions are skipped, because a relay forwards only replies to proxied requests. Their clients retry.
         """
         session = self.sessions.get(token)
         if session is None or session.via or channel not in session.connections:
             return []
         return [Send(channel, session.connections[channel], message, payload)]
 
-    def hint(self, kind: HintKind, *, fragment: int = 0, version: int = 0, learner: str = "") -> Publish:
-        """Tells everybody."""
+    def hint(self, kind: NotificationKind, *, fragment: int = 0, version: int = 0, learner: str = "") -> Publish:
+        """Build the next notification for all subscribers."""
         self.seq += 1
-        self.hinted_at = self.now
+        self.notified_at = self.now
         return Publish(
             Hint(
                 broker_incarnation=self.incarnation,

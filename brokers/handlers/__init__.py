@@ -1,0 +1,1 @@
+"""The home broker's message handlers."""

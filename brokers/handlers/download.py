@@ -1,4 +1,4 @@
-"""Blobs going out: FETCH, CREDIT, and what the disk says of them. Pure."""
+"""Download handlers: FETCH, CREDIT and disk read results. Pure."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from isles.proto.messages import (
 )
 
 
-def take_fetch(state: State, session: Session, arrival: MessageArrived, message: Fetch) -> list[Instruction]:
-    """FETCH: orders the first reads of a blob."""
+def handle_fetch(state: State, session: Session, arrival: MessageArrived, message: Fetch) -> list[Instruction]:
+    """Handle FETCH: start reading a blob."""
     blob = state.index.blob(message.digest)
     if blob is None:
         text = f"blob {message.digest[:12]} is not in the store (any more): ask for the version again"
-        return refuse(arrival, Error(code="not-found", text=text), level="info")  # versions go while somebody reads
+        return refuse(arrival, Error(code="not-found", text=text), level="info")  # pruning can race with a reader
     if message.size_bytes not in (0, blob.size_bytes):
         text = f"blob {message.digest[:12]} has {blob.size_bytes} bytes, and not {message.size_bytes}"
         return respond(arrival, Error(code="broken-rule", text=text))
@@ -34,13 +34,13 @@ def take_fetch(state: State, session: Session, arrival: MessageArrived, message:
     return respond(arrival, result) if isinstance(result, Message) else result
 
 
-def take_credit(state: State, session: Session, _: MessageArrived, message: Credit) -> list[Instruction]:
-    """CREDIT: orders more reads."""
+def handle_credit(state: State, session: Session, _: MessageArrived, message: Credit) -> list[Instruction]:
+    """Handle CREDIT: schedule more reads."""
     return state.downloads.credit(session, message, state.now)
 
 
 def chunk_read(state: State, event: ChunkRead) -> list[Instruction]:
-    """Sends what was read to who fetches it."""
+    """Send a chunk to the client that is downloading it."""
     download = state.downloads.disk_is_done(event.download, len(event.payload), state.now)
     session = None if download is None else state.sessions.get(download.session)
     if download is None or session is None:
@@ -52,12 +52,12 @@ def chunk_read(state: State, event: ChunkRead) -> list[Instruction]:
 
 
 def read_failed(state: State, event: ReadFailed) -> list[Instruction]:
-    """Says that a blob is gone or damaged; nothing else is deleted."""
+    """Report a missing or corrupt blob and mark it as damaged. Nothing is deleted."""
     download = state.downloads.disk_is_done(event.download, 0, state.now)
     if download is None:
         return state.downloads.serve()
     state.downloads.drop(event.download)
     state.damaged.add(download.blob.digest)
     error = Error(request=download.transfer, code=event.code, text=event.text)
-    said = log("error", "blob.corrupt", digest=download.blob.digest, text=event.text)
-    return [*state.send(download.session, Channel.BULK, error), said, *state.downloads.serve()]
+    logged = log("error", "blob.corrupt", digest=download.blob.digest, text=event.text)
+    return [*state.send(download.session, Channel.BULK, error), logged, *state.downloads.serve()]

@@ -1,10 +1,10 @@
-"""Coming and going: HELLO, INIT, PROGRESS, SHARDS, LEAVE. Pure."""
+"""Client lifecycle handlers: HELLO, INIT, PROGRESS, SHARDS and LEAVE. Pure."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from isles.brokers.auth.access import Named, Visitor, name_learner
+from isles.brokers.auth.access import Principal, ResolvedHello, resolve_learner_id
 from isles.brokers.auth.quarantine import quarantine_error
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.events import (
@@ -38,22 +38,22 @@ from isles.proto.run_record import RunRecord
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
 STARTS_COUNTER: Final = "starts"
-"""Of each key name: incarnations that the index remembers."""
+"""Counts the incarnations stored in the index, per key name."""
 
 
-def take_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[Instruction]:
-    """HELLO: lets a process in or says what differs; retires its older incarnations."""
+def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[Instruction]:
+    """Handle HELLO: admit a client and fence its older incarnations, or refuse it with the reason."""
     warned: list[Log] = []
-    named = _judge_hello(state, arrival, hello)
+    named = _check_hello(state, arrival, hello)
     if not isinstance(named, Error) and hello.store and hello.store != state.store:
-        named, warned = _take_stranger(state, named.hello)
+        named, warned = _refuse_other_store(state, named.hello)
     if isinstance(named, Error):
         refused = log("warning", "client.refused", role=hello.role, id=hello.id, code=named.code, text=named.text)
         return [*reply(arrival, named), refused, *warned]
-    visitor = _visitor(state, arrival, hello)
-    key_name = visitor.key_name
-    is_given, hello = not hello.id, named.hello
-    # Operators only look: any number of them may share a name.
+    principal = _principal(state, arrival, hello)
+    key_name = principal.key_name
+    is_assigned, hello = not hello.id, named.hello
+    # Operators are observers and are not fenced, so several may share a name.
     if hello.role != "operator" and ledger.is_retired(state.index, hello.role, hello.id, hello.incarnation):
         text = f"incarnation {hello.incarnation[:8]} was replaced by a newer one"
         refused = log("warning", "client.refused", role=hello.role, id=hello.id, code="fenced", text=text)
@@ -62,7 +62,7 @@ def take_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[Inst
         refused = log("warning", "client.refused", role=hello.role, id=hello.id, code=error.code, text=error.text)
         return [*reply(arrival, error), refused]
     opened = state.sessions.open(
-        hello, arrival.connection, state.now, key_name=key_name, public=visitor.public, via=visitor.via
+        hello, arrival.connection, state.now, key_name=key_name, public=principal.public, via=principal.via
     )
     if opened is None:
         text = f"{state.settings.sessions_max} sessions are open (sessions_max)"
@@ -74,7 +74,7 @@ def take_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[Inst
     if hello.role == "outer":
         state.leases.release_older(hello.id, hello.incarnation)
     session, is_new = opened
-    session.rejoin, session.is_given = named.rejoin, session.is_given or is_given
+    session.rejoin, session.is_assigned = named.rejoin, session.is_assigned or is_assigned
     older = state.uploads.drop_older(session.owner, session.incarnation)
     abandoned = [AbandonUpload(upload.transfer, upload.blob) for upload in older]
     if session.role == "worker":
@@ -88,20 +88,19 @@ def take_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[Inst
             rejoin_digest=named.rejoin_digest,
             has_rejoin=not named.rejoin,
         )
-    # Whoever waits for a run to begin says HELLO every few seconds.
+    # Clients waiting for the run to start repeat HELLO every few seconds.
     joined = [joined_log(session)] if is_new else []
     return [*abandoned, *reply(arrival, _welcome(state, session, hello)), *joined]
 
 
-def _visitor(state: State, arrival: MessageArrived, hello: Hello) -> Visitor:
-    """Whose the session is that HELLO opens."""
-    if state.doors.allowed is None:
-        return Visitor(via=state.sessions.relay_at(arrival.connection) if hello.role != "relay" else "")
-    return state.doors.visitor(arrival.key, hello)
+def _principal(state: State, arrival: MessageArrived, hello: Hello) -> Principal:
+    if state.access.allowed is None:
+        return Principal(via=state.sessions.relay_at(arrival.connection) if hello.role != "relay" else "")
+    return state.access.principal(arrival.key, hello)
 
 
 def _starts_error(state: State, hello: Hello, key_name: str) -> Error | None:
-    """Why no new incarnation is let in: each leaves entries in the index that are never deleted."""
+    """Return an error if the start limit is reached. Every incarnation leaves permanent index entries."""
     num_max = state.settings.starts_per_key_max
     if hello.role == "operator" or state.index.counter(f"{STARTS_COUNTER}/{key_name}") < num_max:
         return None
@@ -109,29 +108,29 @@ def _starts_error(state: State, hello: Hello, key_name: str) -> Error | None:
         return None
     whose = f"the key {key_name}" if key_name else "all processes together"
     text = (
-        f"{whose} had {num_max} starts of processes in this run (broker.starts_per_key_max), and each is remembered "
-        "for ever: find out what starts again and again, or raise that limit"
+        f"Start limit reached: {whose} had {num_max} starts in this run (broker.starts_per_key_max), and each is "
+        "recorded permanently. Check for a restart loop, or raise the limit."
     )
     return Error(code="denied", text=text)
 
 
-def _take_stranger(state: State, hello: Hello) -> tuple[Error, list[Log]]:
-    """Somebody whose state is of another store comes here: why it is refused, and what to log about it."""
+def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
+    """Return the error and log events for a client whose state belongs to another store."""
     if state.record is None:
         run = f"the run {hello.run}" if hello.run else "a run"
         remedy = f"give {hello.id} an empty checkpoint folder" if hello.role == "worker" else f"start {hello.id} again"
         text = (
-            f"this broker's store is new, and the state of {hello.role} {hello.id} is of {run} in another store "
-            f"({hello.store[:8]}): give this broker the old store, or {remedy}"
+            f"This broker's store is new, but the state of {hello.role} {hello.id} belongs to {run} in another store "
+            f"({hello.store[:8]}). Give this broker the old store, or {remedy}."
         )
         return Error(code="run", text=text), []
     run = state.record.run
     text = (
-        f"there are two runs with the name {run}: that of this broker, in the store {state.store[:8]}, and that of "
-        f"{hello.role} {hello.id}, in the store {hello.store[:8]}; check the address, and give each run its own "
-        f"run.id. If the other run is over, give {hello.id} an empty checkpoint folder"
+        f"There are two runs with the name {run}: this broker's in store {state.store[:8]}, and that of {hello.role} "
+        f"{hello.id} in store {hello.store[:8]}. Check the address, and give each run its own run.id. If the other "
+        f"run is over, give {hello.id} an empty checkpoint folder."
     )
-    warned = state.warnings.take_stranger(hello.role, hello.id, run, hello.store, text, state.unix)
+    warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, text, state.unix)
     return Error(code="run", text=text), warned
 
 
@@ -153,17 +152,17 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
     )
 
 
-def _judge_hello(state: State, arrival: MessageArrived, hello: Hello) -> Named | Error:
-    """The HELLO with the id that its process has or gets; or why it cannot take part."""
+def _check_hello(state: State, arrival: MessageArrived, hello: Hello) -> ResolvedHello | Error:
+    """Validate a HELLO and resolve its ID, or return why the client cannot join."""
     holder = state.sessions.find(hello.role, hello.id, hello.incarnation)
-    if error := state.doors.hello_error(arrival.key, hello, holder) or _hello_fault(hello, state.record):
+    if error := state.access.hello_error(arrival.key, hello, holder) or _hello_fault(hello, state.record):
         return error
     if hello.role != "worker":
-        text = f"only a worker may come without an id, a process with the role {hello.role} needs one"
-        return Named(hello) if hello.id else Error(code="bad-message", text=text)
-    named = name_learner(
+        text = f"A process with the role {hello.role} needs an id. Only workers may join without an id."
+        return ResolvedHello(hello) if hello.id else Error(code="bad-message", text=text)
+    named = resolve_learner_id(
         hello,
-        _visitor(state, arrival, hello).key_name,
+        _principal(state, arrival, hello).key_name,
         state.membership,
         state.sessions,
         state.draw_token() if not hello.id else "",
@@ -174,8 +173,8 @@ def _judge_hello(state: State, arrival: MessageArrived, hello: Hello) -> Named |
     return quarantine_error(state, named.hello.id) or named
 
 
-def take_init(state: State, session: Session, arrival: MessageArrived, message: Init) -> list[Instruction]:
-    """INIT: makes the run, if it is the first."""
+def handle_init(state: State, session: Session, arrival: MessageArrived, message: Init) -> list[Instruction]:
+    """Handle INIT: create the run unless it exists."""
     initialiser = f"{session.id}/{session.incarnation}"
     is_new = state.record is None
     answer = ledger.init(state.index, message, initialiser=initialiser, unix=state.unix)
@@ -195,8 +194,8 @@ def take_init(state: State, session: Session, arrival: MessageArrived, message: 
     ]
 
 
-def take_progress(state: State, session: Session, arrival: MessageArrived, message: Progress) -> list[Instruction]:
-    """PROGRESS: a learner's counters; whoever sends it shows that it lives."""
+def handle_progress(state: State, session: Session, arrival: MessageArrived, message: Progress) -> list[Instruction]:
+    """Handle PROGRESS: acknowledge the heartbeat and record a learner's counters."""
     membership, has_lost_shards, workload = state.membership, False, None
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
@@ -209,8 +208,8 @@ def take_progress(state: State, session: Session, arrival: MessageArrived, messa
     return reply(arrival, Alive(typical_step_seconds=typical, has_lost_shards=has_lost_shards, workload=workload))
 
 
-def take_leave(state: State, session: Session, arrival: MessageArrived, _: Leave) -> list[Instruction]:
-    """LEAVE: gives the leases of who goes back at once. A repeated one is answered alike."""
+def handle_leave(state: State, session: Session, arrival: MessageArrived, _: Leave) -> list[Instruction]:
+    """Handle LEAVE: release the client's leases immediately. Idempotent."""
     if session.has_left:
         return reply(arrival, Done())
     session.has_left = True
@@ -223,8 +222,8 @@ def take_leave(state: State, session: Session, arrival: MessageArrived, _: Leave
     return [*reply(arrival, Done()), log("info", "client.left", role=session.role, id=session.id)]
 
 
-def take_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:
-    """SHARDS: takes data shards back and lends others; nothing to who has left, since nobody would ever free it."""
+def handle_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:
+    """Handle SHARDS: take back and lease data shards. A departed client gets none, as they would never be freed."""
     if session.has_left:
         return reply(arrival, ShardsLeased(shards={}))
     # A returned shard may have been leased straight back. A retransmitted request must not take it away again.
@@ -232,18 +231,18 @@ def take_shards(state: State, session: Session, arrival: MessageArrived, message
     session.last_shards = message if message.num_shards else None
     held = state.membership.lease_shards(session.id, message.num_wanted, returned, message.num_shards)
     # Shards of examples may be exchanged at every step.
-    said = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
-    return [*reply(arrival, ShardsLeased(shards=held)), said]
+    logged = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
+    return [*reply(arrival, ShardsLeased(shards=held)), logged]
 
 
 def _common_protocol(hello: Hello) -> tuple[int, int] | None:
-    """The highest version that both sides speak."""
+    """Return the highest protocol version that both sides support."""
     newest = min(PROTOCOL_MAX, hello.protocol_max)
     return newest if newest >= max(PROTOCOL_MIN, hello.protocol_min) else None
 
 
 def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
-    """Why this process cannot take part, naming the first thing that differs; None if it can."""
+    """Return the first incompatibility between the client and this broker or run, or None."""
     if _common_protocol(hello) is None:
         return Error(
             code="protocol",

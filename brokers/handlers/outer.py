@@ -1,8 +1,8 @@
-"""What outers say: LEASE, LIST, SETTLE, COMMIT, CHECKPOINT. Pure."""
+"""Handlers for the outer's messages: LEASE, LIST, SETTLE, COMMIT and CHECKPOINT. Pure."""
 
 from __future__ import annotations
 
-from isles.brokers.auth.quarantine import take_rejections
+from isles.brokers.auth.quarantine import record_rejections
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.events import (
     Instruction,
@@ -27,8 +27,8 @@ from isles.proto.messages import (
 )
 
 
-def take_lease(state: State, session: Session, arrival: MessageArrived, message: Lease) -> list[Instruction]:
-    """LEASE: renews and grants what is free; nothing to who has left, or the next one would wait for it to expire."""
+def handle_lease(state: State, session: Session, arrival: MessageArrived, message: Lease) -> list[Instruction]:
+    """Handle LEASE: renew and grant leases. A departed outer gets none, as they would delay its successor."""
     if session.has_left:
         return reply(arrival, Leased(epochs={}, lease_seconds=state.settings.outer_lease_seconds))
     assert state.record is not None
@@ -39,12 +39,12 @@ def take_lease(state: State, session: Session, arrival: MessageArrived, message:
     leased = Leased(epochs=epochs, lease_seconds=state.settings.outer_lease_seconds)
     if not is_new:
         return reply(arrival, leased)
-    said = log("info", "outer.leased", outer=session.id, fragments=sorted(epochs), epoch=max(epochs.values()))
-    return [*reply(arrival, leased), said]
+    logged = log("info", "outer.leased", outer=session.id, fragments=sorted(epochs), epoch=max(epochs.values()))
+    return [*reply(arrival, leased), logged]
 
 
-def take_list(state: State, _: Session, arrival: MessageArrived, message: List) -> list[Instruction]:
-    """LIST: all that one round needs."""
+def handle_list(state: State, _: Session, arrival: MessageArrived, message: List) -> list[Instruction]:
+    """Handle LIST: return the inputs of a round."""
     listing = ledger.listing(state.index, message.fragment, state.damaged)
     if listing is None:
         text = f"there is no fragment {message.fragment} in this run"
@@ -53,8 +53,8 @@ def take_list(state: State, _: Session, arrival: MessageArrived, message: List) 
     return reply(arrival, listing.changed(learners=state.membership.infos_for_round(contributors)))
 
 
-def take_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:
-    """SETTLE: rejects what failed the screen, if the epoch is the newest."""
+def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:
+    """Handle SETTLE: reject the contributions that failed screening, if the epoch is current."""
     epoch = state.leases.epoch(message.fragment)
     if epoch == 0 or message.epoch != epoch:
         return _fence(session, arrival, message.fragment, epoch)
@@ -63,12 +63,12 @@ def take_settle(state: State, session: Session, arrival: MessageArrived, message
         state.membership.work.reject(row.id.learner, message.fragment)
     hints = [state.hint("settled", fragment=message.fragment, learner=row.id.learner) for row in rejected]
     logs = [log("warning", "contribution.rejected", **named(row.id), reason=row.reason) for row in rejected]
-    quarantines = take_rejections(state, rejected, message)
+    quarantines = record_rejections(state, rejected, message)
     return [*reply(arrival, Settled(fragment=message.fragment)), *hints, *logs, *quarantines]
 
 
-def take_commit(state: State, session: Session, arrival: MessageArrived, message: Commit) -> list[Instruction]:
-    """COMMIT: the next version, if nothing it stands on has changed."""
+def handle_commit(state: State, session: Session, arrival: MessageArrived, message: Commit) -> list[Instruction]:
+    """Handle COMMIT: store the next version if its base and inputs are unchanged."""
     epoch = state.leases.epoch(message.fragment)
     answer = ledger.commit(
         state.index,
@@ -86,7 +86,7 @@ def take_commit(state: State, session: Session, arrival: MessageArrived, message
     if not isinstance(answer, Committed) or answer.is_repeat:
         return respond(arrival, answer)
     head = state.index.head(message.fragment)
-    said = log(
+    logged = log(
         "info",
         "round.committed",
         fragment=message.fragment,
@@ -101,13 +101,15 @@ def take_commit(state: State, session: Session, arrival: MessageArrived, message
     learners = {ingredient.id.learner for ingredient in message.recipe.ingredients}
     where = {"fragment": answer.fragment, "version": answer.version}
     assert state.record is not None
-    warned = state.warnings.take_commit(learners, state.membership.training, where, state.record.sync, state.unix)
+    warned = state.alerts.record_commit(learners, state.membership.training, where, state.record.sync, state.unix)
     hint = state.hint("version", fragment=answer.fragment, version=answer.version)
-    return [*reply(arrival, answer), hint, said, *warned]
+    return [*reply(arrival, answer), hint, logged, *warned]
 
 
-def take_checkpoint(state: State, session: Session, arrival: MessageArrived, message: Checkpoint) -> list[Instruction]:
-    """CHECKPOINT: the whole state of a version is here, so older ones may go."""
+def handle_checkpoint(
+    state: State, session: Session, arrival: MessageArrived, message: Checkpoint
+) -> list[Instruction]:
+    """Handle CHECKPOINT: register a version's full state, which allows older versions to be pruned."""
     epoch = state.leases.epoch(message.fragment)
     before = state.index.version(message.fragment, message.version)
     answer = retention.checkpoint(
@@ -118,13 +120,13 @@ def take_checkpoint(state: State, session: Session, arrival: MessageArrived, mes
     if not isinstance(answer, Done) or state.index.version(message.fragment, message.version) == before:
         return respond(arrival, answer)
     num_bytes = sum(blob.size_bytes for blob in retention.state_blobs(message))
-    said = log("info", "version.checkpointed", fragment=message.fragment, version=message.version, bytes=num_bytes)
-    return [*reply(arrival, answer), said]
+    logged = log("info", "version.checkpointed", fragment=message.fragment, version=message.version, bytes=num_bytes)
+    return [*reply(arrival, answer), logged]
 
 
 def _fence(session: Session, arrival: MessageArrived, fragment: int, epoch: int) -> list[Instruction]:
     if epoch == 0:
         text = f"fragment {fragment} has never been leased: LEASE it first"
         return respond(arrival, Error(code="broken-rule", text=text))
-    said = log("warning", "outer.fenced", outer=session.id, fragment=fragment, epoch=epoch)
-    return [*reply(arrival, Fenced(epoch=epoch)), said]
+    logged = log("warning", "outer.fenced", outer=session.id, fragment=fragment, epoch=epoch)
+    return [*reply(arrival, Fenced(epoch=epoch)), logged]

@@ -1,4 +1,4 @@
-"""What can be read of a run, and figures that others add to it. Pure."""
+"""Handlers for read-only queries and metric reports. Pure."""
 
 from __future__ import annotations
 
@@ -30,39 +30,42 @@ from isles.proto.messages import (
 )
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
-"""Of the versions in one HISTORY: a few answers more cost little, and one of these keeps a broker busy long enough."""
+"""Size limit for the versions in one HISTORY reply. Extra requests are cheap; a large reply blocks the broker."""
 
-FIGURES_COUNTER: Final = "figures_bytes"
-"""Of each key name: bytes of figures in the index."""
+METRICS_COUNTER: Final = "figures_bytes"
+"""Counts the bytes of stored metrics, per key name."""
 
 
-def take_ask_version(state: State, session: Session, arrival: MessageArrived, message: AskVersion) -> list[Instruction]:
-    """ASK_VERSION: the way to the head, with the asker's own row."""
+def handle_ask_version(
+    state: State, session: Session, arrival: MessageArrived, message: AskVersion
+) -> list[Instruction]:
+    """Handle ASK_VERSION: return the update chain to the head and the requester's contribution status."""
     row = ledger.own_row(state.index, session.id, message.fragment) if session.role == "worker" else None
     answer = retention.version_reply(state.index, message.fragment, message.base_version, row, state.damaged)
     return respond(arrival, answer)
 
 
-def take_ask_heads(state: State, session: Session, arrival: MessageArrived, _: AskHeads) -> list[Instruction]:
-    """ASK_HEADS: all heads and the asker's rows."""
+def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, _: AskHeads) -> list[Instruction]:
+    """Handle ASK_HEADS: return all heads and the requester's contribution statuses."""
     rows = ledger.rows_of(state.index, session.id) if session.role == "worker" else ()
     heads = retention.heads(state.index)
     return reply(arrival, Heads(broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows))
 
 
-def take_ask_history(state: State, _: Session, arrival: MessageArrived, message: AskHistory) -> list[Instruction]:
-    """ASK_HISTORY: versions with their recipes, fewer than wanted if those are long."""
+def handle_ask_history(state: State, _: Session, arrival: MessageArrived, message: AskHistory) -> list[Instruction]:
+    """Handle ASK_HISTORY: return versions with their merge records, truncated to fit the reply."""
     found = state.index.versions(message.fragment, message.first, message.num_max, HISTORY_BYTES_MAX)
     return reply(arrival, History(versions=tuple(found)))
 
 
-def take_report(state: State, session: Session, arrival: MessageArrived, message: Report) -> list[Instruction]:
-    """REPORT: stores a figure and tells everybody."""
-    counter = f"{FIGURES_COUNTER}/{session.key_name}"
+def handle_report(state: State, session: Session, arrival: MessageArrived, message: Report) -> list[Instruction]:
+    """Handle REPORT: store a metric and notify subscribers."""
+    counter = f"{METRICS_COUNTER}/{session.key_name}"
     if state.index.counter(counter) >= state.settings.figures_bytes_per_key_max:
         text = (
-            f"{_whose(session)} has reported {state.settings.figures_bytes_per_key_max} bytes of figures "
-            "(broker.figures_bytes_per_key_max), and they are kept for ever: raise that limit, or evaluate less often"
+            f"Metric limit reached: {_reporter(session)} reported {state.settings.figures_bytes_per_key_max} bytes "
+            "(broker.figures_bytes_per_key_max), and metrics are never deleted. Raise the limit or evaluate less "
+            "often."
         )
         return respond(arrival, Error(code="too-large", text=text))
     info = ReportInfo(
@@ -75,16 +78,16 @@ def take_report(state: State, session: Session, arrival: MessageArrived, message
         unix=state.unix,
     )
     state.index.add_to_counter(counter, state.index.put_report(info))
-    said = log("info", "figure.reported", reporter=session.id, name=message.name, value=message.value)
-    return [*reply(arrival, Done()), state.hint("report"), said]
+    logged = log("info", "figure.reported", reporter=session.id, name=message.name, value=message.value)
+    return [*reply(arrival, Done()), state.hint("report"), logged]
 
 
-def _whose(session: Session) -> str:
-    return f"the key {session.key_name}" if session.key_name else "everybody together"
+def _reporter(session: Session) -> str:
+    return f"the key {session.key_name}" if session.key_name else "all clients together"
 
 
-def take_ask_status(state: State, arrival: MessageArrived, message: AskStatus) -> list[Instruction]:
-    """ASK_STATUS: what there is to see; needs no session."""
+def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus) -> list[Instruction]:
+    """Handle ASK_STATUS, which needs no session."""
     status = make_status(
         state.index,
         state.record,
@@ -95,7 +98,7 @@ def take_ask_status(state: State, arrival: MessageArrived, message: AskStatus) -
         tokens_produced=state.membership.tokens_produced,
         reports_after=message.reports_after,
         wants_newest=message.wants_newest,
-        warnings=(*state.warnings.infos(), *quarantine_infos(state))[:WARNINGS_MAX],
+        warnings=(*state.alerts.infos(), *quarantine_infos(state))[:WARNINGS_MAX],
         unix=state.unix,
         version=state.version,
         limits=state.settings.limits,

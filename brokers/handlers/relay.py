@@ -1,10 +1,10 @@
-"""What relays hand over, and what they ask for themselves. Pure.
+"""The home broker's handling of relayed offers and relay heartbeats. Pure.
 
-A relay is trusted to pass on what it is given, and to keep what it took. It is not trusted to say who made something:
-each OFFER carries a proof of its learner's key, and what may be said in the sessions of others is little.
+A relay is trusted to store and forward, but not to vouch for authorship: each OFFER carries a proof of its learner's
+key, and only a few message types may be sent in a client's session.
 
-Two codes end whoever is told them about a session of its own, `denied` and FENCED. About an offer, a relay is told
-`broken-rule` and `retired` instead.
+`denied` and FENCED terminate a client that receives them in its own session. When a forwarded offer is refused, the
+relay therefore gets `broken-rule` or `retired` instead.
 """
 
 from __future__ import annotations
@@ -37,24 +37,25 @@ from isles.proto.messages import (
     Shards,
 )
 
-PASSED: Final[frozenset[type[Message]]] = frozenset(
+PROXIED_MESSAGES: Final[frozenset[type[Message]]] = frozenset(
     {Init, Progress, Leave, Shards, AskVersion, AskHeads, AskHistory, Report}
 )
-"""What a relay may pass in a session that was opened through it. Payloads and what goes with them it sends in its own
-session, and a pardon is said to the home broker itself."""
+"""Messages that a relay may proxy in a client's session. Payload transfers use the relay's own session, and PARDON
+must be sent directly to the home broker.
+"""
 
 
 def offer_error(state: State, offer: Offer) -> Error | None:
-    """Why an OFFER that a relay hands over is not taken."""
+    """Return an error if a relayed OFFER is not authorised."""
     name, membership = offer.contribution.id, state.membership
     holder = membership.holder(name.learner)
     if holder is None:
-        text = f"contribution {name} is of a learner that this run has never seen"
+        text = f"Contribution {name} is from a learner that this run has never seen."
         return Error(code="broken-rule", text=text)
-    if state.doors.allowed is not None:
-        signer = state.doors.signer(offer.proof, "worker", offer_words(offer, state.store))
+    if state.access.allowed is not None:
+        signer = state.access.signer(offer.proof, "worker", offer_words(offer, state.store))
         if isinstance(signer, str):
-            return Error(code="broken-rule", text=f"contribution {name} comes through a relay, but {signer}")
+            return Error(code="broken-rule", text=f"Contribution {name} was relayed, but {signer}.")
         if signer.name != holder.key_name:
             text = f"contribution {name} was made with the key {signer.name}, and its learner belongs to another key"
             return Error(code="broken-rule", text=text)
@@ -64,19 +65,19 @@ def offer_error(state: State, offer: Offer) -> Error | None:
 
 
 def for_offerer(role: Role, name: ContributionId, answer: Message) -> Message:
-    """An answer to an OFFER as whoever made it understands it."""
+    """Translate FENCED to a `retired` error if the reply goes to a relay."""
     return _retired(name) if role == "relay" and isinstance(answer, Fenced) else answer
 
 
 def _retired(name: ContributionId) -> Error:
-    text = f"contribution {name} is of an incarnation that is not its learner's present one"
+    text = f"Contribution {name} is not from its learner's current incarnation."
     return Error(code="retired", text=text)
 
 
-def take_relay_beat(state: State, session: Session, arrival: MessageArrived, message: RelayBeat) -> list[Instruction]:
-    """RELAY_BEAT: what a relay tells of itself; the answer brings the allow-list if it has another one."""
-    state.relays.hear(session.id, message.facts, state.now, state.unix)
-    allowed = state.doors.allowed
+def handle_relay_beat(state: State, session: Session, arrival: MessageArrived, message: RelayBeat) -> list[Instruction]:
+    """Handle RELAY_BEAT: record the relay's statistics, and send the allow-list if its copy is outdated."""
+    state.relays.record(session.id, message.facts, state.now, state.unix)
+    allowed = state.access.allowed
     if allowed is None:
         return reply(arrival, RelayAlive(keys=() if message.keys_digest else None))
     keys = None

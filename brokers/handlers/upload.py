@@ -1,4 +1,4 @@
-"""Contributions and other blobs coming in: OFFER, UPLOAD, CHUNK, and what the disk says of them. Pure."""
+"""Upload handlers: OFFER, UPLOAD, CHUNK and disk write results. Pure."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from isles.proto.messages import (
 )
 
 
-def take_offer(state: State, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:
-    """OFFER: GRANT if the bytes are wanted, else the answer that the books give."""
+def handle_offer(state: State, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:
+    """Handle OFFER: reply with GRANT if the payload is needed, or else with the ledger's result."""
     contribution = message.contribution
     name = contribution.id
-    if error := _whose_error(state, session, message):
+    if error := _ownership_error(state, session, message):
         return refuse(arrival, error)
     offerer = Owner("worker", name.learner, session.key_name)
     if session.key_name and (seconds := state.offers.count(offerer, state.now)):
@@ -42,18 +42,18 @@ def take_offer(state: State, session: Session, arrival: MessageArrived, message:
     if upload is not None and upload.contribution is not None and upload.contribution.id == name:
         grant = state.uploads.grant(upload, session, message.request, state.now)
         return reply(arrival, grant)
-    if state.uploads.names_other_bytes(name, contribution.blob):
-        text = f"contribution {name} is being received with other bytes: an id never names two payloads"
+    if state.uploads.has_conflict(name, contribution.blob):
+        text = f"Contribution {name} is already being uploaded with a different payload. Use a new id."
         return refuse(arrival, Error(code="conflict", text=text))
     assert state.record is not None
     horizon = state.record.sync.horizon_versions
     if contribution.blob.size_bytes > (bytes_max := state.contribution_bytes_max(name.fragment)):
-        text = f"contribution {name} has {contribution.blob.size_bytes} bytes; at most {bytes_max} can be right"
+        text = f"Contribution {name} has {contribution.blob.size_bytes} bytes; the limit is {bytes_max}."
         return refuse(arrival, Error(code="too-large", text=text))
-    answer = ledger.judge_offer(state.index, contribution, horizon_versions=horizon)
+    answer = ledger.check_offer(state.index, contribution, horizon_versions=horizon)
     if isinstance(answer, Expired):
         fields = {"base_version": contribution.base_version, "head": answer.head}
-        warned = state.warnings.take_expiry(name, answer.head - contribution.base_version, state.unix)
+        warned = state.alerts.record_expiry(name, answer.head - contribution.base_version, state.unix)
         return [*reply(arrival, answer), log("warning", "contribution.expired", **named(name), **fields), *warned]
     if answer is not None:
         return respond(arrival, for_offerer(session.role, name, answer))
@@ -63,8 +63,8 @@ def take_offer(state: State, session: Session, arrival: MessageArrived, message:
     return _open_upload(state, session, arrival, message)
 
 
-def _whose_error(state: State, session: Session, offer: Offer) -> Error | None:
-    """Why this session may not offer this contribution."""
+def _ownership_error(state: State, session: Session, offer: Offer) -> Error | None:
+    """Return an error if this session may not offer the contribution."""
     if session.role == "relay":
         return offer_error(state, offer)
     name = offer.contribution.id
@@ -75,13 +75,13 @@ def _whose_error(state: State, session: Session, offer: Offer) -> Error | None:
 
 
 def _signer(session: Session, offer: Offer | Upload) -> str:
-    """The key that the learner of an offer has proved to be its own, if a relay hands it over."""
+    """Return the learner's proved public key for a relayed offer, or else an empty string."""
     proof = offer.proof if session.role == "relay" and isinstance(offer, Offer) else None
     return "" if proof is None else proof.public
 
 
-def take_upload(state: State, session: Session, arrival: MessageArrived, message: Upload) -> list[Instruction]:
-    """UPLOAD: GRANT, or STORED if the bytes are here already."""
+def handle_upload(state: State, session: Session, arrival: MessageArrived, message: Upload) -> list[Instruction]:
+    """Handle UPLOAD: reply with GRANT, or with STORED if the blob exists."""
     blob = message.blob
     if state.index.blob(blob.digest) == blob and blob.digest not in state.damaged:
         state.index.put_blob(blob, state.unix)
@@ -91,13 +91,13 @@ def take_upload(state: State, session: Session, arrival: MessageArrived, message
     if upload is not None:
         return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
     if session.key_name and (limit := _unused_limit(state, session, blob.size_bytes)):
-        text = f"nothing refers to what the key {session.key_name} has stored ({limit})"
+        text = f"the key {session.key_name} has stored too much unreferenced data ({limit})"
         return reply(arrival, RetryAfter(seconds=state.settings.retry_seconds, reason=text))
     return _open_upload(state, session, arrival, message)
 
 
 def _unused_limit(state: State, session: Session, num_bytes: int) -> str:
-    """The limit that one more unused blob would be over, those that are being sent included; empty if there is none."""
+    """Name the limit that one more unreferenced blob would exceed, counting open uploads; empty if none."""
     key_name, times = session.key_name, state.settings.times(session.role)
     num_open, bytes_open = state.uploads.unused_of_key(key_name)
     if state.unused.num(key_name) + num_open >= times * state.settings.unused_blobs_per_key_max:
@@ -120,13 +120,12 @@ def _open_upload(state: State, session: Session, arrival: MessageArrived, messag
     return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
 
 
-def take_chunk(state: State, session: Session, arrival: MessageArrived, message: Chunk) -> list[Instruction]:
-    """CHUNK: the next piece of an upload."""
+def handle_chunk(state: State, session: Session, arrival: MessageArrived, message: Chunk) -> list[Instruction]:
     return state.uploads.take(session, message, arrival.payload, state.now)
 
 
 def chunk_written(state: State, event: ChunkWritten) -> list[Instruction]:
-    """More credit for who sends."""
+    """Send more credit to the uploader."""
     granted = _chunk_gone(state, event.transfer)
     written = state.uploads.wrote(event.transfer, event.offset)
     if written is None:
@@ -136,16 +135,16 @@ def chunk_written(state: State, event: ChunkWritten) -> list[Instruction]:
 
 
 def _chunk_gone(state: State, transfer: int) -> list[Instruction]:
-    """A chunk is in memory no more: others may send theirs."""
+    """Release a chunk's memory and resume the uploads that were waiting for it."""
     return [
-        order
+        instruction
         for upload, grant in state.uploads.disk_is_done(transfer)
-        for order in state.send(upload.session, Channel.CONTROL, grant)
+        for instruction in state.send(upload.session, Channel.CONTROL, grant)
     ]
 
 
 def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
-    """The bytes survive a crash, so they can be promised: ACCEPTED or STORED."""
+    """Acknowledge a durable upload with ACCEPTED or STORED."""
     upload = state.uploads.drop(event.transfer)
     if upload is None:
         return []
@@ -162,13 +161,13 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
         state.unused_since[blob.digest] = state.now
         return state.send(upload.session, Channel.CONTROL, Stored(request=upload.request, digest=blob.digest))
     name = contribution.id
-    is_repeated = ledger.is_answered(state.index, name)  # it came over two ways at once
+    is_repeated = ledger.is_answered(state.index, name)  # it arrived by two routes at once
     answer = ledger.accept(state.index, contribution, unix=state.unix)
     answer = for_offerer(upload.owner.role, name, answer)
     sent = state.send(upload.session, Channel.CONTROL, answer.addressed(request=upload.request))
     if not isinstance(answer, Accepted):
         if state.index.blob(blob.digest) is None:
-            state.index.put_blob(blob, 0.0)  # nothing refers to it: deleted with the next such ones
+            state.index.put_blob(blob, 0.0)  # unreferenced, so the next sweep deletes it
         return [
             *sent,
             refusal_log(type(answer).__name__.lower(), f"contribution {name}"),
@@ -177,24 +176,24 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
     state.membership.advance_shards(name.learner, dict(contribution.cursor))
     head = state.index.head_version(name.fragment) or 0
     hint = state.hint("contribution", fragment=name.fragment, version=head, learner=name.learner)
-    facts = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}
-    eased = state.warnings.take_acceptance(name.learner)
-    told = [] if is_repeated else [log("info", "contribution.accepted", **named(name), **facts)]
-    return [*sent, hint, *told, *eased]
+    details = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}
+    eased = state.alerts.record_acceptance(name.learner)
+    notices = [] if is_repeated else [log("info", "contribution.accepted", **named(name), **details)]
+    return [*sent, hint, *notices, *eased]
 
 
 def upload_failed(state: State, event: UploadFailed) -> list[Instruction]:
-    """The bytes are damaged, or the disk is full: nothing was stored."""
+    """Report an upload that was discarded because of corruption or a full disk."""
     granted = _chunk_gone(state, event.transfer)
     upload = state.uploads.drop(event.transfer)
     if upload is None:
         return granted
     if event.code == "full":
         later = RetryAfter(request=upload.request, seconds=DISK_FULL_RETRY_SECONDS, reason=event.text)
-        said = log("error", "store.full", bytes=state.uploads.disk_free_bytes, limit_bytes=upload.blob.size_bytes)
-        return [*state.send(upload.session, Channel.CONTROL, later), said, *granted]
+        logged = log("error", "store.full", bytes=state.uploads.disk_free_bytes, limit_bytes=upload.blob.size_bytes)
+        return [*state.send(upload.session, Channel.CONTROL, later), logged, *granted]
     error = Error(request=upload.request, code="damaged", text=event.text)
-    said = refusal_log("damaged", event.text)
+    logged = refusal_log("damaged", event.text)
     if upload.contribution is not None:
-        said = log("warning", "contribution.damaged", **named(upload.contribution.id), text=event.text)
-    return [*state.send(upload.session, Channel.CONTROL, error), said, *granted]
+        logged = log("warning", "contribution.damaged", **named(upload.contribution.id), text=event.text)
+    return [*state.send(upload.session, Channel.CONTROL, error), logged, *granted]

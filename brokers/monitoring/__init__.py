@@ -1,0 +1,1 @@
+"""Run status and health alerts."""

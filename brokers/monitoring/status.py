@@ -1,4 +1,4 @@
-"""What there is to see of a run: the answer to ASK_STATUS. Pure."""
+"""Build the run status that answers ASK_STATUS. Pure."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from isles.proto.messages import (
 from isles.proto.run_record import RunRecord
 
 REPORTS_MAX: Final = 4096
-"""Reports in one answer, as the message permits; the asker goes on after the last one, or asks for the newest."""
+"""Maximum reports in a status message. Clients page through the rest or request the newest."""
 REPORTS_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
-"""Of those, so that the answer fits a header whatever was reported."""
+"""Size limit for those reports, so that the reply always fits in a header."""
 BYTES_DOWN_COUNTER: Final = "bytes_down"
 
 
@@ -48,11 +48,11 @@ def make_status(
     num_required: int,
     relays: tuple[RelayInfo, ...],
 ) -> Status:
-    """Reads everything in one transaction of the caller."""
+    """Build the status. Call inside one index transaction."""
     heads = index.heads()
     progress, trained = 0.0, heads
     if record is not None:
-        # A fragment of buffers comes last; it takes part in no mean, since it may never change.
+        # The buffer fragment comes last. It may never change, so it is excluded from the means.
         trained = [head for head in heads if head.fragment < record.sync.num_fragments]
     totals = make_totals(index, trained, tokens_produced)
     if record is not None:
@@ -81,7 +81,6 @@ def make_status(
 
 
 def make_store_info(index: Index, settings: RoutingSettings, disk_free_bytes: int) -> StoreInfo:
-    """How full the store is."""
     return StoreInfo(
         stored_bytes=index.stored_bytes(),
         stored_bytes_max=settings.stored_bytes_max,
@@ -91,7 +90,7 @@ def make_store_info(index: Index, settings: RoutingSettings, disk_free_bytes: in
 
 
 def make_totals(index: Index, heads: list[VersionInfo], tokens_produced: int) -> Totals:
-    """The counters of the whole run; `heads` are those of the fragments that tokens and rounds are counted in."""
+    """Return the run's totals. Tokens and rounds are counted over the fragments in `heads`."""
     sums = index.sums()
     return Totals(
         rounds_committed=sum(head.version for head in heads),

@@ -1,1 +1,1 @@
-"""A relay: the broker of one region, through which each payload crosses the way to the home broker once."""
+"""The relay: a regional broker that moves each payload to or from the home broker only once."""

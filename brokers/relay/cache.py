@@ -1,6 +1,6 @@
-"""Blobs that came by and may be wanted again: which ones are on the disk, and which go first. Pure.
+"""LRU index of the blobs cached on a relay's disk. Pure.
 
-A blob is named by its digest, so an old cache, or half of one, is as good as any other.
+Blobs are content-addressed, so an old or incomplete cache is still valid.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from isles.proto.messages import BlobRef
 
 @dataclass
 class Cache:
-    """All cached blobs, those first that were used longest ago."""
+    """Cached blobs, least recently used first."""
 
     bytes_max: int
     num_bytes: int = 0
     _blobs: dict[str, BlobRef] = field(default_factory=dict)
 
     def put(self, blob: BlobRef) -> None:
-        """A blob is on the disk; it was used just now."""
+        """Add a blob that is on disk as the most recently used."""
         self.drop(blob.digest)
         self._blobs[blob.digest] = blob
         self.num_bytes += blob.size_bytes
 
     def use(self, digest: str) -> BlobRef | None:
-        """The blob of this digest, if it is here; it goes last from now on."""
+        """Return a cached blob, if present, and mark it as the most recently used."""
         blob = self._blobs.pop(digest, None)
         if blob is not None:
             self._blobs[digest] = blob
@@ -36,18 +36,18 @@ class Cache:
         return digest in self._blobs
 
     def drop(self, digest: str) -> BlobRef | None:
-        """Forgets a blob, which is gone, or of no use."""
+        """Remove and return a blob's entry, if present."""
         blob = self._blobs.pop(digest, None)
         if blob is not None:
             self.num_bytes -= blob.size_bytes
         return blob
 
     def evict(self, is_pinned: Callable[[str], bool], num_bytes: int = 0) -> list[BlobRef]:
-        """Forgets and returns what has to go so that `num_bytes` more fit in; what is pinned stays."""
+        """Remove and return unpinned blobs until `num_bytes` more fit."""
         return self.shrink(is_pinned, self.num_bytes + num_bytes - self.bytes_max)
 
     def shrink(self, is_pinned: Callable[[str], bool], num_bytes: int) -> list[BlobRef]:
-        """Forgets and returns at least so many bytes of blobs, if there are that many that are not pinned."""
+        """Remove and return at least `num_bytes` of unpinned blobs, or all of them if there are fewer."""
         evicted: list[BlobRef] = []
         for blob in self._blobs.values() if num_bytes > 0 else ():
             if num_bytes <= 0:
@@ -60,5 +60,5 @@ class Cache:
         return evicted
 
     def clear(self, is_pinned: Callable[[str], bool]) -> list[BlobRef]:
-        """Forgets and returns all that is not pinned."""
+        """Remove and return all unpinned blobs."""
         return self.shrink(is_pinned, self.num_bytes)

@@ -1,4 +1,4 @@
-"""What a relay's core is told and what it orders, besides the events and instructions of every broker."""
+"""Events and instructions of the relay's state machine, in addition to the broker's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Bytes = events.Bytes
 
 @value
 class HomeSaid:
-    """The home broker said something on one of the links to it."""
+    """A message arrived from the home broker on an upstream link."""
 
     link: int
     channel: Channel
@@ -25,20 +25,20 @@ class HomeSaid:
 
 @value
 class LinkDenied:
-    """A link learnt that the home broker will never let this relay in; `text` says why."""
+    """The home broker permanently denied a link's connection. `text` gives the reason."""
 
     text: str
 
 
 @value
-class OfferKept:
-    """An offer is on the disk beside its blob, and both survive a crash."""
+class OfferSaved:
+    """An offer and its blob are both durable."""
 
     id: ContributionId
 
 
 @value
-class OfferNotKept:
+class OfferSaveFailed:
     """The disk was too full for an offer."""
 
     id: ContributionId
@@ -47,7 +47,7 @@ class OfferNotKept:
 
 @value
 class BlobMapped:
-    """The bytes of a blob, which were found to be right."""
+    """A blob has been verified and memory-mapped."""
 
     blob: BlobRef
     payload: Bytes
@@ -55,13 +55,13 @@ class BlobMapped:
 
 @value
 class BlobUnmappable:
-    """A blob is not there or not what it should be."""
+    """A blob is missing or corrupt."""
 
     blob: BlobRef
     text: str
 
 
-RelayDiskEvent = events.DiskEvent | OfferKept | OfferNotKept | BlobMapped | BlobUnmappable
+RelayDiskEvent = events.DiskEvent | OfferSaved | OfferSaveFailed | BlobMapped | BlobUnmappable
 Event = events.MessageArrived | events.GarbageArrived | events.Tick | RelayDiskEvent | HomeSaid | LinkDenied
 
 
@@ -70,7 +70,7 @@ Event = events.MessageArrived | events.GarbageArrived | events.Tick | RelayDiskE
 
 @value
 class SendUp:
-    """Hand this to one of the links to the home broker; if it cannot take it, forget it."""
+    """Send a message on an upstream link, or drop it if the link cannot take it."""
 
     link: int
     channel: Channel
@@ -79,14 +79,13 @@ class SendUp:
 
 
 @value
-class KeepOffer:
-    """Make an offer durable, whose blob is; reported by OfferKept or OfferNotKept."""
+class SaveOffer:
+    """Persist an offer whose blob is already durable; reported by OfferSaved or OfferSaveFailed."""
 
     offer: Offer
 
     @property
     def blob(self) -> BlobRef:
-        """What it offers."""
         return self.offer.contribution.blob
 
 
@@ -100,31 +99,31 @@ class DropOffer:
 
 @value
 class MapBlob:
-    """Check a blob and give its bytes without reading them into memory; reported by BlobMapped or BlobUnmappable."""
+    """Verify and memory-map a blob; reported by BlobMapped or BlobUnmappable."""
 
     blob: BlobRef
 
 
 @value
 class KeepKeys:
-    """Write down whom the home broker lets in, for the next start."""
+    """Persist the home broker's allow-list for the next start."""
 
     alive: RelayAlive
 
 
 @value
 class Recheck:
-    """Somebody is let in no longer: ask anew who hears hints."""
+    """Reauthenticate notification subscribers after a revocation."""
 
 
 @value
 class End:
-    """The home broker will not have this relay: end the process."""
+    """Exit because the home broker refused this relay."""
 
     code: str
     text: str
 
 
-OutboxOrder = KeepOffer | DropOffer | MapBlob
-RelayDiskOrder = events.DiskOrder | OutboxOrder
-Instruction = events.Instruction | SendUp | OutboxOrder | KeepKeys | Recheck | End
+OutboxInstruction = SaveOffer | DropOffer | MapBlob
+RelayDiskOrder = events.DiskOrder | OutboxInstruction
+Instruction = events.Instruction | SendUp | OutboxInstruction | KeepKeys | Recheck | End

@@ -1,75 +1,75 @@
-"""From the outbox to the home broker: whose turn it is, and what becomes of it. Pure."""
+"""Forward outbox entries to the home broker and handle its replies. Pure."""
 
 from __future__ import annotations
 
 from isles.brokers.core.events import DeleteBlob
 from isles.brokers.core.replies import log, named
 from isles.brokers.relay.events import BlobMapped, BlobUnmappable, DropOffer, Instruction, MapBlob
-from isles.brokers.relay.outbox import SENT_MAX, Parcel
+from isles.brokers.relay.outbox import SENT_MAX, OutboxEntry
 from isles.brokers.relay.state import RelayState
 from isles.proto.client.protocol import Answered
 from isles.proto.messages import Error, Fenced, Message, Offer, Upload
 
 
 def forward(state: RelayState) -> list[Instruction]:
-    """Has as many payloads looked up as the links may ask for."""
-    orders: list[Instruction] = []
+    """Start mapping as many queued payloads as the links have capacity for."""
+    instructions: list[Instruction] = []
     digests: set[str] = set()
-    while state.outbox.num_under_way < SENT_MAX * len(state.links.clients):
-        parcel = state.outbox.take_next()
-        if parcel is None:
+    while state.outbox.num_in_flight < SENT_MAX * len(state.links.clients):
+        entry = state.outbox.take_next()
+        if entry is None:
             break
-        if parcel.blob.digest not in digests:
-            digests.add(parcel.blob.digest)
-            orders.append(MapBlob(parcel.blob))
-    return orders
+        if entry.blob.digest not in digests:
+            digests.add(entry.blob.digest)
+            instructions.append(MapBlob(entry.blob))
+    return instructions
 
 
 def blob_mapped(state: RelayState, event: BlobMapped) -> list[Instruction]:
-    """The bytes are right: the link that has the least to ask for asks the home broker for whoever waits for them."""
-    orders: list[Instruction] = []
+    """Send each entry that was waiting for this blob on the least loaded link."""
+    instructions: list[Instruction] = []
     links = range(len(state.links.clients))
-    for parcel in state.outbox.mapped(event.blob.digest):
+    for entry in state.outbox.mapped(event.blob.digest):
         link = min(links, key=lambda number: (state.outbox.num_on(number), number))
-        parcel.stage, parcel.link = "sent", link
-        asked = state.links.clients[link].ask(parcel.message, state.now, memoryview(event.payload))
-        orders += state.links.split(link, asked)[0]
-    return orders
+        entry.stage, entry.link = "sent", link
+        asked = state.links.clients[link].ask(entry.message, state.now, memoryview(event.payload))
+        instructions += state.links.split(link, asked)[0]
+    return instructions
 
 
 def blob_unmappable(state: RelayState, event: BlobUnmappable) -> list[Instruction]:
-    """The disk has lost what it was given: whoever sent it has it still, and offers it again."""
-    orders: list[Instruction] = [log("error", "blob.corrupt", digest=event.blob.digest, text=event.text)]
+    """Drop the entries of a lost blob. Their senders still have the payload and will offer it again."""
+    instructions: list[Instruction] = [log("error", "blob.corrupt", digest=event.blob.digest, text=event.text)]
     if state.cache.drop(event.blob.digest) is not None:
-        orders.append(DeleteBlob(event.blob))
-    for parcel in state.outbox.mapped(event.blob.digest):
-        orders += state.tell(parcel.askers, Error(code="damaged", text=event.text))
-        orders += end(state, parcel)
-    return [*orders, *forward(state)]
+        instructions.append(DeleteBlob(event.blob))
+    for entry in state.outbox.mapped(event.blob.digest):
+        instructions += state.reply_all(entry.requesters, Error(code="damaged", text=event.text))
+        instructions += end(state, entry)
+    return [*instructions, *forward(state)]
 
 
-def home_answered(state: RelayState, news: Answered) -> list[Instruction]:
-    """The home broker has the final word on a payload: who sent it hears of it, and it is let go of here."""
-    asked = news.ask
+def home_answered(state: RelayState, event: Answered) -> list[Instruction]:
+    """Pass the home broker's final reply to the sender and remove the outbox entry."""
+    asked = event.ask
     assert isinstance(asked, Offer | Upload)
-    parcel = state.outbox.find(asked.contribution.id if isinstance(asked, Offer) else asked.blob.digest)
-    if parcel is None or parcel.message is not asked:
+    entry = state.outbox.find(asked.contribution.id if isinstance(asked, Offer) else asked.blob.digest)
+    if entry is None or entry.message is not asked:
         return []
-    answer = _for_its_maker(news.reply)
-    orders = state.tell(parcel.askers, answer)
+    answer = _for_worker(event.reply)
+    instructions = state.reply_all(entry.requesters, answer)
     if isinstance(asked, Offer):
-        orders.append(_said(asked, news.reply))
+        instructions.append(_forwarded_log(asked, event.reply))
         if not isinstance(answer, Error | Fenced):
             state.outbox.remember(asked.contribution.id, answer.addressed(request=0))
-    return [*orders, *end(state, parcel), *forward(state)]
+    return [*instructions, *end(state, entry), *forward(state)]
 
 
-def _for_its_maker(reply: Message) -> Message:
-    """To the relay the home broker says that somebody else is retired; to that one it means that it is fenced."""
+def _for_worker(reply: Message) -> Message:
+    """Translate a `retired` error back to FENCED for the worker."""
     return Fenced() if isinstance(reply, Error) and reply.code == "retired" else reply
 
 
-def _said(offer: Offer, reply: Message) -> Instruction:
+def _forwarded_log(offer: Offer, reply: Message) -> Instruction:
     answer = reply.code if isinstance(reply, Error) else type(reply).__name__.lower()
     fields = {**named(offer.contribution.id), "answer": answer, "bytes": offer.contribution.blob.size_bytes}
     if isinstance(reply, Error):
@@ -77,12 +77,12 @@ def _said(offer: Offer, reply: Message) -> Instruction:
     return log("debug", "contribution.forwarded", **fields)
 
 
-def end(state: RelayState, parcel: Parcel) -> list[Instruction]:
-    """Lets go of a parcel: first of the offer, so that no crash leaves one without its blob."""
-    state.outbox.drop(parcel)
-    orders: list[Instruction] = []
-    if isinstance(parcel.message, Offer):
-        orders.append(DropOffer(parcel.message.contribution.id, parcel.blob))
-        if not state.cache.holds(parcel.blob.digest) and not state.outbox.holds(parcel.blob.digest):
-            orders.append(DeleteBlob(parcel.blob))
-    return [*orders, *state.make_room()]
+def end(state: RelayState, entry: OutboxEntry) -> list[Instruction]:
+    """Remove an entry. The offer is deleted first, so that a crash cannot leave it without its blob."""
+    state.outbox.drop(entry)
+    instructions: list[Instruction] = []
+    if isinstance(entry.message, Offer):
+        instructions.append(DropOffer(entry.message.contribution.id, entry.blob))
+        if not state.cache.holds(entry.blob.digest) and not state.outbox.holds(entry.blob.digest):
+            instructions.append(DeleteBlob(entry.blob))
+    return [*instructions, *state.evict_to_fit()]

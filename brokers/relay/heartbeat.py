@@ -1,4 +1,4 @@
-"""How a relay and its home broker hear that the other is there, and whom the relay is to let in. Pure."""
+"""Relay heartbeats: link liveness, statistics and allow-list updates. Pure."""
 
 from __future__ import annotations
 
@@ -17,44 +17,44 @@ from isles.proto.client.protocol import Answered
 from isles.proto.messages import Channel, Error, RelayAlive, RelayBeat, RelayFacts
 
 LOST_SECONDS: Final = 5.0
-"""Of silence, after which the link counts as lost: five beats, and more where beats are rarer."""
+"""Silence after which the link counts as lost: five default heartbeats. Extended if heartbeats are less frequent."""
 LOST_BEATS: Final = 3
 
 
 @dataclass
-class Beats:
-    """When this relay beat, and when it was heard."""
+class HeartbeatState:
+    """Heartbeat timing of one relay."""
 
     started_at: float
     asked_at: float | None = None
     round_trip_seconds: float = 0.0
     lost_at: float | None = None
-    """Since when the home broker is silent, once that was said."""
+    """Start of the current outage, once it has been logged."""
 
 
-def beat(state: RelayState, beats: Beats) -> list[Instruction]:
-    """Says that this relay is there, if it is time to; and once that the home broker is not."""
+def beat(state: RelayState, heartbeats: HeartbeatState) -> list[Instruction]:
+    """Send a heartbeat if one is due, and log once if the home broker has gone silent."""
     link = state.links.clients[0]
-    orders: list[Instruction] = []
-    is_due = beats.asked_at is None or state.now - beats.asked_at >= link.limits.heartbeat_seconds
+    instructions: list[Instruction] = []
+    is_due = heartbeats.asked_at is None or state.now - heartbeats.asked_at >= link.limits.heartbeat_seconds
     if link.session and is_due and not link.is_asking(RelayBeat):
-        beats.asked_at = state.now
-        asked = link.ask(RelayBeat(facts=facts_of(state, beats), keys_digest=state.keys_digest), state.now)
-        orders += state.links.split(0, asked)[0]
-    heard_at = beats.started_at if link.heard_at is None else link.heard_at
+        heartbeats.asked_at = state.now
+        asked = link.ask(RelayBeat(facts=collect_stats(state, heartbeats), keys_digest=state.keys_digest), state.now)
+        instructions += state.links.split(0, asked)[0]
+    heard_at = heartbeats.started_at if link.heard_at is None else link.heard_at
     silent_seconds = state.now - heard_at
-    if beats.lost_at is None and silent_seconds > max(LOST_SECONDS, LOST_BEATS * link.limits.heartbeat_seconds):
-        beats.lost_at = heard_at
-        orders.append(log("warning", "link.lost", silent_seconds=round(silent_seconds, 1), **_waiting(state)))
-    return orders
+    if heartbeats.lost_at is None and silent_seconds > max(LOST_SECONDS, LOST_BEATS * link.limits.heartbeat_seconds):
+        heartbeats.lost_at = heard_at
+        instructions.append(log("warning", "link.lost", silent_seconds=round(silent_seconds, 1), **_waiting(state)))
+    return instructions
 
 
-def heard(state: RelayState, beats: Beats) -> list[Instruction]:
-    """The home broker said something on the first link."""
+def heard(state: RelayState, heartbeats: HeartbeatState) -> list[Instruction]:
+    """Record a message from the home broker on link 0."""
     state.links.clients[0].heard_at = state.now
-    if beats.lost_at is None:
+    if heartbeats.lost_at is None:
         return []
-    seconds, beats.lost_at = state.now - beats.lost_at, None
+    seconds, heartbeats.lost_at = state.now - heartbeats.lost_at, None
     return [log("info", "link.restored", seconds=round(seconds, 1), **_waiting(state))]
 
 
@@ -62,8 +62,8 @@ def _waiting(state: RelayState) -> dict[str, int]:
     return {"num_waiting": state.outbox.num_waiting, "waiting_bytes": state.outbox.waiting_bytes}
 
 
-def facts_of(state: RelayState, beats: Beats) -> RelayFacts:
-    """What the home broker is told of this relay."""
+def collect_stats(state: RelayState, heartbeats: HeartbeatState) -> RelayFacts:
+    """Collect the statistics to report to the home broker."""
     return RelayFacts(
         region=state.settings.region,
         num_clients=sum(not session.has_left for session in state.sessions),
@@ -72,52 +72,52 @@ def facts_of(state: RelayState, beats: Beats) -> RelayFacts:
         waiting_bytes_max=state.outbox.bytes_max,
         cache_bytes=state.cache.num_bytes,
         cache_bytes_max=state.cache.bytes_max,
-        round_trip_seconds=beats.round_trip_seconds,
+        round_trip_seconds=heartbeats.round_trip_seconds,
         bytes_up=state.links.bytes_up,
         bytes_down=state.links.bytes_down,
     )
 
 
-def beat_answered(state: RelayState, beats: Beats, news: Answered) -> list[Instruction]:
-    """RELAY_ALIVE: the home broker heard the beat, and says whom it lets in if that has changed."""
-    if beats.asked_at is not None:
-        beats.round_trip_seconds = max(0.0, state.now - beats.asked_at)
-    alive = news.reply
+def beat_answered(state: RelayState, heartbeats: HeartbeatState, event: Answered) -> list[Instruction]:
+    """Handle RELAY_ALIVE: measure the round trip and apply the allow-list if it has changed."""
+    if heartbeats.asked_at is not None:
+        heartbeats.round_trip_seconds = max(0.0, state.now - heartbeats.asked_at)
+    alive = event.reply
     if not isinstance(alive, RelayAlive) or alive.keys is None or not state.has_keys:
         return []
-    before = state.doors.allowed
-    if not take_keys(state, alive):
-        text = "the home broker's allow-list contradicts itself; the one before goes on to hold"
+    before = state.access.allowed
+    if not apply_keys(state, alive):
+        text = "The home broker's allow-list is invalid. The previous list stays in force."
         return [log("error", "keys.unreadable", text=text)]
-    allowed = state.doors.allowed
+    allowed = state.access.allowed
     assert allowed is not None
-    is_somebody_gone = any(allowed.find(key.public) is None for key in before or ())
-    said = log("info", "keys.changed", num_keys=len(allowed.keys), num_names=len({key.name for key in allowed}))
-    orders: list[Instruction] = [KeepKeys(alive.addressed(request=0)), said]
+    has_revocations = any(allowed.find(key.public) is None for key in before or ())
+    logged = log("info", "keys.changed", num_keys=len(allowed.keys), num_names=len({key.name for key in allowed}))
+    instructions: list[Instruction] = [KeepKeys(alive.addressed(request=0)), logged]
     for session in state.sessions:
-        if state.doors.is_revoked(session):
-            orders += _end(state, session)
-    return [*orders, *([Recheck()] if is_somebody_gone else []), *state.downloads.serve()]
+        if state.access.is_revoked(session):
+            instructions += _end(state, session)
+    return [*instructions, *([Recheck()] if has_revocations else []), *state.downloads.serve()]
 
 
-def take_keys(state: RelayState, alive: RelayAlive) -> bool:
-    """Lets in from now on whom the home broker lets in; False if what it says is no allow-list."""
+def apply_keys(state: RelayState, alive: RelayAlive) -> bool:
+    """Install the home broker's allow-list. Return False if it is invalid."""
     try:
         keys = tuple(AllowedKey(name=key.name, role=key.role, public=key.public) for key in alive.keys or ())
         allowed = AllowList(keys=keys)
     except ValidationError:
         return False
-    state.doors.allowed, state.keys_digest = allowed, alive.keys_digest
+    state.access.allowed, state.keys_digest = allowed, alive.keys_digest
     state.share_memory(shares_of(allowed))
     return True
 
 
 def _end(state: RelayState, session: Session) -> list[Instruction]:
-    """Whoever is let in no more is told so and is out; what is in the outbox of it the home broker will judge."""
+    """Notify and end a revoked session. The home broker decides on its remaining outbox entries."""
     state.sessions.end(session)
     state.drop_session(session.token)
     dropped = state.uploads.drop_where(lambda upload: upload.session == session.token)
-    text = f"the key {session.key_name} of {session.role} {session.id} is not in the allow-list any more"
-    told = state.send(session, Channel.CONTROL, Error(code="denied", text=text))
-    said = log("warning", "client.revoked", role=session.role, id=session.id, key=session.key_name)
-    return [*state.abandon(dropped), *told, said]
+    text = f"Key {session.key_name} of {session.role} {session.id} is not in the allow-list any more."
+    notices = state.send(session, Channel.CONTROL, Error(code="denied", text=text))
+    logged = log("warning", "client.revoked", role=session.role, id=session.id, key=session.key_name)
+    return [*state.abandon(dropped), *notices, logged]

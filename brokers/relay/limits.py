@@ -1,4 +1,4 @@
-"""What a relay's pure core needs to know besides a broker's limits. Pure."""
+"""Settings of the relay's state machine. Pure."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from isles.proto.ids import Name, NameOrNone
 
 
 class RelayingSettings(RoutingSettings):
-    """The limits of a broker, and what only a relay has."""
+    """The broker's limits plus the relay-only settings."""
 
     id: NameOrNone = Field(
         default="",
-        description="name of a relay; without one that of its key, and without a key `relay-` and its region",
+        description="Relay name. Defaults to its key name, or to `relay-` plus its region if it has no key.",
     )
-    region: Name = Field(default="local", description="region that a relay stands in")
+    region: Name = Field(default="local", description="Region that the relay serves.")
     ack: Literal["home", "region"] = Field(
         default="home",
-        description="who a worker of a relay hears of that its contribution is safe: of the home broker alone, or of "
-        "the relay first, so that it need not send it again; it stays open until the home broker has it",
+        description="Source of acknowledgements for a relay's workers: `home` for the home broker only, or `region` "
+        "for an earlier receipt from the relay, which avoids resending. Either way, a contribution "
+        "stays open until the home broker has it.",
     )
     outbox_bytes_max: Bytes = Field(
         default=4 << 30,
-        description="contributions that a relay holds until the home broker has them, in bytes; then, workers wait",
+        description="Maximum size of a relay's undelivered contributions, in bytes. At the limit, workers wait.",
     )
     cache_bytes_max: Bytes = Field(
-        default=8 << 30, description="payloads that a relay keeps for who else wants them, in bytes; the newest stay"
+        default=8 << 30, description="Maximum size of a relay's LRU payload cache, in bytes."
     )
     upstream_connections: Annotated[int, Field(ge=1, le=32)] = Field(
         default=1,
-        description="connections of a relay to the home broker, over which payloads are spread: on a long way one of "
-        "them may not fill the link",
+        description="Number of connections over which a relay spreads payloads to and from the home broker. One may "
+        "not saturate a high-latency link.",
     )

@@ -1,11 +1,11 @@
-"""What goes to the home broker: contributions, on the disk until their final answer is here, and blobs for INIT. Pure.
+"""The relay's outbox: contributions and INIT blobs, held on disk until the home broker's final reply. Pure.
 
-    kept        it is being written to the disk
-    waiting     it is durable here, and waits for its turn
-    mapping     its bytes are being checked
-    sent        a link asks the home broker for it, and sends the bytes when they are granted
+    kept        the offer is being written to disk
+    waiting     the entry is durable and queued
+    mapping     the payload is being verified
+    sent        a link has offered it upstream, and uploads the payload once granted
 
-Payloads go in the order in which they came, some at a time.
+Entries are forwarded in arrival order, several at a time.
 """
 
 from __future__ import annotations
@@ -19,42 +19,39 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Message, Offer, Role, Upload
 
 SENT_MAX: Final = 8
-"""Contributions and blobs that each link asks for at once: while one waits for the disk at home others are on their
-way, and no more than this many windows of credit are under way."""
+"""Entries in flight per link. Overlaps transfers with the home broker's disk writes and bounds the credit windows."""
 ANSWERS_MAX: Final = 4096
-"""Final answers that are remembered, one of each learner that there may be, for who did not hear the first one."""
+"""Final replies cached for clients that missed them: one per possible learner."""
 
-Asker = tuple[Role, str, str]
-"""Role, id and incarnation of who asks."""
+Requester = tuple[Role, str, str]
+"""Role, ID and incarnation of a requester."""
 Stage = Literal["kept", "waiting", "mapping", "sent"]
 
 
-def asker_of(session: Session) -> Asker:
-    """Who speaks in a session."""
+def requester_of(session: Session) -> Requester:
     return session.role, session.id, session.incarnation
 
 
 def key_of(message: Offer | Upload) -> ContributionId | str:
-    """What tells one parcel from another: the id of a contribution, the digest of any other blob."""
+    """Return an entry's key: the contribution ID, or the digest for other blobs."""
     return message.contribution.id if isinstance(message, Offer) else message.blob.digest
 
 
 def blob_of(message: Offer | Upload) -> BlobRef:
-    """The payload of a message that has one."""
     return message.contribution.blob if isinstance(message, Offer) else message.blob
 
 
 @dataclass(eq=False)
-class Parcel:
-    """One payload on its way to the home broker."""
+class OutboxEntry:
+    """A payload to forward to the home broker."""
 
     message: Offer | Upload
-    """As it will be asked; without number and session."""
+    """The upstream request, without request number or session."""
     stage: Stage
-    askers: dict[Asker, int] = field(default_factory=dict)
-    """Who wants to hear the final answer, each with its newest number."""
+    requesters: dict[Requester, int] = field(default_factory=dict)
+    """Clients awaiting the final reply, with their latest request numbers."""
     link: int = 0
-    """That asks for it, once it is sent."""
+    """The link in use, once the entry is sent."""
 
     @property
     def blob(self) -> BlobRef:
@@ -71,103 +68,102 @@ class Parcel:
 
 @dataclass
 class Outbox:
-    """All parcels, in the order in which they came."""
+    """Entries awaiting delivery, in arrival order."""
 
     bytes_max: int
     num_waiting: int = 0
-    """Contributions that are here and not at home."""
+    """Contributions not yet delivered to the home broker."""
     waiting_bytes: int = 0
     upload_bytes: int = 0
-    """Of the blobs that are no contributions."""
-    _parcels: dict[ContributionId | str, Parcel] = field(default_factory=dict)
-    _queue: deque[Parcel] = field(default_factory=deque)
-    """Those that wait for their turn."""
-    _under_way: dict[ContributionId | str, Parcel] = field(default_factory=dict)
-    """Those whose turn has come: few."""
+    """Total size of the blobs that are not contributions."""
+    _entries: dict[ContributionId | str, OutboxEntry] = field(default_factory=dict)
+    _queue: deque[OutboxEntry] = field(default_factory=deque)
+    """Entries in the `waiting` stage."""
+    _in_flight: dict[ContributionId | str, OutboxEntry] = field(default_factory=dict)
+    """The few entries in the `mapping` or `sent` stage."""
     _num_of: dict[str, int] = field(default_factory=dict)
-    """Digest -> number of parcels with this payload."""
+    """Digest -> number of entries with this payload."""
     _answers: dict[ContributionId, Message] = field(default_factory=dict)
-    """The newest final answers, the oldest first."""
+    """Recent final replies, oldest first."""
     _home: str = ""
     """Incarnation of the home broker that gave them."""
 
-    def put(self, message: Offer | Upload, stage: Stage) -> Parcel:
-        """Takes a payload that is on the disk."""
-        parcel = Parcel(message, stage)
-        self._parcels[parcel.key] = parcel
-        self._num_of[parcel.blob.digest] = self._num_of.get(parcel.blob.digest, 0) + 1
-        if parcel.is_offer:
+    def put(self, message: Offer | Upload, stage: Stage) -> OutboxEntry:
+        """Add an entry for a payload that is on disk."""
+        entry = OutboxEntry(message, stage)
+        self._entries[entry.key] = entry
+        self._num_of[entry.blob.digest] = self._num_of.get(entry.blob.digest, 0) + 1
+        if entry.is_offer:
             self.num_waiting += 1
-            self.waiting_bytes += parcel.blob.size_bytes
+            self.waiting_bytes += entry.blob.size_bytes
         else:
-            self.upload_bytes += parcel.blob.size_bytes
+            self.upload_bytes += entry.blob.size_bytes
         if stage == "waiting":
-            self._queue.append(parcel)
-        return parcel
+            self._queue.append(entry)
+        return entry
 
-    def find(self, key: ContributionId | str) -> Parcel | None:
-        return self._parcels.get(key)
+    def find(self, key: ContributionId | str) -> OutboxEntry | None:
+        return self._entries.get(key)
 
-    def is_kept(self, parcel: Parcel) -> None:
-        """It survives a crash from now on, and may go when it is its turn."""
-        parcel.stage = "waiting"
-        self._queue.append(parcel)
+    def mark_durable(self, entry: OutboxEntry) -> None:
+        """Queue an entry whose offer is now durable."""
+        entry.stage = "waiting"
+        self._queue.append(entry)
 
-    def take_next(self) -> Parcel | None:
-        """The one whose turn it is; its bytes are being looked up from now on."""
+    def take_next(self) -> OutboxEntry | None:
+        """Dequeue the next entry and move it to the `mapping` stage."""
         while self._queue:
-            parcel = self._queue.popleft()
-            if self._parcels.get(parcel.key) is parcel:
-                parcel.stage = "mapping"
-                self._under_way[parcel.key] = parcel
-                return parcel
+            entry = self._queue.popleft()
+            if self._entries.get(entry.key) is entry:
+                entry.stage = "mapping"
+                self._in_flight[entry.key] = entry
+                return entry
         return None
 
-    def mapped(self, digest: str) -> list[Parcel]:
-        """Those that wait for the bytes of this blob."""
-        under_way = self._under_way.values()
-        return [parcel for parcel in under_way if parcel.stage == "mapping" and parcel.blob.digest == digest]
+    def mapped(self, digest: str) -> list[OutboxEntry]:
+        """Return the entries waiting for this blob to be mapped."""
+        in_flight = self._in_flight.values()
+        return [entry for entry in in_flight if entry.stage == "mapping" and entry.blob.digest == digest]
 
     @property
-    def num_under_way(self) -> int:
-        """Parcels whose turn has come."""
-        return len(self._under_way)
+    def num_in_flight(self) -> int:
+        return len(self._in_flight)
 
     def num_on(self, link: int) -> int:
-        """Parcels that this link asks for."""
-        return sum(parcel.stage == "sent" and parcel.link == link for parcel in self._under_way.values())
+        """Count the entries in flight on a link."""
+        return sum(entry.stage == "sent" and entry.link == link for entry in self._in_flight.values())
 
-    def drop(self, parcel: Parcel) -> None:
-        """Forgets one that has its final answer, or is lost."""
-        del self._parcels[parcel.key]
-        self._under_way.pop(parcel.key, None)
-        digest = parcel.blob.digest
+    def drop(self, entry: OutboxEntry) -> None:
+        """Remove an entry that has its final reply or has lost its payload."""
+        del self._entries[entry.key]
+        self._in_flight.pop(entry.key, None)
+        digest = entry.blob.digest
         self._num_of[digest] -= 1
         if not self._num_of[digest]:
             del self._num_of[digest]
-        if parcel.is_offer:
+        if entry.is_offer:
             self.num_waiting -= 1
-            self.waiting_bytes -= parcel.blob.size_bytes
+            self.waiting_bytes -= entry.blob.size_bytes
         else:
-            self.upload_bytes -= parcel.blob.size_bytes
+            self.upload_bytes -= entry.blob.size_bytes
 
     def holds(self, digest: str) -> bool:
-        """Whether this blob must stay."""
+        """Return whether any entry refers to this blob."""
         return digest in self._num_of
 
     def remember(self, name: ContributionId, answer: Message) -> None:
-        """Keeps a final answer for a while."""
+        """Cache a final reply."""
         self._answers.pop(name, None)
         self._answers[name] = answer
         if len(self._answers) > ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
 
     def note_home(self, incarnation: str) -> None:
-        """Which home broker it is: what another one answered need not hold in a store that is older."""
+        """Clear cached replies if the home broker has restarted, since it may be running on an older store."""
         if incarnation != self._home:
             self._home = incarnation
             self._answers.clear()
 
     def answer_to(self, name: ContributionId) -> Message | None:
-        """The final answer that this contribution was given lately."""
+        """Return the cached final reply for a contribution, if any."""
         return self._answers.get(name)

@@ -1,10 +1,10 @@
-"""Blobs that somebody wants and the cache has not: each is fetched from the home broker once. Pure.
+"""Cache misses that are being fetched from the home broker. Pure.
 
-    queued      its turn has not come: what is being fetched is held in memory
-    fetching    a link brings it
-    writing     the disk takes it
+    queued      waiting for capacity, since fetches are buffered in memory
+    fetching    being downloaded on a link
+    writing     being written to disk
 
-However many ask for a blob, it comes once; they are served when it is on the disk.
+Requests for the same blob share one fetch and are served once it is on disk.
 """
 
 from __future__ import annotations
@@ -17,115 +17,117 @@ from typing import Final, Literal
 from isles.proto.messages import BlobRef, Fetch
 
 REFETCHES_MAX: Final = 3
-"""How often a blob that is damaged in the cache is fetched anew before who wants it is told: a disk that damages what
-it is given would cost the link without end."""
+"""Refetches of a blob corrupted in the cache before clients get an error. Bounds the traffic a bad disk causes."""
 DAMAGED_MAX: Final = 1024
-"""Digests of damaged blobs that are remembered."""
+"""Maximum number of damaged digests to track."""
 FETCHING_MAX: Final = 16
-"""Blobs that each link brings at once; a home broker permits a client some more."""
+"""Concurrent fetches per link, below the home broker's per-client limit."""
 
 
 @dataclass(eq=False)
-class Want:
-    """One blob on its way from the home broker, and who waits for it."""
+class PendingFetch:
+    """A blob to fetch from the home broker, and the clients waiting for it."""
 
     blob: BlobRef
     stage: Literal["queued", "fetching", "writing"] = "queued"
     link: int = 0
     transfer: int = 0
-    """Under which the disk takes it."""
-    askers: dict[tuple[str, int], Fetch] = field(default_factory=dict)
+    """Transfer number of the disk write."""
+    requesters: dict[tuple[str, int], Fetch] = field(default_factory=dict)
     """Session and number of the transfer -> the newest FETCH."""
 
 
 @dataclass
-class Wanted:
-    """All of them, in the order in which they were first asked for."""
+class PendingFetches:
+    """Pending fetches, in order of first request."""
 
     bytes_max: int
-    """Of what is fetched at once, unless one alone is longer."""
+    """Limit on the bytes being fetched at once. A single blob may exceed it."""
     first_transfer: int
-    _wants: dict[tuple[str, int], Want] = field(default_factory=dict)
-    """Digest and size, as the asker says it: who lies about it waits for a blob of its own."""
-    _transfers: dict[int, Want] = field(default_factory=dict)
+    _pending: dict[tuple[str, int], PendingFetch] = field(default_factory=dict)
+    """Keyed by digest and requested size, so that a wrong size affects only its requester."""
+    _transfers: dict[int, PendingFetch] = field(default_factory=dict)
     _num_asked: Counter[str] = field(default_factory=Counter)
-    """Session -> FETCHes of it that wait here."""
+    """Session -> number of waiting FETCH requests."""
     _damaged: dict[str, int] = field(default_factory=dict)
-    """Digest -> how often it was found damaged in the cache, those first that were found first."""
+    """Digest -> times found damaged in the cache, oldest first."""
     _num_written: int = 0
 
     def ask(self, session: str, fetch: Fetch, blob: BlobRef) -> None:
-        """Somebody wants a blob; a repeated FETCH takes the place of the one before."""
-        want = self._wants.setdefault((blob.digest, blob.size_bytes), Want(blob))
-        self._num_asked[session] += (session, fetch.transfer) not in want.askers
-        want.askers[session, fetch.transfer] = fetch
+        """Register a request for a blob. A repeated FETCH replaces the earlier one."""
+        pending = self._pending.setdefault((blob.digest, blob.size_bytes), PendingFetch(blob))
+        self._num_asked[session] += (session, fetch.transfer) not in pending.requesters
+        pending.requesters[session, fetch.transfer] = fetch
 
     def num_asked(self, session: str) -> int:
-        """FETCHes of a session that wait here."""
+        """Count a session's waiting FETCH requests."""
         return self._num_asked[session]
 
-    def take_next(self, num_links: int) -> tuple[Want, int] | None:
-        """The one whose turn it is, if there is room, and the link that is to bring it: the one that brings least."""
-        # A client brings one blob of a digest at a time, so who lies about a size has its turn alone.
-        digests = {want.blob.digest for want in self._at_work()}
+    def take_next(self, num_links: int) -> tuple[PendingFetch, int] | None:
+        """Start the next fetch if there is capacity, and return it with the least loaded link."""
+        # A client runs one fetch per digest, so requests with different sizes are serialised.
+        digests = {pending.blob.digest for pending in self._in_flight()}
         queued = next(
-            (one for one in self._wants.values() if one.stage == "queued" and one.blob.digest not in digests), None
+            (one for one in self._pending.values() if one.stage == "queued" and one.blob.digest not in digests), None
         )
         if queued is None:
             return None
-        loads = [[want.blob.size_bytes for want in self._at_work() if want.link == link] for link in range(num_links)]
+        loads = [
+            [pending.blob.size_bytes for pending in self._in_flight() if pending.link == link]
+            for link in range(num_links)
+        ]
         link = min(range(num_links), key=lambda number: (sum(loads[number]), len(loads[number]), number))
-        num_bytes = sum(want.blob.size_bytes for want in self._at_work())
+        num_bytes = sum(pending.blob.size_bytes for pending in self._in_flight())
         if len(loads[link]) >= FETCHING_MAX or (num_bytes and num_bytes + queued.blob.size_bytes > self.bytes_max):
             return None
         queued.stage, queued.link = "fetching", link
         return queued, link
 
-    def _at_work(self) -> Iterator[Want]:
-        return (want for want in self._wants.values() if want.stage != "queued")
+    def _in_flight(self) -> Iterator[PendingFetch]:
+        return (pending for pending in self._pending.values() if pending.stage != "queued")
 
-    def fetched(self, blob: BlobRef) -> Want | None:
-        """A blob is here: the disk takes it under a number of its own."""
-        want = self._wants.get((blob.digest, blob.size_bytes))
-        if want is None:
+    def fetched(self, blob: BlobRef) -> PendingFetch | None:
+        """Move a downloaded blob to the `writing` stage and assign its transfer number."""
+        pending = self._pending.get((blob.digest, blob.size_bytes))
+        if pending is None:
             return None
         self._num_written += 1
-        want.stage, want.transfer = "writing", self.first_transfer + self._num_written
-        self._transfers[want.transfer] = want
-        return want
+        pending.stage, pending.transfer = "writing", self.first_transfer + self._num_written
+        self._transfers[pending.transfer] = pending
+        return pending
 
-    def written(self, transfer: int) -> Want | None:
-        """The disk is done with a blob, whatever came of it; nobody waits for it any more."""
-        want = self._transfers.pop(transfer, None)
-        return None if want is None else self._end(want)
+    def written(self, transfer: int) -> PendingFetch | None:
+        """Remove and return the fetch whose disk write has finished or failed."""
+        pending = self._transfers.pop(transfer, None)
+        return None if pending is None else self._end(pending)
 
-    def failed(self, blob: BlobRef) -> Want | None:
-        """A blob cannot be had."""
-        want = self._wants.get((blob.digest, blob.size_bytes))
-        return None if want is None else self._end(want)
+    def failed(self, blob: BlobRef) -> PendingFetch | None:
+        """Remove and return a fetch that failed upstream."""
+        pending = self._pending.get((blob.digest, blob.size_bytes))
+        return None if pending is None else self._end(pending)
 
-    def _end(self, want: Want) -> Want:
-        del self._wants[want.blob.digest, want.blob.size_bytes]
-        for session, _ in want.askers:
+    def _end(self, pending: PendingFetch) -> PendingFetch:
+        del self._pending[pending.blob.digest, pending.blob.size_bytes]
+        for session, _ in pending.requesters:
             self._forget(session)
-        return want
+        return pending
 
     def drop_session(self, token: str) -> None:
-        """Nobody asks in this session any more; what is under way for it comes all the same."""
-        for place, want in list(self._wants.items()):
-            for asker in [asker for asker in want.askers if asker[0] == token]:
-                del want.askers[asker]
+        """Drop a session's requests. Fetches already in flight continue."""
+        for place, pending in list(self._pending.items()):
+            for requester in [requester for requester in pending.requesters if requester[0] == token]:
+                del pending.requesters[requester]
                 self._forget(token)
-            if not want.askers and want.stage == "queued":
-                del self._wants[place]
+            if not pending.requesters and pending.stage == "queued":
+                del self._pending[place]
 
     def _forget(self, session: str) -> None:
         self._num_asked[session] -= 1
         if not self._num_asked[session]:
             del self._num_asked[session]
 
-    def is_hopeless(self, digest: str) -> bool:
-        """Counts that a blob was found damaged; whether that was so too often to fetch it anew."""
+    def exceeds_refetch_limit(self, digest: str) -> bool:
+        """Count one corruption of a blob and return whether it has exceeded the refetch limit."""
         self._damaged[digest] = self._damaged.pop(digest, 0) + 1
         if len(self._damaged) > DAMAGED_MAX:
             del self._damaged[next(iter(self._damaged))]

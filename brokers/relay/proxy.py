@@ -1,10 +1,9 @@
-"""Small messages on their way through a relay: renumbered on the way up, and back on the way down. Pure.
+"""Request proxy: renumbers control requests on the way to the home broker, and their replies on the way back. Pure.
 
-    client      request 7 of one connection  ->  relay  request 2**40 + 1  ->  home
-    client      answer to 7                  <-  relay  answer to 2**40 + 1  <-  home
+    client   request 7 of a connection  ->  relay  request 2**40 + 1   ->  home
+    client   reply to 7                 <-  relay  reply to 2**40 + 1  <-  home
 
-A question that is repeated keeps its number, so any of its answers will do. What is not answered is forgotten after a
-while: who still wants to know asks again.
+A retransmitted request keeps its number, so any of its replies matches. Unanswered requests expire; clients retry.
 """
 
 from __future__ import annotations
@@ -16,50 +15,50 @@ from typing import Final
 from isles.brokers.core.events import MessageArrived
 from isles.proto.messages import Channel, Hello, Leave, Message, pack
 
-PASSED_REQUESTS_FROM: Final = 1 << 40
-"""The relay's own questions have lower numbers: it would have to ask a million a second for twelve days."""
-PASSED_SECONDS: Final = 60.0
-"""An answer that comes later than this meets nobody: who asked has repeated it seven times."""
-PASSED_MAX: Final = 65_536
-"""Of all keys, some 40 MB: sixteen questions of each of the most sessions there may be."""
-PASSED_PER_KEY_MAX: Final = 16_384
-"""Of the processes with keys of one name: a quarter, so that none takes all of it."""
-PASSED_BYTES_MAX: Final = 64 << 20
-"""Of all questions together: what waits for a link that is cut stays in memory, and an INIT may have 8 MiB."""
+PROXIED_REQUESTS_FROM: Final = 1 << 40
+"""First number for proxied requests. The relay's own would reach it after twelve days at a million per second."""
+PROXIED_SECONDS: Final = 60.0
+"""Lifetime of an unanswered request. By then the client has retransmitted it seven times."""
+PROXIED_MAX: Final = 65_536
+"""Pending requests over all keys, about 40 MB: sixteen per session at the session limit."""
+PROXIED_PER_KEY_MAX: Final = 16_384
+"""Pending requests per key name: a quarter of the total, so that one key cannot starve the others."""
+PROXIED_BYTES_MAX: Final = 64 << 20
+"""Total size of pending requests. They stay in memory while the link is down, and an INIT can take 8 MiB."""
 
 
 @dataclass(frozen=True, slots=True)
-class Passed:
-    """One question that waits for its answer."""
+class ProxiedRequest:
+    """A proxied request awaiting its reply."""
 
     number: int
     channel: Channel
     connection: bytes
-    """Where it came from."""
+    """The client's connection."""
     request: int
-    """Its number there."""
+    """The client's request number."""
     key: str
-    """The public key (z85) that its sender proved."""
+    """The sender's authenticated public key (Z85)."""
     key_name: str
     num_bytes: int
     at: float
     asked: Hello | Leave | None
-    """What it was, where the answer says something to the relay, too."""
+    """The request, if its reply also changes the relay's session state."""
 
 
 @dataclass
-class Passing:
-    """All questions that were passed on, those first that were asked longest ago."""
+class RequestProxy:
+    """Pending proxied requests, oldest first."""
 
-    _waiting: dict[int, Passed] = field(default_factory=dict)
+    _waiting: dict[int, ProxiedRequest] = field(default_factory=dict)
     _numbers: dict[tuple[bytes, int], int] = field(default_factory=dict)
     """Connection and request number -> number upstream."""
     _per_key: Counter[str] = field(default_factory=Counter)
     _num_bytes: int = 0
-    _num_passed: int = 0
+    _num_proxied: int = 0
 
-    def pass_on(self, arrival: MessageArrived, key_name: str, now: float) -> Message | None:
-        """The message as it goes to the home broker; None if too many wait."""
+    def forward(self, arrival: MessageArrived, key_name: str, now: float) -> Message | None:
+        """Return the message renumbered for the home broker, or None if too many are pending."""
         message = arrival.message
         number = self._numbers.get((arrival.connection, message.request))
         num_bytes = len(pack(message))
@@ -68,9 +67,9 @@ class Passing:
         elif self._is_full(key_name, num_bytes):
             return None
         else:
-            number = PASSED_REQUESTS_FROM + self._num_passed
-            self._num_passed += 1
-        self._waiting[number] = Passed(
+            number = PROXIED_REQUESTS_FROM + self._num_proxied
+            self._num_proxied += 1
+        self._waiting[number] = ProxiedRequest(
             number=number,
             channel=arrival.channel,
             connection=arrival.connection,
@@ -87,32 +86,32 @@ class Passing:
         return message.addressed(request=number, session=message.session)
 
     def _is_full(self, key_name: str, num_bytes: int) -> bool:
-        if len(self._waiting) >= PASSED_MAX or self._num_bytes + num_bytes > PASSED_BYTES_MAX:
+        if len(self._waiting) >= PROXIED_MAX or self._num_bytes + num_bytes > PROXIED_BYTES_MAX:
             return True
-        return bool(key_name) and self._per_key[key_name] >= PASSED_PER_KEY_MAX
+        return bool(key_name) and self._per_key[key_name] >= PROXIED_PER_KEY_MAX
 
-    def answered(self, number: int) -> Passed | None:
-        """Who asked what has this number; it is forgotten now."""
-        passed = self._waiting.get(number)
-        if passed is not None:
-            self._forget(passed)
-        return passed
+    def answered(self, number: int) -> ProxiedRequest | None:
+        """Remove and return the request with this upstream number."""
+        proxied = self._waiting.get(number)
+        if proxied is not None:
+            self._forget(proxied)
+        return proxied
 
     def forget_old(self, now: float) -> None:
-        """Lets go of what nobody will answer any more."""
+        """Drop expired requests."""
         while self._waiting:
             oldest = next(iter(self._waiting.values()))
-            if now - oldest.at < PASSED_SECONDS:
+            if now - oldest.at < PROXIED_SECONDS:
                 return
             self._forget(oldest)
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def _forget(self, passed: Passed) -> None:
-        del self._waiting[passed.number]
-        del self._numbers[passed.connection, passed.request]
-        self._num_bytes -= passed.num_bytes
-        self._per_key[passed.key_name] -= 1
-        if not self._per_key[passed.key_name]:
-            del self._per_key[passed.key_name]
+    def _forget(self, proxied: ProxiedRequest) -> None:
+        del self._waiting[proxied.number]
+        del self._numbers[proxied.connection, proxied.request]
+        self._num_bytes -= proxied.num_bytes
+        self._per_key[proxied.key_name] -= 1
+        if not self._per_key[proxied.key_name]:
+            del self._per_key[proxied.key_name]

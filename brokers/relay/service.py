@@ -1,7 +1,6 @@
-"""The relay process: one thread that owns the sockets of the region, one for each link to the home broker, some that
-work on the disk.
+"""The relay process: one thread for the region's sockets, one per upstream link, and a disk thread pool.
 
-arrivals of both sides and finished disk work  ->  events  ->  Relay  ->  instructions
+messages from both sides and disk results  ->  events  ->  Relay  ->  instructions
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from isles.brokers.core.events import Log, MessageArrived, Publish, Send, Tick
-from isles.brokers.loop import OWN_FAULTS, Losses, log_own_fault, read_arrival
+from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.relay.core import Relay
 from isles.brokers.relay.events import (
     End,
@@ -29,7 +28,7 @@ from isles.brokers.relay.events import (
 )
 from isles.brokers.relay.store import RelayFolder
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.io_pool import OrderThreads
+from isles.brokers.store.io_pool import IoThreadPool
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.config.timeouts import check_times, times_of
@@ -41,47 +40,47 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
 
 INCARNATION_BYTES: Final = 16
-"""Random bytes that name one start of this process, as everybody's."""
+"""Random bytes in an incarnation ID, as for every other process."""
 LINK_POLL_SECONDS: Final = 1.0
-"""Longest wait of a link's thread: whoever has something for it wakes it."""
+"""Poll timeout of a link thread. It is woken early when there is something to send."""
 LINK_STOP_SECONDS: Final = 10.0
-"""Longest wait for a link's thread at the end; it only moves messages."""
+"""Shutdown timeout for a link thread, which only moves messages."""
 
 
 class LinkThread:
     """A thread that moves messages between one client's sockets and two queues, and nothing else."""
 
     def __init__(self, number: int, transport: ClientTransport) -> None:
-        """Starts nothing; from `start` on, the transport is the thread's."""
+        """Create the thread without starting it. After `start`, it owns the transport."""
         self._number = number
         self._transport = transport
-        # Bounded by what the core has under way: questions that were passed on, and chunks by their credit.
-        self._orders: queue.SimpleQueue[SendUp] = queue.SimpleQueue()
+        # Bounded by the proxy's request limits and by chunk credit.
+        self._instructions: queue.SimpleQueue[SendUp] = queue.SimpleQueue()
         self._arrivals: queue.SimpleQueue[Arrival] = queue.SimpleQueue()
         self._should_stop = threading.Event()
         self._wake_owner = threading.Event().set
         self._thread = threading.Thread(target=self._work, name=f"link-{number}", daemon=True)
         self._fault: BaseException | None = None
-        self._has_orders = False
+        self._has_instructions = False
 
     def start(self, broker: BrokerTransport) -> None:
-        """Starts the thread; `broker` is woken when something has come."""
+        """Start the thread, which wakes `broker` when messages arrive."""
         self._wake_owner = broker.wake
         self._thread.start()
 
-    def submit(self, order: SendUp) -> None:
-        """Takes a message; it goes with the next `flush`."""
-        self._orders.put(order)
-        self._has_orders = True
+    def submit(self, instruction: SendUp) -> None:
+        """Queue a message for the next `flush`."""
+        self._instructions.put(instruction)
+        self._has_instructions = True
 
     def flush(self) -> None:
-        """Wakes the thread, if there is something to send."""
-        if self._has_orders:
-            self._has_orders = False
+        """Wake the thread if there are messages to send."""
+        if self._has_instructions:
+            self._has_instructions = False
             self._transport.wake()
 
     def take(self) -> list[Event]:
-        """What has come since the last call. Raises what ended the thread."""
+        """Return the events received since the last call. Re-raise the thread's exception if it failed."""
         if self._fault is not None:
             raise self._fault
         events: list[Event] = []
@@ -93,7 +92,7 @@ class LinkThread:
             try:
                 message = unpack(arrival.header)
             except MessageError:
-                continue  # a home broker that is newer than we are may say things that we need not know
+                continue  # a newer home broker may send message types that we can ignore
             events.append(HomeSaid(self._number, arrival.channel, message, arrival.payload))
         if self._transport.denial is not None:
             events.append(LinkDenied(self._transport.denial))
@@ -103,7 +102,7 @@ class LinkThread:
         try:
             while not self._should_stop.is_set():
                 self._turn()
-        except Exception as error:  # noqa: BLE001 - told to the thread that owns this one
+        except Exception as error:  # noqa: BLE001 - re-raised in the owning thread
             self._fault = error
             self._wake_owner()
 
@@ -113,15 +112,15 @@ class LinkThread:
             self._arrivals.put(arrival)
         while True:
             try:
-                order = self._orders.get_nowait()
+                instruction = self._instructions.get_nowait()
             except queue.Empty:
                 break
-            self._transport.send(order.channel, pack(order.message), order.payload)
+            self._transport.send(instruction.channel, pack(instruction.message), instruction.payload)
         if arrivals or self._transport.denial is not None:
             self._wake_owner()
 
     def close(self) -> None:
-        """Ends the thread, and closes its sockets; idempotent."""
+        """Stop the thread and close its sockets. Idempotent."""
         self._should_stop.set()
         if self._thread.ident is not None:
             self._transport.wake()
@@ -131,7 +130,7 @@ class LinkThread:
 
 
 class RelayProcess:
-    """One relay: performs what the core orders, and tells it what happens."""
+    """The relay's I/O driver: feeds events to the state machine and executes its instructions."""
 
     def __init__(
         self,
@@ -143,7 +142,7 @@ class RelayProcess:
         clock: Clock,
         logger: Logger,
     ) -> None:
-        """Starts nothing."""
+        """Set up the driver. No threads start until `run`."""
         self._settings = settings
         self._core = core
         self._transport = transport
@@ -151,15 +150,15 @@ class RelayProcess:
         self._folder = folder
         self._clock = clock
         self._logger = logger
-        self._disk: OrderThreads[RelayDiskOrder, RelayDiskEvent] = OrderThreads(
+        self._disk: IoThreadPool[RelayDiskOrder, RelayDiskEvent] = IoThreadPool(
             folder.perform, settings.num_disk_threads, transport.wake
         )
-        self._say = {"debug": logger.debug, "info": logger.info, "warning": logger.warning, "error": logger.error}
+        self._log_at = {"debug": logger.debug, "info": logger.info, "warning": logger.warning, "error": logger.error}
         self._ticked_at: float | None = None
-        self._losses = Losses(logger, clock.now())
+        self._drops = DropCounter(logger, clock.now())
 
     def run(self, stop: threading.Event) -> None:
-        """Works until `stop` is set. Raises StoreError if the disk failed, RefusedError if the home broker refuses."""
+        """Run until `stop` is set. Raises StoreError on disk failure, or RefusedError if the home broker refuses."""
         self._disk.start()
         for link in self._links:
             link.start(self._transport)
@@ -174,7 +173,7 @@ class RelayProcess:
             self._folder.close()
 
     def work(self, timeout_seconds: float) -> None:
-        """One turn: takes what has come, decides, and does it."""
+        """Run one loop iteration: collect events, handle them and execute the instructions."""
         for event in self._gather(timeout_seconds):
             self._perform_all(self._decide(event))
         for link in self._links:
@@ -188,16 +187,16 @@ class RelayProcess:
         now = self._clock.now()
         if self._ticked_at is None or now - self._ticked_at >= self._settings.tick_seconds:
             self._ticked_at = now
-            self._losses.tell(self._transport.take_cuts(), now)
+            self._drops.log_due(self._transport.take_cuts(), now)
             events.append(Tick(self._folder.blobs.free_bytes()))
         return events
 
     def _decide(self, event: Event) -> list[Instruction]:
         try:
             return self._core.handle(event, self._clock.now())
-        except OWN_FAULTS as error:
+        except INTERNAL_ERRORS as error:
             about = type(event.message if isinstance(event, MessageArrived | HomeSaid) else event).__name__
-            log_own_fault(self._logger, error, about)
+            log_internal_error(self._logger, error, about)
             return []
 
     def _perform_all(self, instructions: list[Instruction]) -> None:
@@ -208,13 +207,13 @@ class RelayProcess:
         match instruction:
             case Send(channel, connection, message, payload):
                 if not self._transport.send(channel, connection, pack(message), payload):
-                    self._losses.drop()
+                    self._drops.drop()
             case SendUp(link):
                 self._links[link].submit(instruction)
             case Publish(hint):
                 self._transport.publish(pack(hint))
             case Log(level, event, fields):
-                self._say[level](event, **fields)
+                self._log_at[level](event, **fields)
             case KeepKeys(alive):
                 self._folder.keep_keys(alive)
             case Recheck():
@@ -227,10 +226,13 @@ class RelayProcess:
 
 
 def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Event) -> int:
-    """Runs a relay until `should_stop`; the exit code.
+    """Run a relay until `should_stop` is set, and return the exit code.
 
-    Raises ConfigError if it cannot listen or its key cannot be used, StoreLockedError if another process has its
-    folder, StoreError if the disk fails, RefusedError if the home broker will not have it.
+    Raises:
+        ConfigError: If the relay cannot listen or its key is unusable.
+        StoreLockedError: If another process holds its folder.
+        StoreError: If the disk fails.
+        RefusedError: If the home broker refuses the relay.
     """
     from isles.proto.transport.tcp_info import allow_descriptors
     from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
@@ -249,7 +251,7 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
             settings.host,
             settings.ports,
             None if key is None else BrokerKey(public=key.public, secret=key.secret),
-            lambda public: _lets_in(core, public),
+            lambda public: _is_allowed(core, public),
             settings.chunk_bytes,
             settings.waiting_bytes_max,
             settings.connections_per_key_max,
@@ -279,21 +281,21 @@ def _make_core(
 ) -> Relay:
     if key is not None and key.role != "relay":
         raise ConfigError(
-            f"the key {settings.upstream_key} is of {key.role} {key.name}, and a relay needs one with the role relay: "
-            "make it with `isles keys new` where the home broker's keys are"
+            f"Key {settings.upstream_key} belongs to {key.role} {key.name}, but a relay needs one with the role "
+            "relay. Create it with `isles keys new` in the home broker's key folder."
         )
     name = settings.named("" if key is None else key.name).id
     kept = folder.find()
     for damaged in folder.damaged:
-        text = f"{damaged} could not be read and was deleted; whoever sent what was in it has it still"
+        text = f"{damaged} could not be read and was deleted. Its sender still has the contents."
         logger.error("offer.damaged", file=damaged, text=text)
     incarnation = secrets.token_hex(INCARNATION_BYTES)
     return Relay(name, settings, incarnation, clock.now(), has_keys=key is not None, kept=kept)
 
 
-def _lets_in(core: Relay, public: str) -> bool | None:
-    """Nobody before the core begins, when the transport tries its doors; None until the home broker has said whom."""
-    allowed = core.state.doors.allowed
+def _is_allowed(core: Relay, public: str) -> bool | None:
+    """Check a key. Return False during the transport's self-test, then None until an allow-list is known."""
+    allowed = core.state.access.allowed
     if allowed is None:
         return False
-    return allowed.find(public) is not None if core.state.knows_whom_to_let_in else None
+    return allowed.find(public) is not None if core.state.has_allow_list else None

@@ -1,9 +1,8 @@
-"""A relay's folder: blobs by their digests, a file for each offer that the home broker has not taken yet, and the last
-allow-list that it sent.
+"""The relay's on-disk store: blobs, undelivered offers and the last allow-list.
 
-    blobs/      what workers sent and what is cached, each named by its digest
-    offers/     one packed OFFER for each contribution in the outbox; written after its blob, deleted before it
-    home.keys   one packed RELAY_ALIVE
+blobs/      uploaded and cached payloads, named by digest
+offers/     one packed OFFER per contribution in the outbox; written after its blob, deleted before it
+home.keys   one packed RELAY_ALIVE
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from isles.brokers.relay.events import (
     BlobUnmappable,
     Bytes,
     DropOffer,
-    KeepOffer,
     MapBlob,
-    OfferKept,
-    OfferNotKept,
+    OfferSaved,
+    OfferSaveFailed,
     RelayDiskEvent,
     RelayDiskOrder,
+    SaveOffer,
 )
-from isles.brokers.relay.state import Kept
+from isles.brokers.relay.state import StoredState
 from isles.brokers.store import io_pool
 from isles.brokers.store.blobs import BlobStore, FolderBlobs, MissingBlobError
 from isles.brokers.store.errors import FULL_ERRORS, store_error
@@ -46,36 +45,36 @@ OFFER_ENDING: Final = ".offer"
 PARTIAL_ENDING: Final = ".tmp"
 DIGEST_LENGTH: Final = 64
 LEFTOVERS: Final = frozenset({"lock", "lost+found"})
-"""What is in a folder that is as good as empty."""
+"""Entries ignored when checking that a folder is empty."""
 
 
 def offer_name(name: ContributionId) -> str:
-    """The file of an offer. No two ids have one name: fragments have few digits, and incarnations have more."""
+    """Return an offer's file name. It is unique because incarnations have more digits than fragment numbers."""
     return f"{name.learner}.{name.fragment}.{name.incarnation}.{name.number}{OFFER_ENDING}"
 
 
 @dataclass
 class RelayFolder:
-    """Everything that a relay keeps."""
+    """A relay's store folder."""
 
     blobs: BlobStore
     map_blob: Callable[[BlobRef], Bytes]
-    """The bytes of a blob that was checked; raises MissingBlobError or PayloadError."""
+    """Verifies a blob and returns its bytes. Raises MissingBlobError or PayloadError."""
     folder: Path
     files: Files
     lock: StoreLock | None = None
     damaged: list[str] = field(default_factory=list)
-    """Files that could not be read at the start, and were deleted; whoever sent what was in them has it still."""
+    """Files discarded at start-up as unreadable. Their senders still have the contents."""
 
     @classmethod
     def open(cls, folder: Path) -> RelayFolder:
-        """The folder of a relay, made durably if it is missing.
+        """Open a relay's folder, creating it durably if it is missing.
 
-        Raises UsageError if it is somebody else's, StoreLockedError, or StoreError.
+        Raises UsageError if the folder is not a relay store, StoreLockedError if it is in use, or StoreError.
         """
         _refuse_foreign(folder)
         files = DiskFiles()
-        with suppress(OSError):  # what cannot be made cannot be locked either, and that says why
+        with suppress(OSError):  # locking will fail too, and report the cause
             files.make_folder(folder)
         lock = StoreLock(folder)
         try:
@@ -83,18 +82,18 @@ class RelayFolder:
             files.make_folder(folder / OFFERS_NAME)
         except OSError as error:
             lock.release()
-            text = f"the folder {folder} of this relay cannot be used ({error}): mend it or choose another"
+            text = f"The relay folder {folder} cannot be used ({error}). Fix it or choose another."
             raise store_error(text, error, folder) from error
         return cls(blobs, lambda blob: _map(blobs, folder / BLOBS_NAME, blob), folder, files, lock)
 
-    # ----------------------------------------------------------------------------------------------------- at the start
+    # --------------------------------------------------------------------------------------------------------- start-up
 
-    def find(self) -> Kept:
-        """Deletes what an earlier process left half done, and tells what is here. Raises StoreError."""
+    def find(self) -> StoredState:
+        """Delete partial files and return the stored state. Raises StoreError."""
         try:
             offers = self._find_offers()
             found = self._find_blobs()
-            return Kept(offers, found, self._find_keys())
+            return StoredState(offers, found, self._find_keys())
         except OSError as error:
             text = f"the folder {self.folder} of this relay cannot be read ({error}): check the disk"
             raise store_error(text, error, self.folder) from error
@@ -122,7 +121,7 @@ class RelayFolder:
         self.blobs.sweep(names)
         for name in names:
             changed_at, size_bytes = self.files.stamp(folder / name)
-            with suppress(ValueError):  # no digest: somebody else's file
+            with suppress(ValueError):  # the name is not a digest, so the file is not ours
                 found.append((changed_at, BlobRef(digest=name, size_bytes=size_bytes)))
         return tuple(blob for _, blob in sorted(found, key=lambda one: (one[0], one[1].digest)))
 
@@ -144,12 +143,12 @@ class RelayFolder:
         except MessageError:
             return None
 
-    # ---------------------------------------------------------------------------------------------------- while it runs
+    # -------------------------------------------------------------------------------------------------------- operation
 
-    def perform(self, order: RelayDiskOrder) -> RelayDiskEvent | None:
-        """Does what the core ordered and says what came of it. Raises StoreError if the disk cannot be trusted."""
-        match order:
-            case KeepOffer(offer):
+    def perform(self, instruction: RelayDiskOrder) -> RelayDiskEvent | None:
+        """Execute a disk instruction and return its result. Raises StoreError if the disk is unreliable."""
+        match instruction:
+            case SaveOffer(offer):
                 return self._keep(offer)
             case DropOffer(name):
                 self.files.delete(self.folder / OFFERS_NAME / offer_name(name))
@@ -159,21 +158,21 @@ class RelayFolder:
                     return BlobMapped(blob, self.map_blob(blob))
                 except (MissingBlobError, PayloadError) as error:
                     return BlobUnmappable(blob, str(error))
-        return io_pool.perform(self.blobs, order)
+        return io_pool.perform(self.blobs, instruction)
 
-    def _keep(self, offer: Offer) -> OfferKept | OfferNotKept:
+    def _keep(self, offer: Offer) -> OfferSaved | OfferSaveFailed:
         name = offer.contribution.id
         try:
             self._write(self.folder / OFFERS_NAME / offer_name(name), pack(offer))
         except OSError as error:
             if error.errno in FULL_ERRORS:
-                return OfferNotKept(name, f"the relay's disk is full ({error.strerror})")
+                return OfferSaveFailed(name, f"the relay's disk is full ({error.strerror})")
             text = f"the disk under {self.folder} could not make an offer durable ({error}): check it"
             raise StoreError(f"{text}, then start this relay again") from error
-        return OfferKept(name)
+        return OfferSaved(name)
 
     def keep_keys(self, alive: RelayAlive) -> None:
-        """Writes down whom the home broker lets in. Raises StoreError, but not where there is merely no room."""
+        """Persist the allow-list. Raises StoreError for any failure except a full disk."""
         try:
             self._write(self.folder / KEYS_NAME, pack(alive))
         except OSError as error:
@@ -183,12 +182,12 @@ class RelayFolder:
                 ) from error
 
     def write_address(self, address: str) -> None:
-        """Says where this relay listens; whole or not at all, since others read it. Raises StoreError."""
+        """Write the listening address atomically, since other processes read it. Raises StoreError."""
         path = self.folder / ADDRESS_NAME
         try:
             self._write(path, f"{address}\n".encode())
         except OSError as error:
-            text = f"{path} cannot be written ({error}): mend the folder, then start this relay again"
+            text = f"{path} cannot be written ({error}). Fix the folder, then restart the relay."
             raise store_error(text, error, self.folder) from error
 
     def _write(self, path: Path, data: bytes) -> None:
@@ -205,14 +204,14 @@ class RelayFolder:
             raise
 
     def close(self) -> None:
-        """Gives the folder back; idempotent."""
+        """Close the store and release its lock. Idempotent."""
         self.blobs.close()
         if self.lock is not None:
             self.lock.release()
 
 
 def _map(blobs: BlobStore, folder: Path, blob: BlobRef) -> memoryview:
-    """The bytes of a blob, once they were checked: they are read as they are sent."""
+    """Verify a blob and memory-map it, so that it is read as it is sent."""
     blobs.read(blob, 0, 1)
     try:
         with (folder / blob.digest).open("rb") as file:
@@ -225,21 +224,21 @@ def _map(blobs: BlobStore, folder: Path, blob: BlobRef) -> memoryview:
 
 
 def _refuse_foreign(folder: Path) -> None:
-    """A relay deletes what it needs no longer: a folder that was named by mistake is not to be taken over."""
+    """Refuse a folder with unrelated contents, because a relay deletes files in its store."""
     try:
         names = {found.name for found in folder.iterdir()}
     except NotADirectoryError as error:
-        raise UsageError(f"the store {folder} is a file or lies in one: name a folder") from error
+        raise UsageError(f"Store path {folder} is a file or is below one. Specify a folder.") from error
     except OSError:
-        return  # not there yet, or not to be read: making and locking it says more
+        return  # missing or unreadable; creating and locking it gives a better error
     if INDEX_NAME in names:
         raise UsageError(
-            f"{folder} is the store of a home broker ({INDEX_NAME} is in it): name another folder for this relay with "
-            "--store"
+            f"{folder} is the store of a home broker (it contains {INDEX_NAME}). Choose another folder for this "
+            "relay with --store."
         )
     foreign = sorted(names - LEFTOVERS - {BLOBS_NAME})
     if foreign and OFFERS_NAME not in names:
         raise UsageError(
-            f"{folder} is no relay's, and not empty ({foreign[0]!r} is in it, {OFFERS_NAME}/ is not): name an empty "
-            "folder or one that does not exist yet"
+            f"{folder} is not a relay store and is not empty (it contains {foreign[0]!r} but no {OFFERS_NAME}/). "
+            "Choose an empty or new folder."
         )

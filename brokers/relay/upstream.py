@@ -1,9 +1,9 @@
-"""The links of a relay to its home broker: each is a client of its own, which asks until it is answered. Pure.
+"""A relay's links to the home broker. Each is a separate protocol client. Pure.
 
-    link 0          says the beats, passes all small messages on, and hears hints; payloads as well
-    all the others  payloads alone
+    link 0        heartbeats, proxied requests, notifications and payloads
+    other links   payloads only
 
-A link that is cut costs nothing but time: what was not answered is asked again.
+Requests are retried until answered, so an outage only causes delay.
 """
 
 from __future__ import annotations
@@ -17,41 +17,41 @@ from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, 
 from isles.proto.ids import NAME_LENGTH_MAX, Name, Token
 from isles.proto.messages import BlobRef, Chunk, Hello
 
-News = Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
+LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
 
 
 @dataclass
 class Links:
-    """All links, and what passed over them since this relay started."""
+    """The upstream links and their traffic since the relay started."""
 
     clients: list[Client]
     bytes_up: int = 0
     bytes_down: int = 0
 
-    def split(self, link: int, instructions: list[protocol.Instruction]) -> tuple[list[Instruction], list[News]]:
-        """What is to be sent on a link, and the news that came of it."""
-        orders: list[Instruction] = []
-        news: list[News] = []
-        for instruction in instructions:
+    def split(self, link: int, outputs: list[protocol.Instruction]) -> tuple[list[Instruction], list[LinkEvent]]:
+        """Split a client's output into send instructions and events."""
+        instructions: list[Instruction] = []
+        events: list[LinkEvent] = []
+        for instruction in outputs:
             if not isinstance(instruction, Send):
-                news.append(instruction)
+                events.append(instruction)
                 continue
             payload = instruction.payload
             if isinstance(instruction.message, Chunk) and payload is not None:
                 self.bytes_up += len(payload)
-            orders.append(SendUp(link, instruction.channel, instruction.message, payload))
-        return orders, news
+            instructions.append(SendUp(link, instruction.channel, instruction.message, payload))
+        return instructions, events
 
     def note_chunk(self, payload: Bytes | None) -> None:
-        """A piece of a blob came from the home broker."""
+        """Count the bytes of a chunk from the home broker."""
         self.bytes_down += 0 if payload is None else len(payload)
 
-    def fetch(self, link: int, blob: BlobRef, now: float, bytes_max: int) -> tuple[list[Instruction], list[News]]:
-        """Brings a blob by this link."""
+    def fetch(self, link: int, blob: BlobRef, now: float, bytes_max: int) -> tuple[list[Instruction], list[LinkEvent]]:
+        """Start fetching a blob on a link."""
         return self.split(link, self.clients[link].fetch(blob, now, bytes_max=bytes_max))
 
 
 def make_links(relay: Name, incarnation: Token, region: Name, num: int) -> Links:
-    """So many links, none of which has said anything yet."""
+    """Create `num` links without starting them."""
     names = [relay, *(f"{relay[: NAME_LENGTH_MAX - 3].rstrip('._-')}.{number}" for number in range(2, num + 1))]
     return Links([Client(Hello(role="relay", id=name, incarnation=incarnation, region=region)) for name in names])

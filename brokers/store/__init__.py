@@ -1,1 +1,1 @@
-"""What a broker keeps: an index of small rows and a folder of blobs."""
+"""The broker's durable store: a metadata index and a folder of blobs."""

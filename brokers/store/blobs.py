@@ -1,6 +1,7 @@
-"""Where payloads are: files named by their digest, or memory. Opaque bytes either way.
+"""Content-addressed storage of opaque payloads, in files or in memory.
 
-A blob exists when its name does: it is written under another name, checked, synced, renamed, and the folder synced.
+A blob appears atomically: it is written under a temporary name, verified, synced and renamed, then the folder is
+synced.
 """
 
 from __future__ import annotations
@@ -14,80 +15,79 @@ from typing import IO, Final, Protocol
 from isles.brokers.core.events import Bytes
 from isles.brokers.store.errors import FULL_ERRORS, store_error
 from isles.brokers.store.local.files import DiskFiles, Files
-from isles.brokers.store.local.recycling import Spares
+from isles.brokers.store.local.recycling import RecycledFiles
 from isles.proto.digests import Digesting, begin_digest, digest_of
 from isles.proto.errors import IslesError, PayloadError, StoreError
 from isles.proto.messages import BlobRef
 
 HASH_BYTES: Final = 1 << 20
-"""Read at once while a digest is checked."""
+"""Read size when verifying a digest."""
 PATHS_KEPT: Final = 1024
-"""Paths that are remembered: every learner reads the newest blobs, and to make a path takes as long as a small read."""
+"""Size of the path cache. Every learner reads the newest blobs, and building a path costs as much as a small read."""
 OWN_FILE: Final = re.compile(r"[0-9a-f]{64}|[0-9]+\.(tmp|spare)")
-"""What a sweep may delete: a folder that was named by mistake keeps everything else."""
+"""File names that a sweep may delete. Other files are safe even if the wrong folder was configured."""
 
 
 class DiskFullError(IslesError):
-    """There is no room; nothing was stored, nothing was lost."""
+    """The disk is full. The write was discarded and existing data is intact."""
 
 
 class MissingBlobError(IslesError):
-    """No blob of this digest is here."""
+    """The store has no blob with this digest."""
 
 
 class BlobStore(Protocol):
-    """Blobs and the partial ones of uploads. The calls of one upload and of one digest come from one thread."""
+    """Storage for blobs and partial uploads. All calls for one upload or digest come from one thread."""
 
     def write(self, transfer: int, offset: int, payload: Bytes, *, size_bytes: int = 0) -> None:
-        """Appends to a partial blob, which is to have `size_bytes`; 0 = not known.
+        """Append to a partial blob whose final size is `size_bytes` (0 if unknown).
 
-        The first call, with offset 0, begins it. Raises DiskFullError, StoreError.
+        The first call, at offset 0, creates it. Raises DiskFullError or StoreError.
         """
 
     def finish(self, transfer: int, blob: BlobRef) -> None:
-        """Makes a partial blob durable under its digest.
+        """Make a partial blob durable under its digest.
 
-        Raises PayloadError if it has another digest or size, and DiskFullError; either way it is gone. Raises
-        StoreError if the disk cannot promise that it is durable: then nothing this process knows can be trusted.
+        Raises:
+            PayloadError: If the digest or size does not match. The partial blob is deleted.
+            DiskFullError: If the disk is full. The partial blob is deleted.
+            StoreError: If durability is not guaranteed. The process can no longer trust its state.
         """
 
     def abandon(self, transfer: int) -> None:
-        """Deletes a partial blob, if there is one."""
+        """Delete a partial blob if it exists."""
 
     def read(self, blob: BlobRef, offset: int, num_bytes: int) -> bytes:
-        """Some bytes of a blob. A read at offset 0 checks the whole of one that has changed since it was checked.
+        """Read part of a blob. A read at offset 0 verifies the whole blob if it changed since the last check.
 
-        Raises MissingBlobError, and PayloadError if the blob is damaged.
+        Raises MissingBlobError, or PayloadError if the blob is damaged.
         """
 
     def doubt(self, digest: str) -> None:
-        """Somebody says that a blob is damaged: the next read at offset 0 checks all of it.
-
-        A disk that rots tells no new time of change.
-        """
+        """Force the next read at offset 0 to verify the blob, since bit rot does not change the modification time."""
 
     def delete(self, digest: str) -> None:
-        """Deletes a blob, if there is one."""
+        """Delete a blob if it exists."""
 
     def sweep(self, known: set[str]) -> tuple[int, int]:
-        """Deletes all partial blobs and those not in `known`; their number and bytes. For the start of a process.
+        """Delete partial blobs and blobs not in `known`, and return their count and bytes. Call at start-up.
 
-        Touches nothing that no broker has written.
+        Files that no broker wrote are left alone.
         """
 
     def free_bytes(self) -> int:
-        """What the disk has left for us, with what is only kept for reuse. Raises StoreError if it cannot be asked."""
+        """Return the available disk space, including recycled files. Raises StoreError if the query fails."""
 
     def close(self) -> None:
-        """Gives up all partial blobs; idempotent."""
+        """Delete all partial blobs. Idempotent."""
 
 
 @dataclass
 class _Partial:
     file: IO[bytes]
     path: Path
-    is_spare: bool
-    """Whether it is written over another blob, which may have been longer."""
+    is_recycled: bool
+    """Whether the file is recycled, and so may need truncating."""
     digest: Digesting = field(default_factory=begin_digest)
     size_bytes: int = 0
 
@@ -96,19 +96,18 @@ class FolderBlobs:
     """Blobs in a folder."""
 
     def __init__(self, folder: Path, files: Files | None = None, *, spare_bytes_max: int = 0) -> None:
-        """Makes the folder if it is missing; deletes nothing.
+        """Create the folder if it is missing. Nothing is deleted.
 
-        With `spare_bytes_max` the files of deleted blobs are written over by later ones, and take at most so much
-        meanwhile. That is only for who remembers durably what it deletes: after a power failure such a file may be back
-        under its old name, with other bytes.
+        Up to `spare_bytes_max` of deleted blob files are recycled for later writes. Enable this only if deletions are
+        recorded durably: after a power failure, a recycled file may reappear under its old name with other contents.
         """
         self._folder = folder
         self._path = lru_cache(PATHS_KEPT)(folder.joinpath)
         self._files = files or DiskFiles()
-        self._spares = Spares(folder, self._files, spare_bytes_max)
+        self._recycled = RecycledFiles(folder, self._files, spare_bytes_max)
         self._partials: dict[int, _Partial] = {}
         self._checked: dict[str, tuple[int, int]] = {}
-        """Digest -> time and size of the file when it was found to be right."""
+        """Digest -> modification time and size of the file when it was verified."""
         self._files.make_folder(folder)
 
     def write(self, transfer: int, offset: int, payload: Bytes, *, size_bytes: int = 0) -> None:
@@ -116,10 +115,10 @@ class FolderBlobs:
             partial = self._partials.get(transfer)
             if partial is None:
                 if offset:
-                    raise DiskFullError(f"upload {transfer} was given up before its byte {offset}")
+                    raise DiskFullError(f"upload {transfer} was abandoned before byte {offset}")
                 path = self._path(f"{transfer}.tmp")
-                spare = self._spares.take(path, size_bytes)
-                partial = _Partial(spare or self._files.create(path), path, is_spare=spare is not None)
+                spare = self._recycled.take(path, size_bytes)
+                partial = _Partial(spare or self._files.create(path), path, is_recycled=spare is not None)
                 self._partials[transfer] = partial
             assert offset == partial.size_bytes, f"upload {transfer} writes at {offset}, has {partial.size_bytes}"
             self._files.write(partial.file, payload)
@@ -136,14 +135,14 @@ class FolderBlobs:
             size = 0 if partial is None else partial.size_bytes
             self.abandon(transfer)
             raise PayloadError(
-                f"{size} bytes with digest {found[:12]} arrived where {blob.size_bytes} with {blob.digest[:12]} were "
-                "announced: they were damaged on their way; send them again"
+                f"Payload damaged in transit: received {size} bytes with digest {found[:12]}, expected "
+                f"{blob.size_bytes} with {blob.digest[:12]}. Send it again."
             )
         path = self._path(blob.digest)
         del self._partials[transfer]
         try:
             with partial.file:
-                if partial.is_spare:
+                if partial.is_recycled:
                     self._files.end(partial.file)
                 self._files.sync(partial.file)
             self._files.rename(partial.path, path)
@@ -151,8 +150,8 @@ class FolderBlobs:
             self._checked[blob.digest] = self._files.stamp(path)
         except OSError as error:
             text = (
-                f"the disk under {self._folder} could not make a blob durable ({error}): this broker ends rather than "
-                "promise what it cannot keep; check the disk, then start it again"
+                f"The disk under {self._folder} could not make a blob durable ({error}), so the broker is stopping. "
+                "Check the disk, then restart the broker."
             )
             raise store_error(text, error, self._folder) from error
 
@@ -197,7 +196,7 @@ class FolderBlobs:
     def delete(self, digest: str) -> None:
         self._checked.pop(digest, None)
         path = self._path(digest)
-        if not self._spares.keep(path):
+        if not self._recycled.keep(path):
             self._files.delete(path)
 
     def sweep(self, known: set[str]) -> tuple[int, int]:
@@ -214,29 +213,29 @@ class FolderBlobs:
     def free_bytes(self) -> int:
         try:
             free_bytes = self._files.free_bytes(self._folder)
-            if self._spares.give_up(free_bytes):
+            if self._recycled.give_up(free_bytes):
                 free_bytes = self._files.free_bytes(self._folder)
-            return free_bytes + self._spares.num_bytes
+            return free_bytes + self._recycled.num_bytes
         except OSError as error:
             raise StoreError(
-                f"the folder {self._folder} cannot be found any more ({error.strerror}): was it removed, or is its "
-                "disk gone? Put it back, then start this broker again"
+                f"The folder {self._folder} cannot be found any more ({error.strerror}). Restore it or remount its "
+                "disk, then restart the broker."
             ) from error
 
     def close(self) -> None:
         for transfer in list(self._partials):
             self.abandon(transfer)
-        self._spares.give_up(free_bytes=0)
+        self._recycled.give_up(free_bytes=0)
 
 
-def _disk_error(error: OSError, verb: str, folder: Path) -> IslesError:
+def _disk_error(error: OSError, handler: str, folder: Path) -> IslesError:
     if error.errno in FULL_ERRORS:
         return DiskFullError(f"the broker's disk is full ({error.strerror})")
-    return StoreError(f"the disk under {folder} refused a {verb} ({error}): check it, then start this broker again")
+    return StoreError(f"the disk under {folder} refused a {handler} ({error}): check it, then start this broker again")
 
 
 class MemoryBlobs:
-    """Blobs in memory; for tests and simulations. `free` is what `free_bytes` says."""
+    """In-memory blobs for tests and simulations. `free_bytes` returns `free`."""
 
     def __init__(self, free: int = 2**50) -> None:
         self.blobs: dict[str, bytes] = {}
@@ -251,7 +250,7 @@ class MemoryBlobs:
     def finish(self, transfer: int, blob: BlobRef) -> None:
         data = bytes(self._partials.pop(transfer, b""))
         if len(data) != blob.size_bytes or digest_of(data) != blob.digest:
-            raise PayloadError(f"{len(data)} bytes arrived that are not blob {blob.digest[:12]}: send them again")
+            raise PayloadError(f"{len(data)} bytes arrived that are not blob {blob.digest[:12]}. Send it again.")
         self.blobs[blob.digest] = data
 
     def abandon(self, transfer: int) -> None:
@@ -266,7 +265,7 @@ class MemoryBlobs:
         return data[offset : offset + num_bytes]
 
     def doubt(self, digest: str) -> None:
-        """Every read at offset 0 checks."""
+        """Do nothing, since every read at offset 0 verifies the blob."""
 
     def delete(self, digest: str) -> None:
         self.blobs.pop(digest, None)

@@ -1,4 +1,4 @@
-"""Whether a failure of the store's disk is merely a lack of room."""
+"""Distinguish a full disk from other store failures."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from typing import Final
 from isles.proto.errors import StoreError, StoreFullError
 
 FULL_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
-ROOM_BYTES: Final = 1 << 20
-"""With less than this free SQLite fails in ways of its own, such as for want of its shared memory."""
+SQLITE_FREE_BYTES_MIN: Final = 1 << 20
+"""Below this much free space SQLite fails with other error codes, for example when creating its shared memory."""
 
 
 def store_error(text: str, cause: OSError | sqlite3.Error, folder: Path) -> StoreError:
-    """The error that ends a broker, whose `text` names the place: of its own kind if the disk is full."""
+    """Return the fatal error to raise: StoreFullError if the disk is full, or else StoreError with `text`."""
     if is_full(cause, folder):
         return StoreFullError(
-            f"the disk under {folder} is full ({cause}): nothing that was acknowledged is lost; make room, then start "
-            "this broker again"
+            f"The disk under {folder} is full ({cause}). No acknowledged data was lost. Free disk space, then "
+            "restart the broker."
         )
     return StoreError(text)
 
 
 def is_full(cause: OSError | sqlite3.Error, folder: Path) -> bool:
-    """Whether there was no room."""
+    """Return whether the failure was caused by lack of disk space."""
     if isinstance(cause, OSError) and cause.errno in FULL_ERRORS:
         return True
     if isinstance(cause, sqlite3.Error) and getattr(cause, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
@@ -35,4 +35,4 @@ def is_full(cause: OSError | sqlite3.Error, folder: Path) -> bool:
         found = os.statvfs(folder)
     except OSError:
         return False
-    return found.f_bavail * found.f_frsize < ROOM_BYTES
+    return found.f_bavail * found.f_frsize < SQLITE_FREE_BYTES_MIN

@@ -1,4 +1,4 @@
-"""What the index keeps: dumb tables with small readers and writers. The rules stand in the cores that use them."""
+"""The index interface and its record types. It only reads and writes tables; the rules are in `brokers.core`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from isles.proto.messages import BlobRef, Contribution, ReportInfo, Row, RowStat
 
 
 class DamagedEntryError(StoreError):
-    """An entry of the index is not what was written there; the text names it. Others can still be read."""
+    """An index entry is corrupt. The message names it; other entries remain readable."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredRow:
-    """The permanent entry of one (learner, fragment)."""
+    """The latest contribution and its state for one (learner, fragment). Never deleted."""
 
     contribution: Contribution
     state: RowState = "pending"
@@ -30,7 +30,7 @@ class StoredRow:
         return self.contribution.id
 
     def shown(self) -> Row:
-        """The row as its learner sees it."""
+        """Return the contribution status to send to the learner."""
         return Row(
             id=self.contribution.id,
             state=self.state,
@@ -43,7 +43,7 @@ class StoredRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredLease:
-    """Who merges a fragment; when it expires is known to the running broker alone."""
+    """A fragment's lease. Its expiry time exists only in the broker's memory."""
 
     holder: str
     incarnation: str
@@ -53,7 +53,7 @@ class StoredLease:
 
 @dataclass(frozen=True, slots=True)
 class StoredLearner:
-    """What is known of a learner; `tokens` and `steps` are its counters over all its incarnations."""
+    """A learner's record. `tokens` and `steps` are totals over all its incarnations."""
 
     learner: str
     region: str
@@ -65,34 +65,34 @@ class StoredLearner:
     tokens: int = 0
     steps: int = 0
     key_name: str = ""
-    """Of the keys that first used it, and to which it belongs; empty = no key has."""
+    """Key name that first used, and so owns, the ID; empty if none has."""
     rejoin_digest: str = ""
-    """Of the token that takes its id again; empty = its id was not given by a broker."""
+    """Digest of the rejoin token; empty if the ID was not assigned by a broker."""
     has_rejoin: bool = False
-    """Whether it is known to have that token."""
+    """Whether the learner is known to have received that token."""
     dormant_tokens: int | None = None
-    """What totals count of it while only the index knows it; None = the broker has it in memory, and counts itself."""
+    """Tokens counted in the totals while archived; None while the learner is active and counted in memory."""
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """What a learner's latest contributions were worth."""
+class QuarantineState:
+    """A learner's rejection streak and quarantine deadline."""
 
     num_rejected: int = 0
-    """How many in a row."""
+    """Consecutive rejections."""
     reason: str = ""
-    """Of the last rejection."""
+    """Reason for the last rejection."""
     until_unix: float = 0.0
-    """When its quarantine ends, in seconds since 1970; 0 = it never was in one, or was pardoned."""
+    """End of the quarantine in Unix seconds; 0 if never quarantined, or released by an operator."""
     incarnation: str = ""
-    """Of the last contribution that counted as rejected."""
+    """Incarnation of the last counted rejection."""
     number: int = 0
-    """The highest one that this incarnation had handed in by then."""
+    """Highest contribution number that this incarnation had submitted by then."""
 
 
 @dataclass(frozen=True, slots=True)
 class Commitment:
-    """The figures of one committed version that totals are made of."""
+    """Statistics of one commit, which are added to the run totals."""
 
     commit_id: str
     tokens: int
@@ -103,8 +103,8 @@ class Commitment:
 
 
 @dataclass(frozen=True, slots=True)
-class Sums:
-    """Totals over all committed versions but the first ones."""
+class RunTotals:
+    """Totals over all committed versions after version 0."""
 
     rounds: int
     participants: int
@@ -115,13 +115,13 @@ class Sums:
 
 
 class Index(Protocol):
-    """The tables. Everything is durable when the outermost `transaction` has ended."""
+    """The broker's metadata tables. Writes are durable once the outermost `transaction` ends."""
 
     def transaction(self) -> AbstractContextManager[None]:
-        """All or nothing; nested ones roll back alone."""
+        """Open an atomic transaction. Nested transactions roll back independently."""
 
     def close(self) -> None:
-        """Gives the store back; idempotent."""
+        """Close the index. Idempotent."""
 
     # small values
 
@@ -135,7 +135,7 @@ class Index(Protocol):
     def current_incarnation(self, role: str, name: str) -> str | None: ...
     def is_retired(self, role: str, name: str, incarnation: str) -> bool: ...
     def put_current_incarnation(self, role: str, name: str, incarnation: str) -> None:
-        """Makes it current and retires the one that was."""
+        """Make this incarnation current and retire the previous one."""
 
     # rows
 
@@ -145,65 +145,65 @@ class Index(Protocol):
     def put_row(self, row: StoredRow) -> None: ...
     def num_pending(self) -> dict[int, int]: ...
     def has_pending(self, learner: str) -> bool:
-        """Whether it has a pending row of any fragment."""
+        """Return whether the learner has a pending contribution to any fragment."""
 
     def add_accepted(self, learner: str, fragment: int, tokens: int) -> None:
-        """Counts the tokens of an accepted contribution."""
+        """Count the tokens of an accepted contribution."""
 
     def tokens_accepted(self, learner: str) -> int:
-        """Tokens of its accepted contributions, in that fragment where they are most."""
+        """Return the learner's accepted tokens, as the maximum over fragments."""
 
     def answered(self, learner: str, fragment: int) -> tuple[str, int] | None:
-        """Incarnation and number of the last answer."""
+        """Return the incarnation and number of the last answered contribution."""
 
     def put_answered(self, learner: str, fragment: int, incarnation: str, number: int) -> None: ...
     def highest_answered(self, learner: str, incarnation: str) -> int:
-        """The highest number that was answered to an incarnation; 0 if none was."""
+        """Return an incarnation's highest answered contribution number, or 0."""
 
-    # versions: only `versions` reads the ingredients of a recipe, which may be long; the others leave them out
+    # versions: only `versions` loads the merge inputs, which can be large
 
     def head(self, fragment: int) -> VersionInfo | None: ...
     def head_version(self, fragment: int) -> int | None: ...
     def heads(self) -> list[VersionInfo]:
-        """The newest version of every fragment, in order."""
+        """Return the newest version of every fragment, in order."""
 
     def version(self, fragment: int, version: int) -> VersionInfo | None: ...
     def versions(self, fragment: int, first: int, num_max: int, bytes_max: int) -> list[VersionInfo]:
-        """Some versions in order, with their ingredients: as many as take `bytes_max` when packed, at least one."""
+        """Return versions in order with their merge inputs, up to `bytes_max` packed bytes but at least one."""
 
     def updates(self, fragment: int, first: int, last: int) -> list[BlobRef]:
-        """The updates to the versions first..last, in order, but for those that have been let go."""
+        """Return the updates of versions first..last in order, omitting pruned ones."""
 
     def checkpoints(self, fragment: int, last: int) -> list[VersionInfo]:
-        """Versions up to `last` whose whole state is kept, the newest first."""
+        """Return the retained checkpoints up to version `last`, newest first."""
 
     def version_of_commit(self, commit_id: str) -> tuple[int, int] | None:
-        """Fragment and version."""
+        """Return the fragment and version that a commit created."""
 
-    def put_version(self, info: VersionInfo, commitment: Commitment) -> None:
-        """Writes a new version. It is a checkpoint if it has parameters."""
+    def put_version(self, info: VersionInfo, stats: Commitment) -> None:
+        """Write a new version. It is a checkpoint if it has parameters."""
 
     def put_checkpoint(self, info: VersionInfo) -> None:
-        """Replaces what is kept of a version, but for its ingredients: it is a checkpoint from now on."""
+        """Replace a version's record, except its merge inputs, and mark it as a checkpoint."""
 
     def retained(self, fragment: int, last: int) -> list[int]:
-        """Versions 1..last that still have their blobs."""
+        """Return the versions in 1..last that still have their blobs."""
 
     def put_not_retained(self, fragment: int, version: int) -> None: ...
-    def sums(self) -> Sums:
-        """Kept up to date by `put_version`, since adding all versions up takes longer the older a run is."""
+    def sums(self) -> RunTotals:
+        """Return the run totals, which `put_version` maintains to avoid scanning all versions."""
 
-    # blobs and what refers to them
+    # blobs and references
 
     def blob(self, digest: str) -> BlobRef | None: ...
     def put_blob(self, blob: BlobRef, stored_unix: float) -> None:
-        """Enters a blob; one that nothing will refer to with the time 0, as if something had."""
+        """Register a blob. A time of 0 marks it as previously used, so it is deleted without a grace period."""
 
     def add_reference(self, digest: str, owner: str) -> None: ...
     def move_references(self, owner: str, new_owner: str) -> None: ...
     def drop_references(self, owner: str) -> None: ...
     def unused_blobs(self) -> list[tuple[BlobRef, bool]]:
-        """Blobs to which nothing refers, each with whether something did since it was last put."""
+        """Return the unreferenced blobs, each with whether it was referenced since it was last put."""
 
     def delete_blob(self, digest: str) -> None: ...
     def digests(self) -> set[str]: ...
@@ -215,55 +215,55 @@ class Index(Protocol):
     def leases(self) -> dict[int, StoredLease]: ...
     def put_lease(self, fragment: int, lease: StoredLease) -> None: ...
     def learners(self) -> list[StoredLearner]:
-        """Everybody who ever was."""
+        """Return every learner ever seen."""
 
-    def learners_awake(self) -> list[StoredLearner]:
-        """Those that are not dormant."""
+    def active_learners(self) -> list[StoredLearner]:
+        """Return the learners that are not archived."""
 
     def learners_of(self, incarnation: str) -> list[StoredLearner]:
-        """Those of which this is the newest incarnation: one, unless somebody copied it."""
+        """Return the learners whose newest incarnation this is: at most one, unless it was copied."""
 
     def learner(self, learner: str) -> StoredLearner | None: ...
     def put_learner(self, learner: StoredLearner) -> None: ...
     def dormant_tokens(self) -> int:
-        """Of all dormant learners."""
+        """Return the total tokens of archived learners."""
 
-    def standing(self, learner: str) -> Standing | None:
-        """None = there is no such learner."""
+    def quarantine_state(self, learner: str) -> QuarantineState | None:
+        """Return a learner's quarantine state, or None for an unknown learner."""
 
-    def put_standing(self, learner: str, standing: Standing) -> None:
-        """Of a learner that there is."""
+    def put_quarantine_state(self, learner: str, quarantine_state: QuarantineState) -> None:
+        """Update the quarantine state of an existing learner."""
 
     def quarantined(self) -> dict[str, float]:
-        """Learner -> when its quarantine ends or ended, in seconds since 1970."""
+        """Return the quarantine deadlines, past or future, by learner in Unix seconds."""
 
-    def reset_standing(self, learner: str) -> None:
-        """A contribution of it was merged: no rejections in a row."""
+    def reset_rejections(self, learner: str) -> None:
+        """Reset a learner's rejection streak after a merge."""
 
     def work_before(self, learner: str, incarnation: str) -> tuple[int, int]:
-        """Tokens and steps of all other incarnations."""
+        """Return the tokens and steps of all other incarnations."""
 
     def work(self, learner: str, incarnation: str) -> tuple[int, int]: ...
     def put_work(self, learner: str, incarnation: str, tokens: int, steps: int) -> None: ...
     def create_shards(self, num_shards: int) -> None: ...
     def shards_of(self, learner: str) -> dict[int, int]: ...
     def free_shards(self, num_max: int, num_shards: int) -> list[int]:
-        """Of the shards below `num_shards` that nobody holds, those with the smallest cursors."""
+        """Return up to `num_max` free shards below `num_shards`, lowest cursor first."""
 
     def cursor_min(self, num_shards: int) -> int:
-        """The lowest cursor of the shards below `num_shards`, held or free."""
+        """Return the lowest cursor of the shards below `num_shards`, held or free."""
 
     def put_shard_holder(self, shards: Iterable[int], learner: str) -> None: ...
     def free_shards_of(self, learner: str) -> None: ...
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:
-        """Raises the cursors of those shards that the learner holds; never lowers one."""
+        """Advance the cursors of the shards that the learner holds. Cursors never decrease."""
 
     def num_shards_of(self) -> dict[str, int]: ...
 
     # reports
 
     def put_report(self, report: ReportInfo) -> int:
-        """Stores it with the next sequence number; returns the bytes that it takes."""
+        """Store a report under the next sequence number and return its size in bytes."""
 
     def reports(self, after: int, num_max: int, bytes_max: int, *, are_newest: bool = False) -> list[ReportInfo]:
-        """Those after one, in order: the first ones or the newest, as many as take `bytes_max`, at least one."""
+        """Return the first or newest reports after `after` in order, up to `bytes_max` but at least one."""

@@ -1,7 +1,7 @@
-"""Disk work beside the thread that owns the sockets: orders in, events out.
+"""Thread pool that keeps disk I/O off the socket thread. It takes instructions and returns events.
 
-All orders about one digest go to one thread, in order: chunks of an upload are written as they came, and a blob that is
-deleted and sent again ends up stored.
+All instructions for one digest run in order on one thread, so chunks are written in sequence and a blob that is deleted
+and uploaded again ends up stored.
 """
 
 from __future__ import annotations
@@ -31,71 +31,76 @@ from isles.proto.errors import PayloadError, StoreError
 from isles.proto.messages import BlobRef
 
 
-class _OfBlob(Protocol):
-    """What every order is about."""
+class _BlobInstruction(Protocol):
+    """An instruction that concerns one blob."""
 
     @property
     def blob(self) -> BlobRef: ...
 
 
-_Order = TypeVar("_Order", bound=_OfBlob)
+_Instruction = TypeVar("_Instruction", bound=_BlobInstruction)
 _Done = TypeVar("_Done")
 
 STOP_SECONDS: Final = 10.0
-"""Longest wait for disk work under way at the end; what is not finished was not promised either."""
+"""Shutdown timeout for a disk thread. Unfinished writes were never acknowledged."""
 
 
-def perform(blobs: BlobStore, order: DiskOrder) -> DiskEvent | None:
-    """Does what a core ordered and says what came of it. Raises StoreError if the disk cannot be trusted any more."""
+def perform(blobs: BlobStore, instruction: DiskOrder) -> DiskEvent | None:
+    """Execute a disk instruction and return its result. Raises StoreError if the disk is unreliable."""
     try:
-        match order:
+        match instruction:
             case WriteChunk():
-                blobs.write(order.transfer, order.offset, order.payload, size_bytes=order.blob.size_bytes)
-                return ChunkWritten(order.transfer, order.offset + len(order.payload))
+                blobs.write(
+                    instruction.transfer,
+                    instruction.offset,
+                    instruction.payload,
+                    size_bytes=instruction.blob.size_bytes,
+                )
+                return ChunkWritten(instruction.transfer, instruction.offset + len(instruction.payload))
             case FinishUpload():
-                blobs.finish(order.transfer, order.blob)
-                return UploadDurable(order.transfer)
+                blobs.finish(instruction.transfer, instruction.blob)
+                return UploadDurable(instruction.transfer)
             case ReadChunk():
-                if order.is_doubted:
-                    blobs.doubt(order.blob.digest)
-                payload = blobs.read(order.blob, order.offset, order.num_bytes)
-                return ChunkRead(order.download, order.offset, payload)
+                if instruction.is_suspect:
+                    blobs.doubt(instruction.blob.digest)
+                payload = blobs.read(instruction.blob, instruction.offset, instruction.num_bytes)
+                return ChunkRead(instruction.download, instruction.offset, payload)
             case AbandonUpload():
-                blobs.abandon(order.transfer)
+                blobs.abandon(instruction.transfer)
             case DeleteBlob():
-                blobs.delete(order.blob.digest)
+                blobs.delete(instruction.blob.digest)
     except DiskFullError as error:
-        assert isinstance(order, WriteChunk | FinishUpload)
-        return UploadFailed(order.transfer, "full", str(error))
+        assert isinstance(instruction, WriteChunk | FinishUpload)
+        return UploadFailed(instruction.transfer, "full", str(error))
     except MissingBlobError as error:
-        assert isinstance(order, ReadChunk)
-        return ReadFailed(order.download, "not-found", str(error))
+        assert isinstance(instruction, ReadChunk)
+        return ReadFailed(instruction.download, "not-found", str(error))
     except PayloadError as error:
-        if isinstance(order, ReadChunk):
-            return ReadFailed(order.download, "damaged", str(error))
-        assert isinstance(order, FinishUpload)
-        return UploadFailed(order.transfer, "damaged", str(error))
+        if isinstance(instruction, ReadChunk):
+            return ReadFailed(instruction.download, "damaged", str(error))
+        assert isinstance(instruction, FinishUpload)
+        return UploadFailed(instruction.transfer, "damaged", str(error))
     return None
 
 
 class Disk(Protocol):
-    """Where a shell hands its disk orders."""
+    """Executor of a driver's disk instructions."""
 
     def start(self) -> None:
-        """Makes it work; called once."""
+        """Start the executor. Call once."""
 
-    def submit(self, order: DiskOrder) -> None:
-        """Takes an order; returns at once."""
+    def submit(self, instruction: DiskOrder) -> None:
+        """Queue an instruction without blocking."""
 
     def completed(self) -> list[DiskEvent]:
-        """What has come of orders since the last call. Raises StoreError if the disk failed."""
+        """Return the results since the last call. Raises StoreError if the disk failed."""
 
     def close(self) -> None:
-        """Ends; idempotent."""
+        """Stop the executor. Idempotent."""
 
 
 class InlineDisk:
-    """Does everything at once in the caller's thread; for tests and simulations."""
+    """Synchronous executor for tests and simulations."""
 
     def __init__(self, blobs: BlobStore, wake: Callable[[], None]) -> None:
         self._blobs = blobs
@@ -105,8 +110,8 @@ class InlineDisk:
     def start(self) -> None:
         """Nothing to start."""
 
-    def submit(self, order: DiskOrder) -> None:
-        event = perform(self._blobs, order)
+    def submit(self, instruction: DiskOrder) -> None:
+        event = perform(self._blobs, instruction)
         if event is not None:
             self._events.append(event)
             self._wake()
@@ -119,32 +124,35 @@ class InlineDisk:
         """Nothing to end."""
 
 
-class OrderThreads(Generic[_Order, _Done]):
-    """Some threads, each with a queue; `wake` is called when something has been completed."""
+class IoThreadPool(Generic[_Instruction, _Done]):
+    """Threads with one queue each. `wake` is called when a result is ready."""
 
-    def __init__(self, perform: Callable[[_Order], _Done | None], num_threads: int, wake: Callable[[], None]) -> None:
-        """Starts nothing; `start` does. `perform` does an order, and raises StoreError if the disk failed."""
+    def __init__(
+        self, perform: Callable[[_Instruction], _Done | None], num_threads: int, wake: Callable[[], None]
+    ) -> None:
+        """Create the threads without starting them. `perform` runs one instruction and may raise StoreError."""
         self._perform = perform
         self._wake = wake
-        # What waits here is bounded by the credit of the transfers that it belongs to.
-        self._orders: list[queue.SimpleQueue[_Order | None]] = [queue.SimpleQueue() for _ in range(num_threads)]
+        # These queues are bounded by transfer credit.
+        self._instructions: list[queue.SimpleQueue[_Instruction | None]] = [
+            queue.SimpleQueue() for _ in range(num_threads)
+        ]
         self._completed: queue.SimpleQueue[_Done | StoreError] = queue.SimpleQueue()
         self._threads = [
-            threading.Thread(target=self._work, args=(orders,), name=f"disk-{number}", daemon=True)
-            for number, orders in enumerate(self._orders)
+            threading.Thread(target=self._work, args=(instructions,), name=f"disk-{number}", daemon=True)
+            for number, instructions in enumerate(self._instructions)
         ]
 
     def start(self) -> None:
-        """Starts the threads."""
         for thread in self._threads:
             thread.start()
 
-    def submit(self, order: _Order) -> None:
-        """Takes an order; returns at once."""
-        self._orders[int(order.blob.digest[:8], 16) % len(self._orders)].put(order)
+    def submit(self, instruction: _Instruction) -> None:
+        """Queue an instruction without blocking."""
+        self._instructions[int(instruction.blob.digest[:8], 16) % len(self._instructions)].put(instruction)
 
     def completed(self) -> list[_Done]:
-        """What has come of orders since the last call. Raises StoreError if the disk failed."""
+        """Return the results since the last call. Raises StoreError if the disk failed."""
         events: list[_Done] = []
         while True:
             try:
@@ -155,29 +163,29 @@ class OrderThreads(Generic[_Order, _Done]):
                 raise found
             events.append(found)
 
-    def _work(self, orders: queue.SimpleQueue[_Order | None]) -> None:
-        while (order := orders.get()) is not None:
+    def _work(self, instructions: queue.SimpleQueue[_Instruction | None]) -> None:
+        while (instruction := instructions.get()) is not None:
             try:
-                event: _Done | StoreError | None = self._perform(order)
+                event: _Done | StoreError | None = self._perform(instruction)
             except StoreError as error:
                 event = error
-            except Exception as error:  # noqa: BLE001 - told to the thread that answers: without this one uploads hang
-                event = StoreError(f"the store failed while doing {type(order).__name__}: {error!r}")
+            except Exception as error:  # noqa: BLE001 - passed to the main thread; uploads would hang if this one died
+                event = StoreError(f"the store failed while doing {type(instruction).__name__}: {error!r}")
             if event is not None:
                 self._completed.put(event)
                 self._wake()
 
     def close(self) -> None:
-        """Ends what is under way; idempotent."""
-        for orders in self._orders:
-            orders.put(None)
+        """Finish the queued instructions and stop the threads. Idempotent."""
+        for instructions in self._instructions:
+            instructions.put(None)
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(STOP_SECONDS)
 
 
-class DiskThreads(OrderThreads[DiskOrder, DiskEvent]):
-    """Those of a home broker."""
+class DiskThreads(IoThreadPool[DiskOrder, DiskEvent]):
+    """The home broker's disk thread pool."""
 
     def __init__(self, blobs: BlobStore, num_threads: int, wake: Callable[[], None]) -> None:
         super().__init__(partial(perform, blobs), num_threads, wake)

@@ -1,11 +1,12 @@
-"""Blobs on their way out of the store, in chunks with credit. Pure.
+"""Chunked downloads with credit-based flow control. Pure.
 
-A FETCH orders as many reads as its credit permits; each CREDIT orders more. What is read and not yet taken is bounded:
-without room a download waits for its turn, and all that wait take turns. So is what is under way to one client: all its
-downloads share a window as wide as its link (`isles.proto.client.window`). A FETCH repeated with the same transfer
-number starts again where it says; from the beginning, as of a blob that arrived damaged, it has the blob checked.
-A read that was ordered counts until the disk is done with it, whatever became of its download meanwhile, and nobody
-takes what was not sent: so neither repeated FETCHes nor CREDITs that are lies fill the memory.
+FETCH schedules as many reads as its credit allows, and each CREDIT schedules more. Unacknowledged data is bounded per
+key by a memory quota, for which downloads wait round-robin. All downloads of one client also share a window sized to
+its link (`isles.proto.client.window`). A FETCH that repeats a transfer number restarts at its offset. Restarting at 0,
+as after a digest mismatch, makes the store verify the blob again.
+
+A scheduled read counts against the quota until the disk completes it, even if its download is dropped, and credit for
+unsent bytes is ignored. Neither repeated FETCHes nor false CREDITs can therefore exhaust memory.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dataclasses import dataclass, field
 from isles.brokers.core.events import Instruction, ReadChunk
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.sessions import Session
-from isles.brokers.transfer.quotas import DiskQueue, Flight
+from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.client.window import Piece, Window
 from isles.proto.messages import BlobRef, Credit, Error, Fetch, Message, RetryAfter
 
@@ -34,25 +35,25 @@ class Download:
     sent: int
     """Bytes below this are read and were sent."""
     taken: int
-    """Bytes below this have arrived."""
+    """Bytes below this have been acknowledged."""
     window_bytes: int
     touched_at: float
-    is_doubted: bool
+    is_suspect: bool
     key_name: str
     pieces: deque[Piece] = field(default_factory=deque)
-    """Sent and not yet taken."""
+    """Chunks sent but not yet acknowledged."""
 
 
 @dataclass
-class Way:
-    """What is under way to one session."""
+class DownloadWindow:
+    """Flow control state shared by the downloads of one session."""
 
     touched_at: float
     window: Window = field(default_factory=Window)
     ordered: int = 0
-    """Bytes of all its downloads that are read or being read, and not yet taken."""
+    """Bytes scheduled for reading but not yet acknowledged."""
     waiting: dict[int, None] = field(default_factory=dict)
-    """Downloads for which there was no room in their windows, in the order of their turns."""
+    """Downloads waiting for window space, in round-robin order."""
 
 
 @dataclass
@@ -60,22 +61,22 @@ class Downloads:
     """All open downloads."""
 
     settings: RoutingSettings
-    flight: Flight
+    flight: MemoryQuota
     _open: dict[int, Download] = field(default_factory=dict)
     _numbers: dict[str, dict[int, int]] = field(default_factory=dict)
     """Session -> number that its client chose -> number of the download."""
-    _ways: dict[str, Way] = field(default_factory=dict)
-    """Session -> what is under way to it; kept for a while after its last download, for what was learnt of its link."""
+    _windows: dict[str, DownloadWindow] = field(default_factory=dict)
+    """Session -> its window, kept for a while after the last download to preserve the link estimate."""
     _num_opened: int = 0
     _waiting: dict[str, dict[int, None]] = field(default_factory=dict)
-    """Key name -> downloads that may read on, in the order of their turns."""
+    """Key name -> downloads ready to read, in round-robin order."""
     _reads: DiskQueue = field(init=False)
 
     def __post_init__(self) -> None:
         self._reads = DiskQueue(self.flight)
 
     def fetch(self, session: Session, message: Fetch, blob: BlobRef, now: float) -> list[Instruction] | Message:
-        """Starts a download, or says why not."""
+        """Start a download, or return a refusal."""
         if message.offset > blob.size_bytes:
             text = f"blob {blob.digest[:12]} has {blob.size_bytes} bytes; there is nothing at {message.offset}"
             return Error(code="broken-rule", text=text)
@@ -102,12 +103,12 @@ class Downloads:
             taken=message.offset,
             window_bytes=window_bytes,
             touched_at=now,
-            is_doubted=earlier > 0 and message.offset == 0,
+            is_suspect=earlier > 0 and message.offset == 0,
             key_name=session.key_name,
         )
         self._open[download.number] = download
         self._numbers.setdefault(session.token, {})[message.transfer] = download.number
-        self._ways.setdefault(session.token, Way(now)).touched_at = now
+        self._windows.setdefault(session.token, DownloadWindow(now)).touched_at = now
         return self._read_on(download)
 
     def _num_of_key(self, key_name: str) -> int:
@@ -117,123 +118,123 @@ class Downloads:
         return RetryAfter(seconds=self.settings.retry_seconds, reason=reason)
 
     def credit(self, session: Session, message: Credit, now: float) -> list[Instruction]:
-        """More has arrived, so more may be read. A CREDIT for an ended download means nothing."""
+        """Record acknowledged bytes and schedule more reads. CREDIT for an ended download is ignored."""
         download = self._open.get(self._numbers.get(session.token, {}).get(message.transfer, 0))
         if download is None:
             return []
         if download.sent < message.offset == download.blob.size_bytes:
-            self.drop(download.number)  # the rest was under way when it was asked for again
+            self.drop(download.number)  # the rest was already in flight when the FETCH was repeated
             return self._serve(download.key_name)
         if not download.taken < message.offset <= download.sent:
             return []
-        way = self._ways[session.token]
-        way.touched_at = now
-        way.ordered -= message.offset - download.taken
-        self.flight.give_back(download.key_name, message.offset - download.taken)
+        flow = self._windows[session.token]
+        flow.touched_at = now
+        flow.ordered -= message.offset - download.taken
+        self.flight.release(download.key_name, message.offset - download.taken)
         download.taken, download.touched_at = message.offset, now
         piece = None
         while download.pieces and download.pieces[0].end <= download.taken:
             piece = download.pieces.popleft()
         if piece is not None:
-            way.window.take(piece, now)
+            flow.window.take(piece, now)
         if download.taken < download.blob.size_bytes:
             return self._read_on(download)
         self.drop(download.number)
         return self._serve(download.key_name)
 
     def _read_on(self, download: Download) -> list[Instruction]:
-        self._ways[download.session].waiting[download.number] = None
+        self._windows[download.session].waiting[download.number] = None
         self._release(download)
         return self._serve(download.key_name)
 
     def _release(self, download: Download) -> None:
-        """There may be room in the window of its session: all that wait for that have their turns."""
-        way = self._ways[download.session]
-        if way.waiting:
-            self._waiting.setdefault(download.key_name, {}).update(way.waiting)
-            way.waiting.clear()
+        """Requeue the downloads that were waiting for space in this session's window."""
+        flow = self._windows[download.session]
+        if flow.waiting:
+            self._waiting.setdefault(download.key_name, {}).update(flow.waiting)
+            flow.waiting.clear()
 
     def serve(self) -> list[Instruction]:
-        """Orders what there is room for since some downloads were dropped."""
-        return [order for key_name in list(self._waiting) for order in self._serve(key_name)]
+        """Schedule the reads that fit now. Call after dropping downloads."""
+        return [instruction for key_name in list(self._waiting) for instruction in self._serve(key_name)]
 
     def _serve(self, key_name: str) -> list[Instruction]:
-        """Orders one chunk after the other, of all in turn that wait, while there is room."""
-        orders: list[Instruction] = []
+        """Schedule chunks round-robin until the key's memory quota is used up."""
+        instructions: list[Instruction] = []
         waiting = self._waiting.get(key_name, {})
         while waiting:
             number = next(iter(waiting))
-            order = self._next_read(number)
-            if order is not None and self.flight.room(key_name) < order.num_bytes:
+            instruction = self._next_read(number)
+            if instruction is not None and self.flight.available_bytes(key_name) < instruction.num_bytes:
                 break
             del waiting[number]
-            if order is not None:
-                self._reads.put(number, key_name, order.num_bytes)
+            if instruction is not None:
+                self._reads.put(number, key_name, instruction.num_bytes)
                 download = self._open[number]
-                download.ordered += order.num_bytes
-                self._ways[download.session].ordered += order.num_bytes
-                orders.append(order)
+                download.ordered += instruction.num_bytes
+                self._windows[download.session].ordered += instruction.num_bytes
+                instructions.append(instruction)
                 if download.ordered < download.blob.size_bytes:
                     waiting[number] = None
             elif number in self._open:
-                self._ways[self._open[number].session].waiting[number] = None
+                self._windows[self._open[number].session].waiting[number] = None
         if not waiting:
             self._waiting.pop(key_name, None)
-        return orders
+        return instructions
 
     def _next_read(self, number: int) -> ReadChunk | None:
         download = self._open.get(number)
         if download is None:
             return None
-        way = self._ways[download.session]
+        flow = self._windows[download.session]
         end = min(download.blob.size_bytes, download.taken + download.window_bytes)
-        num_bytes = min(self.settings.chunk_bytes, way.window.piece_bytes, end - download.ordered)
-        if not way.window.room(way.ordered):
+        num_bytes = min(self.settings.chunk_bytes, flow.window.piece_bytes, end - download.ordered)
+        if not flow.window.room(flow.ordered):
             return None
-        is_doubted = download.is_doubted and download.ordered == 0
-        return ReadChunk(number, download.blob, download.ordered, num_bytes, is_doubted) if num_bytes > 0 else None
+        is_suspect = download.is_suspect and download.ordered == 0
+        return ReadChunk(number, download.blob, download.ordered, num_bytes, is_suspect) if num_bytes > 0 else None
 
     def disk_is_done(self, number: int, num_bytes: int, now: float) -> Download | None:
-        """The disk is done with the oldest read of a download: the one that is to be sent these bytes, if it lasts."""
+        """Complete a download's oldest read, and return the download if it is still open."""
         self._reads.take(number)
         download = self._open.get(number)
         if download is not None:
             self.flight.take(download.key_name, num_bytes)
             download.sent += num_bytes
             if num_bytes:
-                ordered = self._ways[download.session].ordered
+                ordered = self._windows[download.session].ordered
                 download.pieces.append(Piece(download.sent, num_bytes, now, max(num_bytes, ordered)))
         return download
 
     def is_open(self, digest: str) -> bool:
-        """Whether somebody is fetching this blob."""
+        """Return whether this blob is being downloaded."""
         return any(download.blob.digest == digest for download in self._open.values())
 
     def drop(self, number: int) -> None:
-        """Forgets a download that has ended."""
+        """Remove a download and release its memory and window space."""
         download = self._open.pop(number, None)
         if download is not None:
             own = self._numbers[download.session]
             del own[download.transfer]
             if not own:
                 del self._numbers[download.session]
-            self.flight.give_back(download.key_name, download.sent - download.taken)
-            way = self._ways[download.session]
-            way.ordered -= download.ordered - download.taken
-            way.waiting.pop(number, None)
+            self.flight.release(download.key_name, download.sent - download.taken)
+            flow = self._windows[download.session]
+            flow.ordered -= download.ordered - download.taken
+            flow.waiting.pop(number, None)
             self._release(download)
 
     def drop_session(self, token: str) -> None:
-        """Forgets what a session that has ended was fetching."""
+        """Remove the downloads and window of an ended session."""
         for number in list(self._numbers.get(token, {}).values()):
             self.drop(number)
-        self._ways.pop(token, None)
+        self._windows.pop(token, None)
 
     def drop_idle(self, touched_before: float) -> None:
-        """Forgets what nobody takes any more."""
+        """Remove the downloads and windows that have been idle since `touched_before`."""
         for download in [down for down in self._open.values() if down.touched_at < touched_before]:
             self.drop(download.number)
-        silent = [token for token, way in self._ways.items() if way.touched_at < touched_before]
+        silent = [token for token, flow in self._windows.items() if flow.touched_at < touched_before]
         for token in silent:
             if token not in self._numbers:
-                del self._ways[token]
+                del self._windows[token]

@@ -1,12 +1,12 @@
-"""Blobs on their way into the store, in chunks with credit. Pure.
+"""Chunked uploads with credit-based flow control. Pure.
 
-    client      OFFER or UPLOAD           CHUNK ..                   OFFER again (nothing heard)
-    here        open -> GRANT(offset)     WriteChunk .. -> CREDIT    find -> GRANT(offset received so far)
+    client      OFFER or UPLOAD           CHUNK ..                   OFFER again (no reply)
+    broker      open -> GRANT(offset)     WriteChunk .. -> CREDIT    find -> GRANT(offset received so far)
     disk                                  ChunkWritten, at the end FinishUpload -> UploadDurable | UploadFailed
 
-A partial upload belongs to (role, id, key name) and digest, so it survives a lost connection or session; not a broker's
-restart. Sizes are checked before anything is stored. What waits for the disk is bounded: a chunk for which there is no
-room is dropped, and its upload gets another GRANT when there is.
+A partial upload is identified by (role, ID, key name) and digest, so it survives a lost connection or session, but not
+a broker restart. Sizes are checked before anything is stored. The disk queue is bounded: a chunk that does not fit is
+dropped, and its upload gets a new GRANT once memory is free.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ from typing import Final
 from isles.brokers.core.events import AbandonUpload, Bytes, FinishUpload, Instruction, Send, WriteChunk
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.sessions import Owner, Session
-from isles.brokers.transfer.quotas import DiskQueue, Flight
+from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, Message, RetryAfter
 
 ROOM_OF_OUTERS: Final = 0.05
-"""Share of stored_bytes_max that only outers may use, beside half of disk_free_bytes_min: what they store makes older
-payloads superfluous."""
+"""Fraction of `stored_bytes_max` reserved for outers, whose uploads allow older payloads to be pruned. Outers may
+also use half of `disk_free_bytes_min`.
+"""
 DISK_FULL_RETRY_SECONDS: Final = 5.0
-"""A full disk is seldom free again sooner."""
+"""Retry delay for a full disk, which rarely recovers sooner."""
 REGRANT_SECONDS: Final = 1.0
-"""A gap in the chunks is answered by one GRANT; the chunks behind it that are under way then need none of their own."""
+"""Minimum interval between GRANTs after a gap, so that the chunks in flight behind it do not each trigger one."""
 
 
 @dataclass
@@ -44,18 +45,18 @@ class Upload:
     contribution: Contribution | None
     touched_at: float
     received: int = 0
-    """Bytes in order that have come in."""
+    """Contiguous bytes received."""
     written: int = 0
-    """Bytes that the disk has taken."""
+    """Bytes written to disk."""
     regranted_at: float | None = None
     is_unwanted: bool = False
-    """Whoever sent it has been turned away since; it is too late to stop the disk."""
+    """The sender was revoked or quarantined too late to cancel the write."""
     signer: str = ""
-    """Of a contribution that a relay sends: the public key (z85) that its learner has proved."""
+    """For a relayed contribution, the learner's proved public key (Z85)."""
 
     @property
     def learner(self) -> str:
-        """Whose it is, whoever sends it; empty = no learner's, or a relay's for any."""
+        """The originating learner; empty if there is none, or for a relayed blob that is not a contribution."""
         if self.contribution is not None:
             return self.contribution.id.learner
         return self.owner.id if self.owner.role == "worker" else ""
@@ -70,45 +71,45 @@ class Uploads:
     """All open uploads."""
 
     settings: RoutingSettings
-    flight: Flight
+    flight: MemoryQuota
     first_transfer: int = 0
-    """Differs between two starts of a broker, so that a GRANT of the one before names no upload of this one."""
+    """Differs between broker starts, so that an old GRANT cannot match a new upload."""
     disk_free_bytes: int = 2**53
-    lacks_room: bool = False
-    """Whether somebody was put off because the store is full; whoever makes room takes it back."""
+    lacks_space: bool = False
+    """Set when an upload is deferred because the store is full. The router clears it when it prunes."""
     _open: dict[int, Upload] = field(default_factory=dict)
     _num_opened: int = 0
     _starved: dict[int, None] = field(default_factory=dict)
-    """Transfers of which a chunk was dropped, those first that have waited longest."""
+    """Transfers that had a chunk dropped, longest waiting first."""
     _queue: DiskQueue = field(init=False)
 
     def __post_init__(self) -> None:
         self._queue = DiskQueue(self.flight)
 
     def find(self, owner: Owner, blob: BlobRef) -> Upload | None:
-        """The upload of these bytes by this client that is no contribution, if it is under way."""
+        """Return the client's open upload of this blob, excluding contributions."""
         return next((one for one in self._of(owner) if one.blob == blob and one.contribution is None), None)
 
     def find_contribution(self, owner: Owner, blob: BlobRef, learner: str) -> Upload | None:
-        """The upload of these bytes by this client as a contribution of this learner, if it is under way."""
+        """Return the client's open upload of this blob as a contribution of `learner`."""
         for upload in self._of(owner):
             if upload.contribution is not None and (upload.blob, upload.learner) == (blob, learner):
                 return upload
         return None
 
-    def names_other_bytes(self, contribution_id: ContributionId, blob: BlobRef) -> bool:
-        """Whether this id is being received with other bytes."""
+    def has_conflict(self, contribution_id: ContributionId, blob: BlobRef) -> bool:
+        """Return whether this contribution ID is being uploaded with a different payload."""
         return any(
             upload.contribution is not None and upload.contribution.id == contribution_id and upload.blob != blob
             for upload in self._open.values()
         )
 
     def is_open(self, digest: str) -> bool:
-        """Whether somebody is sending this blob."""
+        """Return whether this blob is being uploaded."""
         return any(upload.blob.digest == digest for upload in self._open.values())
 
     def open_bytes(self, *, is_contribution: bool) -> int:
-        """Announced bytes of all contributions that are being received, or of all other blobs."""
+        """Sum the announced sizes of open contribution uploads, or of all other uploads."""
         sizes = (
             upload.blob.size_bytes
             for upload in self._open.values()
@@ -120,42 +121,42 @@ class Uploads:
         return (upload for upload in self._open.values() if upload.owner == owner)
 
     def refusal(self, owner: Owner, blob: BlobRef, stored_bytes: Callable[[], int]) -> Message | None:
-        """Why this blob may not be sent, or not now; `stored_bytes` adds up all that is stored, where that matters."""
+        """Return an error or RETRY_AFTER if the upload exceeds a limit. `stored_bytes` is called only if needed."""
         settings = self.settings
         if blob.size_bytes > settings.blob_bytes_max:
             limit = f"the limit is {settings.blob_bytes_max} (blob_bytes_max)"
             return Error(code="too-large", text=f"blob {blob.digest[:12]} has {blob.size_bytes} bytes; {limit}")
         if blob.size_bytes == 0:
-            return Error(code="broken-rule", text="a blob has at least one byte")
+            return Error(code="broken-rule", text="a blob must have at least one byte")
         times = settings.times(owner.role)
         sizes = [upload.blob.size_bytes for upload in self._of(owner)]
         if len(sizes) >= times * settings.uploads_per_client_max:
             return self._later(f"{owner} has {len(sizes)} uploads open (uploads_per_client_max)")
         if sum(sizes) + blob.size_bytes > times * settings.open_bytes_per_client_max:
-            return self._later(f"{owner} has {sum(sizes)} bytes under way (open_bytes_per_client_max)")
+            return self._later(f"{owner} has {sum(sizes)} bytes in flight (open_bytes_per_client_max)")
         if owner.key_name and self._num_of_key(owner.key_name) >= times * settings.uploads_per_key_max:
             return self._later(f"the key {owner.key_name} has too many uploads open (uploads_per_key_max)")
         promised = sum(upload.blob.size_bytes - upload.written for upload in self._open.values())
         is_outer = owner.role == "outer"
         if self.disk_free_bytes - promised - blob.size_bytes < settings.disk_free_bytes_min // (2 if is_outer else 1):
             reason = f"the broker's disk has {self.disk_free_bytes} bytes left (disk_free_bytes_min)"
-            return self._when_there_is_room(reason)
+            return self._defer_until_space(reason)
         if settings.stored_bytes_max is None:
             return None
         share = 1 if is_outer else 1 - ROOM_OF_OUTERS
         if (stored := stored_bytes()) + promised + blob.size_bytes > share * settings.stored_bytes_max:
-            return self._when_there_is_room(f"the store holds {stored} bytes (stored_bytes_max)")
+            return self._defer_until_space(f"the store holds {stored} bytes (stored_bytes_max)")
         return None
 
-    def _when_there_is_room(self, reason: str) -> RetryAfter:
-        self.lacks_room = True
+    def _defer_until_space(self, reason: str) -> RetryAfter:
+        self.lacks_space = True
         return RetryAfter(seconds=DISK_FULL_RETRY_SECONDS, reason=reason)
 
     def _num_of_key(self, key_name: str) -> int:
         return sum(upload.owner.key_name == key_name for upload in self._open.values())
 
     def unused_of_key(self, key_name: str) -> tuple[int, int]:
-        """Uploads of this name that are no contributions, and their announced bytes: nothing refers to them yet."""
+        """Return the count and announced bytes of a key name's open uploads, excluding contributions."""
         sizes = [
             upload.blob.size_bytes
             for upload in self._open.values()
@@ -167,7 +168,7 @@ class Uploads:
         return RetryAfter(seconds=self.settings.retry_seconds, reason=reason)
 
     def open(self, session: Session, blob: BlobRef, contribution: Contribution | None, now: float) -> Upload:
-        """Makes room for a blob that was not refused."""
+        """Open an upload that has passed `refusal`."""
         self._num_opened += 1
         transfer = self.first_transfer + self._num_opened
         upload = Upload(transfer, session.owner, session.token, session.incarnation, 0, blob, contribution, now)
@@ -175,7 +176,7 @@ class Uploads:
         return upload
 
     def grant(self, upload: Upload, session: Session, request: int, now: float) -> Grant:
-        """Tells where to go on; the answer to the newest ask is the one that will be given."""
+        """Return a GRANT with the resume offset. The final reply will go to this request."""
         upload.session, upload.incarnation, upload.request = session.token, session.incarnation, request
         upload.touched_at = now
         self._starved.pop(upload.transfer, None)
@@ -190,11 +191,11 @@ class Uploads:
         )
 
     def take(self, session: Session, chunk: Chunk, payload: Bytes | None, now: float) -> list[Instruction]:
-        """Takes one CHUNK: the next one is written, any other one is answered or dropped."""
+        """Handle a CHUNK: write it if it is next in sequence, or else reply to it or drop it."""
         upload = self._open.get(chunk.transfer)
         connection = session.connections[Channel.BULK]
         if upload is None or upload.owner != session.owner:
-            text = f"there is no open upload {chunk.transfer}: repeat the ask that it belongs to"
+            text = f"there is no open upload {chunk.transfer}: repeat its OFFER or UPLOAD"
             error = Error(request=chunk.transfer, code="unknown-upload", text=text)
             return [Send(Channel.BULK, connection, error)]
         if chunk.offset < upload.received or upload.transfer in self._starved:
@@ -207,13 +208,13 @@ class Uploads:
             return [AbandonUpload(upload.transfer, upload.blob), Send(Channel.BULK, connection, error)]
         assert payload is not None
         upload.touched_at = now
-        if self.flight.room(upload.owner.key_name) < len(payload):
+        if self.flight.available_bytes(upload.owner.key_name) < len(payload):
             self._starved[upload.transfer] = None
             return []
         self._queue.put(upload.transfer, upload.owner.key_name, len(payload))
         upload.received += len(payload)
-        orders: list[Instruction] = [WriteChunk(upload.transfer, upload.blob, chunk.offset, payload)]
-        return [*orders, FinishUpload(upload.transfer, upload.blob)] if upload.is_complete else orders
+        instructions: list[Instruction] = [WriteChunk(upload.transfer, upload.blob, chunk.offset, payload)]
+        return [*instructions, FinishUpload(upload.transfer, upload.blob)] if upload.is_complete else instructions
 
     def _regrant(self, upload: Upload, session: Session, now: float) -> list[Instruction]:
         if upload.regranted_at is not None and now - upload.regranted_at < REGRANT_SECONDS:
@@ -237,9 +238,9 @@ class Uploads:
         return None
 
     def disk_is_done(self, transfer: int) -> list[tuple[Upload, Grant]]:
-        """The disk is done with one chunk, whatever came of it: grants for who was put off for want of memory."""
+        """Release a written or failed chunk, and return GRANTs for the uploads that were waiting for memory."""
         key_name = self._queue.take(transfer)
-        room = 0 if key_name is None else self.flight.room(key_name)
+        available_bytes = 0 if key_name is None else self.flight.available_bytes(key_name)
         share = 0 if key_name is None else self.flight.share_of(key_name)
         window = min(self.settings.credit_chunks * self.settings.chunk_bytes, share)
         granted = []
@@ -248,15 +249,15 @@ class Uploads:
             if upload is None:
                 del self._starved[starved]
             elif upload.owner.key_name == key_name:
-                room -= min(window, upload.blob.size_bytes - upload.received)
-                if room < 0:
+                available_bytes -= min(window, upload.blob.size_bytes - upload.received)
+                if available_bytes < 0:
                     break
                 del self._starved[starved]
                 granted.append((upload, self._grant(upload)))
         return granted
 
     def wrote(self, transfer: int, offset: int) -> tuple[Upload, Credit] | None:
-        """The disk has taken everything below `offset`, so as much may follow."""
+        """Record that the bytes below `offset` are written, and return the CREDIT to send."""
         upload = self._open.get(transfer)
         if upload is None:
             return None
@@ -264,22 +265,21 @@ class Uploads:
         return upload, Credit(transfer=transfer, offset=upload.written)
 
     def drop(self, transfer: int) -> Upload | None:
-        """Forgets an upload that has ended."""
         self._starved.pop(transfer, None)
         return self._open.pop(transfer, None)
 
     def drop_idle(self, touched_before: float) -> list[Upload]:
-        """Forgets and returns the uploads whose clients have stopped sending."""
+        """Remove and return the incomplete uploads that have gone idle."""
         idle = [up for up in self._open.values() if up.touched_at < touched_before and not up.is_complete]
         return [self._open.pop(upload.transfer) for upload in idle]
 
     def drop_older(self, owner: Owner, incarnation: str) -> list[Upload]:
-        """Forgets and returns what other incarnations of this client were sending."""
+        """Remove and return the incomplete uploads of this client's other incarnations."""
         older = [up for up in self._of(owner) if up.incarnation != incarnation and not up.is_complete]
         return [self._open.pop(upload.transfer) for upload in older]
 
     def drop_where(self, is_dropped: Callable[[Upload], bool]) -> list[Upload]:
-        """Forgets and returns uploads that are not wanted; those that are complete are marked instead."""
+        """Remove and return the matching uploads. Complete ones are only marked as unwanted."""
         dropped = []
         for upload in [upload for upload in self._open.values() if is_dropped(upload)]:
             upload.is_unwanted = True

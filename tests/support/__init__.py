@@ -1,0 +1,1 @@
+"""Harnesses and simulators shared by the tests."""

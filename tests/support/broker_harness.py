@@ -1,7 +1,6 @@
-"""A whole broker in one place: the real core on a store in memory, no transport, no threads, a clock set by hand.
+"""In-memory test broker: the real state machine with a manual clock, and no transport or threads.
 
-For tests and simulations. `Stage` performs at once what the core orders; a `Member` is a client that says one thing and
-gets back what it was answered.
+`BrokerHarness` executes instructions synchronously. A `FakeClient` sends a message and returns the replies.
 """
 
 from __future__ import annotations
@@ -35,13 +34,12 @@ from isles.proto.messages import (
 
 
 def blob_of(data: bytes) -> BlobRef:
-    """The name of some bytes."""
     return BlobRef(digest=digest_of(data), size_bytes=len(data))
 
 
 @dataclass
 class Stage:
-    """One broker; `restart` is a crash of its process."""
+    """An in-memory broker that records its messages, notifications and logs."""
 
     settings: RoutingSettings = field(default_factory=RoutingSettings)
     now: float = 0.0
@@ -52,19 +50,19 @@ class Stage:
     hints: list[Hint] = field(default_factory=list)
     logs: list[Log] = field(default_factory=list)
     is_disk_slow: bool = False
-    """Keep disk orders in `waiting` instead of performing them."""
+    """Hold disk instructions in `waiting` instead of executing them."""
     waiting: list[Any] = field(default_factory=list)
     allowed: AllowList | None = None
-    """Whom the broker lets in; None = it has no keys."""
+    """The allow-list; None for a broker without keys."""
     verify: Callable[[Proof, bytes], bool] | None = None
-    """Whether a proof is of some words; None = the broker cannot tell."""
+    """Verifies proofs; None if the broker cannot verify them."""
     _num_tokens: int = 0
 
     def __post_init__(self) -> None:
         self.restart()
 
     def restart(self) -> None:
-        """The process dies and starts again on the same store."""
+        """Simulate a crash and a restart on the same store."""
         self.blobs.sweep(self.index.digests())
         self.waiting.clear()
         incarnation = self._draw_token()
@@ -88,7 +86,7 @@ class Stage:
         return self.unix_at_zero + self.now
 
     def hear(self, event: Event) -> list[Instruction]:
-        """Handles an event, and what the disk says to it; all instructions in order."""
+        """Handle an event and the resulting disk events, and return all instructions in order."""
         with self.index.transaction():
             instructions = self.router.handle(event, self.now, self.unix)
         for instruction in list(instructions):
@@ -107,29 +105,29 @@ class Stage:
         return instructions
 
     def work(self) -> None:
-        """Performs the disk orders that are waiting."""
+        """Execute the held disk instructions."""
         waiting, self.waiting = self.waiting, []
-        for order in waiting:
-            done = perform(self.blobs, order)
+        for instruction in waiting:
+            done = perform(self.blobs, instruction)
             if done is not None:
                 self.hear(done)
 
     def advance(self, seconds: float) -> list[Instruction]:
-        """Time passes, and the core notices."""
+        """Advance the clock and deliver a Tick."""
         self.now += seconds
         return self.hear(Tick(self.blobs.free_bytes()))
 
     def admit(self, allowed: AllowList | None) -> list[Instruction]:
-        """The allow-list becomes another one."""
+        """Replace the allow-list."""
         self.allowed = allowed
         return self.hear(AllowListChanged(allowed))
 
     def events(self) -> list[str]:
-        """The names of what was logged, in order."""
+        """Return the names of the logged events, in order."""
         return [log.event for log in self.logs]
 
     def member(self, role: Role, name: str, incarnation: str = "aa" * 8, *, key: str = "") -> Member:
-        """A client that has not said anything yet."""
+        """Create a client that has not joined yet."""
         return Member(self, role, name, incarnation, key=key)
 
 
@@ -144,28 +142,28 @@ class Member:
     session: str = ""
     num_requests: int = 0
     key: str = ""
-    """The public key that it has proved; empty = a broker without keys."""
+    """The authenticated public key; empty on a broker without keys."""
 
     @property
     def connection(self) -> bytes:
         return f"{self.role}/{self.id}/{self.incarnation}/{self.key}".encode()
 
     def say(self, message: Message, payload: bytes | None = None, channel: Channel = Channel.CONTROL) -> list[Send]:
-        """Says one thing; everything that was sent to this client because of it."""
+        """Send a message and return everything sent to this client as a result."""
         self.num_requests += 1
         request = message.request or self.num_requests
-        said = message.model_copy(update={"session": message.session or self.session, "request": request})
+        sent = message.model_copy(update={"session": message.session or self.session, "request": request})
         before = len(self.stage.sent)
-        self.stage.hear(MessageArrived(channel, self.connection, said, payload, self.key))
+        self.stage.hear(MessageArrived(channel, self.connection, sent, payload, self.key))
         return [send for send in self.stage.sent[before:] if send.connection == self.connection]
 
     def ask(self, message: Message) -> Message:
-        """Says one thing and gets exactly one answer."""
+        """Send a message and return its single reply."""
         [answer] = self.say(message)
         return answer.message
 
     def join(self, **fields: Any) -> Message:
-        """Says HELLO; takes the session of a WELCOME."""
+        """Send HELLO and adopt the session if the reply is WELCOME."""
         hello = Hello(role=self.role, id=self.id, incarnation=self.incarnation, **fields)
         answer = self.ask(hello)
         if isinstance(answer, Welcome):
@@ -173,7 +171,7 @@ class Member:
         return answer
 
     def send(self, message: Message, data: bytes) -> Message:
-        """Asks for an upload, sends the bytes as granted, and returns the last answer; not GRANT, unless it stalls."""
+        """Request an upload, send the payload and return the last reply, which is GRANT only if it stalls."""
         answer = self.ask(message)
         if not isinstance(answer, Grant):
             return answer
@@ -181,15 +179,15 @@ class Member:
         while offset < len(data):
             piece = data[offset : offset + size]
             chunk = Chunk(transfer=answer.transfer, offset=offset)
-            said = [send.message for send in self.say(chunk, piece, Channel.BULK)]
-            final = [message for message in said if not isinstance(message, Credit | Grant)]
+            replies = [send.message for send in self.say(chunk, piece, Channel.BULK)]
+            final = [message for message in replies if not isinstance(message, Credit | Grant)]
             if final:
                 return final[-1]
             offset += len(piece)
         return answer
 
     def fetch(self, blob: BlobRef) -> bytes | Message:
-        """The bytes of a blob, or the answer instead of them."""
+        """Download a blob and return its bytes, or the refusal."""
         self.num_requests += 1
         transfer, data = self.num_requests, b""
         sends = self.say(Fetch(transfer=transfer, digest=blob.digest), channel=Channel.BULK)

@@ -1,10 +1,10 @@
-"""Every state in which a crash may leave a store: its operations are recorded, then played up to any of them.
+"""Enumerate a store's post-crash disk states by recording its operations and replaying any prefix.
 
-For tests. `RecordingFiles` and `RecordingIndex` do what they are told on a real folder and take notes. `Disk` plays the
-notes again, up to a crash. A process that dies leaves all that was done; a power failure leaves what was synced, and of
-the rest whatever it likes: any of the changes to a folder since its last sync, any part of the bytes of a file.
+`RecordingFiles` and `RecordingIndex` work on a real folder and record each operation; `crash` replays them. A process
+crash preserves every operation. A power failure preserves the synced ones, any subset of the unsynced folder changes
+and any prefix of a file's unsynced bytes.
 
-The index counts as one operation per commit: what SQLite does within one is its own promise.
+Each index commit counts as one operation, since SQLite guarantees its atomicity.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.digests import digest_of
 
 Fate = Literal["all of it", "what was synced"] | int
-"""What a crash leaves: of a dead process, of a power failure, or as drawn with this seed in between."""
+"""Crash mode: a process crash, a worst-case power failure, or the seed of a random state in between."""
 
 ZEROS_CHANCE: Final = 0.3
-"""That a file has its length but not its bytes, as on a disk that allocates late."""
+"""Probability that a file keeps its length but not its unsynced bytes, as with delayed allocation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Created:
-    """A new file `number` is there under a name."""
+    """File `number` was created as `name`."""
 
     name: str
     number: int
@@ -38,7 +38,7 @@ class Created:
 
 @dataclass(frozen=True, slots=True)
 class Reopened:
-    """The file under a name is written over from its first byte, and is `number` from now on."""
+    """File `name` was opened for overwriting and is now identified by `number`."""
 
     name: str
     number: int
@@ -46,14 +46,14 @@ class Reopened:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A file has nothing behind the last byte that was written."""
+    """A file was truncated after the last byte written."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Wrote:
-    """Bytes were written to a file, behind those before."""
+    """Bytes were written at a file's current position."""
 
     number: int
     data: bytes
@@ -68,16 +68,12 @@ class Synced:
 
 @dataclass(frozen=True, slots=True)
 class Renamed:
-    """A file has another name."""
-
     name: str
     new_name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """A name is gone."""
-
     name: str
 
 
@@ -88,14 +84,14 @@ class FolderSynced:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The index is durable, as these bytes."""
+    """The index was committed. `image` is the serialised database."""
 
     image: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """Something was said that a crash must not take back; what, is up to the test."""
+    """An acknowledgement that must survive a crash. The test defines its content."""
 
     what: object
 
@@ -104,7 +100,7 @@ Note = Created | Reopened | Wrote | Ended | Synced | Renamed | Deleted | FolderS
 
 
 class RecordingFiles(DiskFiles):
-    """Works in one folder of blobs, and takes notes."""
+    """Records the file operations in one blob folder."""
 
     def __init__(self, notes: list[Note]) -> None:
         super().__init__()
@@ -149,7 +145,7 @@ class RecordingFiles(DiskFiles):
 
 
 class RecordingIndex(SqliteIndex):
-    """Takes a note of each commit that has changed something."""
+    """Records every commit that changes the database."""
 
     def __init__(self, path: Path, notes: list[Note]) -> None:
         self._notes: list[Note] | None = None
@@ -179,7 +175,7 @@ class RecordingIndex(SqliteIndex):
 class _File:
     data: bytearray = field(default_factory=bytearray)
     num_written: int = 0
-    """Since it was opened."""
+    """Bytes written since the file was opened."""
     num_synced: int = 0
 
     def write(self, data: bytes) -> None:
@@ -190,24 +186,24 @@ class _File:
 
 @dataclass
 class CrashedDisk:
-    """What a crash has left."""
+    """The disk state after a crash."""
 
     files: dict[str, bytes]
-    """Name -> bytes of what is in the folder of blobs."""
+    """Contents of the blob folder, by file name."""
     image: bytes | None
-    """Of the index; None = it was not made yet."""
+    """The serialised index; None if it was not created yet."""
     promises: list[object]
-    """Everything that was said before."""
+    """Acknowledgements sent before the crash."""
 
     @property
     def digest(self) -> str:
-        """Equal for equal states of the disk and equal promises."""
+        """Digest of the disk state and the number of acknowledgements."""
         parts = [f"{name} {digest_of(data)}" for name, data in sorted(self.files.items())]
         parts += [digest_of(self.image or b""), str(len(self.promises))]
         return digest_of("\n".join(parts).encode())
 
     def put_into(self, index: Path, blobs: Path) -> None:
-        """Makes a folder of blobs and an index file of it."""
+        """Write this state as a blob folder and an index file."""
         blobs.mkdir(parents=True)
         for name, data in self.files.items():
             (blobs / name).write_bytes(data)
@@ -216,7 +212,7 @@ class CrashedDisk:
 
 
 def crash(notes: Sequence[Note], fate: Fate) -> CrashedDisk:
-    """The disk after a crash behind the last of these notes."""
+    """Return the disk state after a crash that follows the last recorded operation."""
     files: dict[int, _File] = {}
     names: dict[str, int] = {}
     durable: dict[str, int] = {}
@@ -252,7 +248,7 @@ def crash(notes: Sequence[Note], fate: Fate) -> CrashedDisk:
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """Of the names in the folder."""
+    """A change to the folder's entries."""
 
     gone: str | None
     name: str | None = None
@@ -277,7 +273,7 @@ def _change_of(note: Note, names: dict[str, int]) -> _Change | None:
 
 
 def _remains(file: _File, fate: Fate, chance: random.Random) -> bytes:
-    """The bytes of a file after a crash."""
+    """Return a file's contents after a crash."""
     if fate == "all of it":
         return bytes(file.data)
     if fate == "what was synced":

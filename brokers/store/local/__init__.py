@@ -1,0 +1,1 @@
+"""Local file system support: durable file operations, locking and file recycling."""

@@ -1,9 +1,7 @@
-"""Everything that is done to the folder of a store, but for its index: few operations.
+"""The file operations that a store uses for everything except its index.
 
-Each change is durable only once synced.
-
-A file's bytes survive a power failure after `sync`; that it is there, under this name, after `sync_folder` of its
-folder. One who records these operations can tell every state in which a crash may leave the disk.
+A file's contents survive a power failure after `sync`, and its name after `sync_folder`. A recording of these
+operations is enough to enumerate every state that a crash can leave on disk.
 """
 
 from __future__ import annotations
@@ -17,55 +15,54 @@ from typing import IO, Final, Protocol
 from isles.brokers.core.events import Bytes
 
 SYNC_AHEAD_BYTES: Final = 2 << 20
-"""After so many further bytes of a file the disk begins with them: a fast one takes 3 ms for so many, and a sync costs
-it some by itself."""
+"""Bytes written between background syncs. A fast disk takes 3 ms for this much, and each sync has a fixed cost."""
 
 
 class Files(Protocol):
-    """All of them raise OSError."""
+    """File system interface. Every method may raise OSError."""
 
     def make_folder(self, folder: Path) -> None:
-        """Makes it, with those above it, if it is missing; durably."""
+        """Create a folder and its parents durably, if missing."""
 
     def create(self, path: Path) -> IO[bytes]:
-        """An empty file to write to; one of this name is emptied."""
+        """Create or truncate a file and open it for writing."""
 
     def reopen(self, path: Path) -> IO[bytes]:
-        """A file that is there, to be written over from its first byte."""
+        """Open an existing file for overwriting from the start."""
 
     def write(self, file: IO[bytes], payload: Bytes) -> None:
-        """Writes all of the bytes, behind those before."""
+        """Write the whole payload at the current position."""
 
     def end(self, file: IO[bytes]) -> None:
-        """Takes away what a file has behind the last byte that was written."""
+        """Truncate a file after the last byte written."""
 
     def sync(self, file: IO[bytes]) -> None:
-        """Makes the bytes of a file durable."""
+        """Make a file's contents durable."""
 
     def rename(self, path: Path, new_path: Path) -> None:
-        """Gives a file another name in the same folder, which no other file then has."""
+        """Rename a file within its folder, replacing any file with the new name."""
 
     def sync_folder(self, folder: Path) -> None:
-        """Makes durable which files are in a folder."""
+        """Make a folder's entries durable."""
 
     def delete(self, path: Path) -> None:
-        """Removes a file, if it is there."""
+        """Delete a file if it exists."""
 
     def open(self, path: Path) -> IO[bytes]:
-        """A file to read from, at its first byte."""
+        """Open a file for reading."""
 
     def stamp(self, path: Path) -> tuple[int, int]:
-        """Time of the last change of a file, in nanoseconds, and its size in bytes."""
+        """Return a file's modification time in nanoseconds and its size in bytes."""
 
     def names(self, folder: Path) -> list[str]:
-        """The files in a folder."""
+        """List the files in a folder."""
 
     def free_bytes(self, folder: Path) -> int:
-        """What the disk under a folder has left for us."""
+        """Return the space available on a folder's disk."""
 
 
 class DiskFiles:
-    """The operating system's."""
+    """`Files` on the real file system."""
 
     def __init__(self) -> None:
         self._may_sync_ahead = threading.Semaphore()
@@ -94,10 +91,10 @@ class DiskFiles:
         file.truncate()
 
     def _sync_ahead(self, file: IO[bytes]) -> None:
-        """Makes what a file has so far durable, beside what is done here, so that `sync` has less to wait for.
+        """Sync a file in the background to shorten the final `sync`.
 
-        One file at a time: the disk has one queue. Its own descriptor is what keeps an error of it from being taken
-        for told: that of the file still gets it in `sync`.
+        Only one file is synced at a time, since the disk has one queue. A separate descriptor is used so that a write
+        error is not consumed here and still reaches `sync`.
         """
         if not self._may_sync_ahead.acquire(blocking=False):
             return
@@ -112,9 +109,9 @@ class DiskFiles:
             self._keep_up(file, handle)
 
     def _keep_up(self, file: IO[bytes], handle: int) -> None:
-        """Syncs a file until little of it is left to sync, also of what is written meanwhile."""
+        """Sync a growing file until less than SYNC_AHEAD_BYTES remain unsynced."""
         num_synced = 0
-        with suppress(OSError, ValueError):  # ValueError: it is closed by now
+        with suppress(OSError, ValueError):  # ValueError: the file has been closed
             while (end := file.tell()) - num_synced >= SYNC_AHEAD_BYTES:
                 os.fsync(handle)
                 num_synced = end

@@ -1,4 +1,4 @@
-"""One broker process per store folder."""
+"""File lock that allows one broker process per store folder."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ class StoreLock:
     """Holds a store folder until `release` or the end of the process, however it ends."""
 
     def __init__(self, folder: Path) -> None:
-        """Makes the folder if it is missing. Raises StoreLockedError if another process holds it, StoreError else."""
+        """Create and lock the folder. Raises StoreLockedError if it is in use, or StoreError on other failures."""
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._handle: int | None = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            text = f"the store folder {folder} cannot be used ({error}): choose another or mend it"
+            text = f"The store folder {folder} cannot be used ({error}). Fix it or choose another."
             raise store_error(text, error, folder) from error
         try:
             fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -34,7 +34,7 @@ class StoreLock:
             raise store_error(text, error, folder) from error
 
     def release(self) -> None:
-        """Gives the folder back; idempotent."""
+        """Release the lock. Idempotent."""
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None

@@ -1,0 +1,1 @@
+"""The SQLite index: schema, queries, transactions and the restore guard."""

@@ -1,10 +1,6 @@
-"""The index in SQLite: one file, WAL, `synchronous=FULL`, exactly one connection.
+"""SQLite implementation of the index: one file, WAL, `synchronous=FULL` and exactly one connection.
 
-One thread uses it at a time; it may be opened in one thread and handed to another.
-
-The tables of learners: who they are, what they have done, and which data shards they hold.
-
-How the tables of the index are read and written: statements on one connection, within its transactions.
+Only one thread may use it at a time, though not necessarily the thread that opened it.
 """
 
 from __future__ import annotations
@@ -16,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.brokers.store.errors import store_error
-from isles.brokers.store.index import Commitment, Standing, StoredLearner, StoredLease, StoredRow, Sums
+from isles.brokers.store.index import Commitment, QuarantineState, RunTotals, StoredLearner, StoredLease, StoredRow
 from isles.brokers.store.sqlite.schema import (
     BLOBS,
     FORMAT,
@@ -34,7 +30,7 @@ from isles.proto.messages import BlobRef, Contribution, ReportInfo, VersionInfo
 
 
 class Tables:
-    """Some tables of one file."""
+    """Statement helpers and counters on one connection."""
 
     _db: sqlite3.Connection
     _transactions: Transactions
@@ -46,7 +42,7 @@ class Tables:
         return self._db.execute(sql, arguments).fetchall()
 
     def _that_fit(self, bytes_max: int, sql: str, *arguments: Any) -> list[Any]:
-        """The first rows, as many as have that many bytes in their blobs, but at least one."""
+        """Return the leading rows whose BLOB columns fit in `bytes_max`, but at least one."""
         rows: list[Any] = []
         for found in self._db.execute(sql, arguments):
             bytes_max -= sum(len(value) for value in found if isinstance(value, bytes))
@@ -76,11 +72,11 @@ class Tables:
 
 
 DORMANT_COUNTER: Final = "dormant_tokens"
-"""Of all dormant learners, so that nobody has to add up what each of them did."""
+"""Running total of the tokens of archived learners, which avoids a table scan."""
 
 
 class LearnerTables(Tables):
-    """That part of an index."""
+    """The tables of learners, their work and their data shards."""
 
     _LEARNER = (
         "SELECT learner, region, incarnation, is_live, last_seen_unix, tokens_per_second, step_seconds, "
@@ -98,7 +94,7 @@ class LearnerTables(Tables):
     def learners(self) -> list[StoredLearner]:
         return self._learners(f"{self._LEARNER} ORDER BY learner")
 
-    def learners_awake(self) -> list[StoredLearner]:
+    def active_learners(self) -> list[StoredLearner]:
         return self._learners(f"{self._LEARNER} WHERE dormant_tokens IS NULL ORDER BY learner")
 
     def learners_of(self, incarnation: str) -> list[StoredLearner]:
@@ -136,30 +132,30 @@ class LearnerTables(Tables):
     def dormant_tokens(self) -> int:
         return self.counter(DORMANT_COUNTER)
 
-    def standing(self, learner: str) -> Standing | None:
+    def quarantine_state(self, learner: str) -> QuarantineState | None:
         sql = (
             "SELECT num_rejected, rejected_reason, quarantined_until_unix, rejected_incarnation, rejected_number "
             "FROM learners WHERE learner = ?"
         )
         found = self._one(sql, learner)
-        return None if found is None else Standing(*found)
+        return None if found is None else QuarantineState(*found)
 
-    def put_standing(self, learner: str, standing: Standing) -> None:
+    def put_quarantine_state(self, learner: str, quarantine_state: QuarantineState) -> None:
         self._do(
             "UPDATE learners SET num_rejected = ?, rejected_reason = ?, quarantined_until_unix = ?, "
             "rejected_incarnation = ?, rejected_number = ? WHERE learner = ?",
-            standing.num_rejected,
-            standing.reason,
-            standing.until_unix,
-            standing.incarnation,
-            standing.number,
+            quarantine_state.num_rejected,
+            quarantine_state.reason,
+            quarantine_state.until_unix,
+            quarantine_state.incarnation,
+            quarantine_state.number,
             learner,
         )
 
     def quarantined(self) -> dict[str, float]:
         return dict(self._all("SELECT learner, quarantined_until_unix FROM learners WHERE quarantined_until_unix > 0"))
 
-    def reset_standing(self, learner: str) -> None:
+    def reset_rejections(self, learner: str) -> None:
         self._do("UPDATE learners SET num_rejected = 0 WHERE learner = ? AND num_rejected > 0", learner)
 
     def work(self, learner: str, incarnation: str) -> tuple[int, int]:
@@ -211,12 +207,12 @@ class SqliteIndex(LearnerTables):
     """The tables of `Index`; `IN_MEMORY` as the path for tests and simulations."""
 
     def __init__(self, path: Path | str) -> None:
-        """Opens or creates the file. Raises StoreError if it is no index of this format."""
+        """Open or create the file. Raises StoreError if it is not an index of this format."""
         try:
             self._db = connect(path)
             self._transactions = Transactions(self._db)
             self._current: set[tuple[str, str, str]] = set()
-            """Incarnations that were found to be current: asked about with every message."""
+            """Cache of incarnations known to be current, since every message is checked."""
             found = self._format()
             if found == FORMAT:
                 self._db.executescript(SCHEMA)
@@ -229,12 +225,12 @@ class SqliteIndex(LearnerTables):
         if found != FORMAT:
             self.close()
             raise StoreError(
-                f"the index {path} has format {found}, and this build of isles knows only {FORMAT}: use the build that "
-                "began its run, or begin another run in an empty folder; nothing in it was changed"
+                f"The index {path} has format {found}, but this build of isles supports only {FORMAT}. Use the build "
+                "that started the run, or start a new run in an empty folder. The index was not changed."
             )
 
     def _format(self) -> int:
-        """That of the tables in the file; a new file gets ours, in one transaction with its first table."""
+        """Return the file's format version. A new file gets FORMAT, atomically with its first table."""
         with self.transaction():
             self._do("CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID")
             if (found := self.value("format")) is None:
@@ -351,7 +347,7 @@ class SqliteIndex(LearnerTables):
         return None if found[0] is None else int(found[0])
 
     def heads(self) -> list[VersionInfo]:
-        # GROUP BY would read every version there is; so each fragment leads to the next one, and to its head.
+        # GROUP BY would scan every version. Seek from fragment to fragment instead.
         sql = (
             "WITH RECURSIVE fragments (f) AS (SELECT MIN(fragment) FROM versions UNION ALL "
             "SELECT (SELECT MIN(fragment) FROM versions WHERE fragment > f) FROM fragments WHERE f IS NOT NULL) "
@@ -390,14 +386,14 @@ class SqliteIndex(LearnerTables):
         found = self._one("SELECT fragment, version FROM versions WHERE commit_id = ?", commit_id)
         return None if found is None else (int(found[0]), int(found[1]))
 
-    def put_version(self, info: VersionInfo, commitment: Commitment) -> None:
+    def put_version(self, info: VersionInfo, stats: Commitment) -> None:
         packed, ingredients = encode_version(info)
         update_bytes = info.update.size_bytes if info.update else 0
         self._do(
             "INSERT INTO versions VALUES (?, ?, ?, 1, ?, ?, ?, ?, ?)",
             info.fragment,
             info.version,
-            commitment.commit_id or None,
+            stats.commit_id or None,
             info.parameters is not None,
             info.update.digest if info.update else None,
             update_bytes,
@@ -405,18 +401,18 @@ class SqliteIndex(LearnerTables):
             ingredients,
         )
         if info.version > 0:
-            self._add_to_sums(commitment, update_bytes)
+            self._add_to_sums(stats, update_bytes)
 
-    def _add_to_sums(self, commitment: Commitment, update_bytes: int) -> None:
+    def _add_to_sums(self, stats: Commitment, update_bytes: int) -> None:
         self._do(
             "INSERT INTO sums VALUES (0, 1, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET rounds = rounds + 1, "
             "participants = participants + excluded.participants, fraction = fraction + excluded.fraction, "
             "staleness = staleness + excluded.staleness, tokens = tokens + excluded.tokens, "
             "update_bytes = update_bytes + excluded.update_bytes",
-            commitment.num_participants,
-            commitment.fraction,
-            commitment.staleness,
-            commitment.tokens,
+            stats.num_participants,
+            stats.fraction,
+            stats.staleness,
+            stats.tokens,
             update_bytes,
         )
 
@@ -432,9 +428,9 @@ class SqliteIndex(LearnerTables):
     def put_not_retained(self, fragment: int, version: int) -> None:
         self._do("UPDATE versions SET is_retained = 0 WHERE fragment = ? AND version = ?", fragment, version)
 
-    def sums(self) -> Sums:
+    def sums(self) -> RunTotals:
         found = self._one("SELECT rounds, participants, fraction, staleness, tokens, update_bytes FROM sums")
-        return Sums(0, 0, 0.0, 0, 0, 0) if found is None else Sums(*found)
+        return RunTotals(0, 0, 0.0, 0, 0, 0) if found is None else RunTotals(*found)
 
     # ----------------------------------------------------------------------------------------------------------- blobs
 
@@ -453,7 +449,7 @@ class SqliteIndex(LearnerTables):
         self._do("DELETE FROM refs WHERE owner = ?", owner)
 
     def drop_references(self, owner: str) -> None:
-        # A blob that was in use need not wait for a message that refers to it.
+        # A blob that has been referenced needs no grace period before deletion.
         self._do("UPDATE blobs SET stored_unix = 0 WHERE digest IN (SELECT digest FROM refs WHERE owner = ?)", owner)
         self._do("DELETE FROM refs WHERE owner = ?", owner)
 
@@ -500,4 +496,4 @@ class SqliteIndex(LearnerTables):
         newest = "SELECT info, seq FROM reports WHERE seq > ? ORDER BY seq DESC LIMIT ?"
         rows = self._that_fit(bytes_max, newest if are_newest else first, after, num_max)
         rows.sort(key=lambda found: int(found[1]))
-        return [decode(ReportInfo, found[0], f"figure {found[1]}") for found in rows]
+        return [decode(ReportInfo, found[0], f"metric {found[1]}") for found in rows]

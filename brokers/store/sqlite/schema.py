@@ -1,4 +1,4 @@
-"""The tables of the index in SQLite, and how values stand in their columns."""
+"""SQLite schema of the index, and the encoding of column values."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from isles.brokers.store.index import DamagedEntryError
 from isles.proto.messages import BlobRef, Part, VersionInfo
 
 FORMAT: Final = 5
-"""Of the tables; raised by every change that an older broker could not read."""
+"""Schema version. Increase it for every change that an older broker cannot read."""
 
 BLOBS: Final = ("update", "parameters", "momentum", "remainder")
-"""Of a version; gone once it is no longer retained."""
+"""A version's blob fields, which are cleared once it is pruned."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS counters (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
@@ -70,17 +70,18 @@ CREATE TABLE IF NOT EXISTS reports (seq INTEGER PRIMARY KEY, info BLOB NOT NULL)
 """
 
 REFS_KEPT: Final = 4096
-"""Names of blobs with their sizes that are kept once they were checked, in some 2 MB: everybody asks for those of the
-newest versions, and to check one takes half as long as to find it."""
+"""Size of the cache of validated BlobRefs, about 2 MB. All clients request the newest versions, and validation costs
+half as much as the lookup.
+"""
 
 UNREADABLE: Final = (msgpack.UnpackException, LookupError, RecursionError, TypeError, ValueError)
-"""What reading bytes that are not those that were written can raise."""
+"""Exceptions that decoding corrupt bytes can raise."""
 
 _P = TypeVar("_P", bound=Part)
 
 
 def connect(path: Path | str) -> sqlite3.Connection:
-    """The file at `path`, in autocommit mode; what is committed is on the disk."""
+    """Open the database in autocommit mode, with durable commits."""
     database = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=256)
     database.execute("PRAGMA journal_mode=WAL")
     database.execute("PRAGMA synchronous=FULL")
@@ -90,43 +91,41 @@ def connect(path: Path | str) -> sqlite3.Connection:
 
 @lru_cache(REFS_KEPT)
 def blob_ref(digest: str, size_bytes: int) -> BlobRef:
-    """The blob of two columns."""
     return BlobRef(digest=digest, size_bytes=size_bytes)
 
 
 def encode(part: Part) -> bytes:
-    """The bytes of a value."""
     packed: bytes = msgpack.packb(part.model_dump(mode="python", exclude_defaults=True))
     return packed
 
 
 def unpack(data: bytes) -> Any:
-    """What was packed; not yet checked."""
+    """Unpack msgpack data without validating it."""
     return msgpack.unpackb(data, use_list=False, strict_map_key=False)
 
 
 def decode(cls: type[_P], data: bytes, what: str) -> _P:
-    """The value of some bytes of ours; `what` names their entry. Raises DamagedEntryError."""
+    """Decode and validate a stored value. Raises DamagedEntryError, naming the entry as `what`."""
     with _entry(what):
         return cls.model_validate(unpack(data), strict=True)
 
 
 def encode_version(info: VersionInfo) -> tuple[bytes, bytes]:
-    """A version without the ingredients of its recipe, and these: most readers need only the first."""
+    """Encode a version and its merge inputs separately, since most readers need only the version."""
     fields = info.model_dump(mode="python", exclude_defaults=True)
     ingredients = fields["recipe"].pop("ingredients") if info.recipe is not None else ()
     return msgpack.packb(fields), msgpack.packb(ingredients)
 
 
 def decode_version(info: bytes, fragment: int, version: int, ingredients: bytes) -> VersionInfo:
-    """A version with the ingredients that are given. Raises DamagedEntryError if it is not the one of its entry."""
+    """Decode a version with its merge inputs. Raises DamagedEntryError if it is corrupt or in the wrong row."""
     with _entry(f"version {version} of fragment {fragment}"):
         fields = unpack(info)
         if "recipe" in fields:
             fields["recipe"]["ingredients"] = unpack(ingredients)
         found = VersionInfo.model_validate(fields, strict=True)
         if (found.fragment, found.version) != (fragment, version):
-            raise ValueError("another version stands there")
+            raise ValueError("the entry holds a different version")
         return found
 
 

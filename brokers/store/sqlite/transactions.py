@@ -1,7 +1,7 @@
 """Nested transactions over one SQLite connection.
 
-One begins when something is written, and not before: most of what a broker is told changes nothing. What is read
-earlier is consistent anyway, since nobody else writes.
+A transaction begins lazily at its first write, because most messages change nothing. Earlier reads are consistent
+anyway, since there is no other writer.
 """
 
 from __future__ import annotations
@@ -11,10 +11,7 @@ from types import TracebackType
 
 
 class Transactions:
-    """How deep the caller is in transactions, and how many of these SQLite knows of.
-
-    `with` one of these is all or nothing; nested ones roll back alone.
-    """
+    """Re-entrant context manager for atomic transactions. Nested transactions roll back independently."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         """`database` is in autocommit mode and has no other user."""
@@ -39,11 +36,11 @@ class Transactions:
 
     @property
     def has_begun(self) -> bool:
-        """Whether something was written that is not committed yet."""
+        """Whether there are uncommitted writes."""
         return self._num_begun > 0
 
     def begin(self) -> None:
-        """Comes before each write: begins whatever the caller is in and SQLite does not know of yet."""
+        """Begin every entered level that SQLite has not begun yet. Call before each write."""
         for level in range(self._num_begun, self.depth):
             self._database.execute("BEGIN" if level == 0 else f"SAVEPOINT {_name(level)}")
             self._num_begun = level + 1

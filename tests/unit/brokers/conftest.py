@@ -1,4 +1,4 @@
-"""A run of two fragments on a stage, and who takes part in it."""
+"""Fixtures for an in-memory broker with a two-fragment run and its clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""That a broker does not fetch the memory of each chunk from the system anew."""
+"""The broker reuses the memory of freed chunks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shell: one turn at a time over the in-memory transport, with the real client on the other side."""
+"""The broker's event loop, stepped over the in-memory transport with a real client."""
 
 from __future__ import annotations
 
@@ -184,7 +184,7 @@ def test_a_full_disk_under_the_index_ends_the_process_and_loses_nothing(tmp_path
     index: Any = house.store.index
     index._db.execute("PRAGMA max_page_count = 1")
     connections = (house.connect("outer", f"o-{number}") for number in range(1000))
-    with pytest.raises(StoreFullError, match="make room, then start this broker again"):
+    with pytest.raises(StoreFullError, match="Free disk space, then restart the broker"):
         all(house.ask(connection, Upload(blob=blob_of(lost)), lost) for connection in connections)
     house.store.close()
     house = House(Store.open(tmp_path / "store"))

@@ -1,4 +1,4 @@
-"""The settings of a broker: what contradicts itself is refused with the remedy."""
+"""Inconsistent broker settings are refused with a remedy."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_broker_is_either_a_home_broker_or_a_relay(fields: dict[str, object], 
         ({"heartbeat_seconds": 5.0}, "raise the first or lower the second"),
         ({"session_idle_seconds": 5.0}, "raise the first"),
         ({"blob_bytes_max": 2**40}, "raise the first or lower the second"),
-        ({"flight_bytes_max": 1 << 20}, "raise the first"),
+        ({"flight_bytes_max": 1 << 20}, "raise flight_bytes_max"),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused_with_the_remedy(fields: dict[str, float], remedy: str) -> None:

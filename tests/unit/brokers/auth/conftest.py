@@ -1,4 +1,4 @@
-"""A broker with keys, on a stage, and those who have them."""
+"""Fixtures for an in-memory broker with keys and its clients."""
 
 from __future__ import annotations
 

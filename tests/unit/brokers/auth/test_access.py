@@ -1,4 +1,4 @@
-"""Whom a broker with keys hears: by the role and the name of a key, message by message."""
+"""Authorisation of each message by key role and name."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 
 from isles.brokers.core.events import AbandonUpload, GarbageArrived, Send
-from isles.brokers.core.router import VERBS
+from isles.brokers.core.router import HANDLERS
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Client, Refused
 from isles.proto.ids import ContributionId
@@ -120,45 +120,45 @@ def test_a_key_opens_the_sessions_of_its_own_role_and_no_others(
 
 
 def test_the_table_of_verbs_names_every_message_that_needs_a_session(first_init: Init) -> None:
-    assert set(messages(first_init)) == set(VERBS)
+    assert set(messages(first_init)) == set(HANDLERS)
 
 
 @pytest.mark.parametrize(
     ("letter", "role"), [("s", "worker"), ("o", "outer"), ("a", "operator"), ("a", "evaluator"), ("r", "relay")]
 )
-@pytest.mark.parametrize("kind", VERBS)
+@pytest.mark.parametrize("kind", HANDLERS)
 def test_a_message_is_heard_from_the_roles_that_may_say_it_and_from_no_other(
     stage: Stage, come: Come, first_init: Init, kind: type[Message], letter: str, role: Role
 ) -> None:
     member = come(letter, role, "us-1")
-    channel = VERBS[kind].channel
+    channel = HANDLERS[kind].channel
     before = stage.index.heads()
     answers = [send.message for send in member.say(messages(first_init)[kind], b"x", channel)]
     is_refused = any(code_of(answer) == "bad-message" and "may not send" in answer.text for answer in answers)  # type: ignore[attr-defined]
-    assert is_refused is (role not in VERBS[kind].roles)
+    assert is_refused is (role not in HANDLERS[kind].roles)
     assert stage.index.heads() == before
 
 
-@pytest.mark.parametrize("kind", VERBS)
+@pytest.mark.parametrize("kind", HANDLERS)
 def test_nothing_is_heard_in_a_session_that_another_key_opened(
     stage: Stage, worker: Member, public: Callable[[str], str], first_init: Init, kind: type[Message]
 ) -> None:
     thief = stage.member("worker", "us-1", worker.incarnation, key=public("e"))
     thief.session = worker.session
-    [send] = thief.say(messages(first_init)[kind], b"x", VERBS[kind].channel)
+    [send] = thief.say(messages(first_init)[kind], b"x", HANDLERS[kind].channel)
     assert code_of(send.message) == "denied"
     assert isinstance(worker.ask(AskHeads()), Heads), "its owner goes on"
 
 
 @pytest.mark.parametrize("letter", ["x", ""])
-@pytest.mark.parametrize("kind", [*VERBS, Hello, AskStatus])
+@pytest.mark.parametrize("kind", [*HANDLERS, Hello, AskStatus])
 def test_a_key_that_is_not_in_the_list_hears_nothing_but_no(
     stage: Stage, worker: Member, public: Callable[[str], str], first_init: Init, kind: type[Message], letter: str
 ) -> None:
     stranger = stage.member("worker", "us-1", worker.incarnation, key=public(letter) if letter else "")
     stranger.session = worker.session
     more = {Hello: Hello(role="worker", id="us-1", incarnation="ab" * 8), AskStatus: AskStatus()}
-    channel = VERBS[kind].channel if kind in VERBS else Channel.CONTROL
+    channel = HANDLERS[kind].channel if kind in HANDLERS else Channel.CONTROL
     [send] = stranger.say({**messages(first_init), **more}[kind], b"x", channel)
     assert isinstance(send.message, Error)
     assert (send.message.code, "allow-list" in send.message.text) == ("denied", True)

@@ -1,4 +1,4 @@
-"""A running broker and its allow-list: read again when it changes, and never opened up by a list that is broken."""
+"""Allow-list reloading. An invalid list never widens access."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_a_key_that_is_taken_off_ends_its_sessions_at_the_next_look(folder: Path
     house.tick()
     assert "not in the allow-list any more" in denial(worker.poll(0.0))
     assert house.transport.num_rechecks == 1
-    assert not house.allow_list.lets_in("u" * 40)
+    assert not house.allow_list.is_allowed("u" * 40)
     assert [fields["id"] for fields in house.said("client.revoked")] == ["us-1"]
 
 
@@ -138,7 +138,7 @@ def test_a_list_that_breaks_while_the_broker_runs_lets_nobody_in_and_nobody_out(
     house.tick()
     [complaint] = house.said("keys.unreadable")
     assert ALLOW_LIST_FILE in complaint["text"]
-    assert "those are let in whom it named before, and nobody else" in complaint["text"]
+    assert "The previous allow-list stays in force" in complaint["text"]
     worker.ask(AskHeads())
     assert [type(one).__name__ for one in house.turn(worker)] == ["Answered"]
     denial(house.turn(house.come("e", name="eu-1")))

@@ -1,4 +1,4 @@
-"""Learners that are long gone cost a run nothing, and come back as if they had been here all the time."""
+"""Long-absent learners are archived, count towards no limit and can return."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from isles.brokers.core import membership
 from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.core.membership import DORMANT_SECONDS
+from isles.brokers.core.membership import ARCHIVE_SECONDS
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (
     Accepted,
@@ -36,7 +36,7 @@ Given = Callable[..., tuple[Member, Welcome]]
 Public = Callable[[str], str]
 
 
-def wait(stage: Stage, seconds: float = DORMANT_SECONDS + 1.0) -> None:
+def wait(stage: Stage, seconds: float = ARCHIVE_SECONDS + 1.0) -> None:
     """Leases end, then counters are written and who is long gone is put aside."""
     stage.advance(seconds)
     stage.advance(stage.settings.flush_seconds)
@@ -63,13 +63,13 @@ def test_machines_that_come_and_go_never_use_up_the_places_of_a_run(
         if number % 3 == 2:
             _, refused = come(stage, 99, public)
             assert isinstance(refused, Error)
-            assert "3 learners of the key service are here, or were within 3 h" in refused.text
+            assert "3 learners of the key service are live, were seen within 3 h" in refused.text
             wait(stage)
             if number % 2:
                 stage.restart()
     assert names == [f"service-{number}" for number in range(1, 31)], "no id is given twice"
     state = stage.router.state
-    assert state.membership.num_awake == 0
+    assert state.membership.num_active == 0
     assert state.membership.tokens_produced == 3000, "what they did counts for ever"
     assert len(stage.index.learners()) == 30
 
@@ -111,10 +111,10 @@ def test_a_learner_may_wake_in_the_session_that_it_had(
     member, _ = come(stage, 1, public)
     member.ask(Shards(num_wanted=2))
     wait(stage)
-    assert not stage.router.state.membership.is_awake(member.id)
+    assert not stage.router.state.membership.is_active(member.id)
     alive = member.ask(Progress(tokens=300, steps=3))
     assert getattr(alive, "has_lost_shards", None) is True
-    assert stage.router.state.membership.is_awake(member.id)
+    assert stage.router.state.membership.is_active(member.id)
     assert stage.router.state.membership.tokens_produced == 300
 
 
@@ -142,7 +142,7 @@ class Life:
         member, rejoin = self.members[at]
         match act:
             case 1:
-                wait(stage, chance.choice((1.0, 60.0, DORMANT_SECONDS / 2, 2 * DORMANT_SECONDS)))
+                wait(stage, chance.choice((1.0, 60.0, ARCHIVE_SECONDS / 2, 2 * ARCHIVE_SECONDS)))
                 return None
             case 2:
                 stage.restart()
@@ -176,7 +176,7 @@ class Life:
 @contextmanager
 def everybody_awake(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with monkeypatch.context() as patch:
-        patch.setattr(membership, "DORMANT_SECONDS", float("inf"))
+        patch.setattr(membership, "ARCHIVE_SECONDS", float("inf"))
         yield
 
 
@@ -204,7 +204,7 @@ def test_nobody_can_tell_whether_a_learner_was_dormant(
         with everybody_awake(monkeypatch):
             assert lives[1].step() == told
         assert lives[0].totals() == lives[1].totals()
-        awake = [life.stage.router.state.membership.num_awake for life in lives]
+        awake = [life.stage.router.state.membership.num_active for life in lives]
         num_dormant += awake[1] - awake[0]
     assert num_dormant > 0
 
@@ -226,7 +226,7 @@ def test_who_is_dormant_still_has_its_heads_and_rows(stage: Stage, given: Given,
     thief = stage.member("worker", member.id, "b2" * 8, key=public("s"))
     assert isinstance(thief.join(), Error), "its id still needs its token"
     assert isinstance(stage.member("worker", "", "a1" * 8, key=public("s")).join(), Error)
-    assert not stage.router.state.membership.is_awake(member.id), "who is refused wakes nobody"
+    assert not stage.router.state.membership.is_active(member.id), "who is refused wakes nobody"
     later = stage.member("worker", member.id, "b2" * 8, key=public("s"))
     assert isinstance(later.join(rejoin=welcome.rejoin), Welcome)
     assert isinstance(later.ask(AskHeads()), Heads)

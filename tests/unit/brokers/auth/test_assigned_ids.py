@@ -1,4 +1,4 @@
-"""Ids that the broker gives to workers that share a key: each its own, and taken again only with its token."""
+"""Broker-assigned learner IDs and their rejoin tokens."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_only_workers_may_come_without_an_id(stage: Stage, public: Public, role:
 
 
 def test_a_broker_without_keys_gives_no_ids(settings: RoutingSettings) -> None:
-    assert "name this learner" in denied(Stage(settings).member("worker", "", A).join())
+    assert "Set one with --id" in denied(Stage(settings).member("worker", "", A).join())
 
 
 def test_a_given_id_trains_like_any_other(

@@ -1,4 +1,4 @@
-"""What keys leave in the index for ever is bounded for each of them: starts of processes, and figures."""
+"""Per-key limits on permanent index entries: process starts and metrics."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_starts_that_a_key_may_have_are_counted_whatever_they_are_called(
     for restart in (lambda: None, stage.restart):
         restart()
         text = text_of(start(NUM_STARTS)[1], "denied")
-        assert f"had {NUM_STARTS} starts of processes in this run (broker.starts_per_key_max)" in text
+        assert f"had {NUM_STARTS} starts in this run (broker.starts_per_key_max)" in text
         assert isinstance(last.join(), Welcome), "whoever is here already says HELLO as often as it likes"
     if role == "evaluator":
         assert isinstance(start(NUM_STARTS, "z" * 40)[1], Welcome), "another key has its own"
@@ -81,7 +81,7 @@ def test_the_figures_that_a_key_may_report_are_bounded(stage: Stage, initialise:
     first.join()
     num_taken, text = report_until_refused(first)
     assert num_taken > 10
-    assert "the key admin has reported 2000 bytes of figures (broker.figures_bytes_per_key_max)" in text
+    assert "the key admin reported 2000 bytes (broker.figures_bytes_per_key_max)" in text
     assert report_until_refused(founder)[0] == 0, "it is of the key, not of the process"
     second = stage.member("evaluator", "second", key="z" * 40)
     second.join()

@@ -1,4 +1,4 @@
-"""What one key may have of a broker's memory, sessions and time; and that honest learners never meet a limit."""
+"""Per-key limits on memory, sessions and request rate, which well-behaved learners never reach."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from isles.brokers.core.events import MessageArrived, WriteChunk
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.sessions import Owner
-from isles.brokers.transfer.quotas import RELAY_SHARES, Flight, OfferRates
+from isles.brokers.transfer.quotas import RELAY_SHARES, MemoryQuota, OfferRates
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Answered, Client, Fetched, Instruction, Send
 from isles.proto.ids import ContributionId
@@ -248,13 +248,13 @@ def test_many_of_one_key_send_and_fetch_more_than_fits_at_once_and_all_arrive(ti
 
 
 def test_the_share_of_a_key_is_its_own(tight: Stage) -> None:
-    flight = Flight(bytes_max=900, share_bytes_min=100, num_keys=3)
+    flight = MemoryQuota(bytes_max=900, share_bytes_min=100, num_keys=3)
     flight.take("a", 300)
-    assert (flight.room("a"), flight.room("b"), flight.room("c")) == (0, 300, 300)
+    assert (flight.available_bytes("a"), flight.available_bytes("b"), flight.available_bytes("c")) == (0, 300, 300)
     flight.num_keys = 30
-    assert (flight.share_bytes, flight.room("a")) == (100, -200)
-    flight.give_back("a", 300)
-    assert (flight.total, flight.room("a")) == (0, 100)
+    assert (flight.share_bytes, flight.available_bytes("a")) == (100, -200)
+    flight.release("a", 300)
+    assert (flight.total, flight.available_bytes("a")) == (0, 100)
 
 
 def test_more_names_in_the_list_make_the_shares_smaller(stage: Stage, allow: Allow) -> None:

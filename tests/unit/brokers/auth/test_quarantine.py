@@ -1,4 +1,4 @@
-"""Learners whose contributions are rejected again and again: not heard for a while, nor waited for."""
+"""Quarantine of learners whose contributions are repeatedly rejected."""
 
 from __future__ import annotations
 
@@ -81,7 +81,10 @@ def test_three_rejections_in_a_row_begin_a_quarantine_that_names_the_last_reason
     answer = worker.ask(Offer(contribution=contribute(worker, 4)))
     assert isinstance(answer, Error)
     assert answer.code == "quarantined"
-    assert all(word in answer.text for word in ("too many contributions", REASON, "10 min", "isles pardon us-1"))
+    assert all(
+        word in answer.text
+        for word in ("Too many consecutive contributions", REASON, "10 min", "isles unquarantine us-1")
+    )
 
 
 @pytest.mark.parametrize("number", range(1, 7))

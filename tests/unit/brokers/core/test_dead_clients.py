@@ -1,4 +1,4 @@
-"""What a broker does about members that are dead, or that everybody takes for dead: nothing of theirs stays taken."""
+"""The broker releases the resources of clients that are dead or presumed dead."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_whatever_the_dead_held_is_free_again(stage: Stage, worker: Member, oute
     assert not state.uploads._open
     assert not state.downloads._open
     assert not state.downloads._numbers
-    assert not state.downloads._ways
+    assert not state.downloads._windows
     assert not state.sessions._by_token
     assert not state.sessions._by_identity
     heir, other = stage.member("worker", "eu-1"), stage.member("outer", "outer-2")

@@ -1,4 +1,4 @@
-"""Live learners, their rates, and the data shards they hold."""
+"""Learner liveness, throughput and shard leases."""
 
 from __future__ import annotations
 

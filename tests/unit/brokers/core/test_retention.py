@@ -1,4 +1,4 @@
-"""Checkpoints, what is kept because of them, and the ways to the head."""
+"""Checkpoints, retention and update chains."""
 
 from __future__ import annotations
 
@@ -401,7 +401,7 @@ def test_with_no_undamaged_way_the_asker_is_told_so_and_the_outer_too(
     assert is_cut_off(outer)
     answer = worker.ask(AskVersion(fragment=0))
     assert isinstance(answer, Error)
-    assert "no undamaged way" in answer.text
+    assert "no intact update chain" in answer.text
     assert way(worker, 2) == (2, 0)
 
 

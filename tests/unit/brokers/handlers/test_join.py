@@ -1,4 +1,4 @@
-"""HELLO, INIT, LEAVE: who takes part, and who made the run."""
+"""HELLO, INIT and LEAVE: admission and run creation."""
 
 from __future__ import annotations
 

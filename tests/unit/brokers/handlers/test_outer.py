@@ -1,4 +1,4 @@
-"""LEASE, LIST, SETTLE, COMMIT, VERSION: what outers do, and what learners see of it."""
+"""LEASE, LIST, SETTLE and COMMIT, and the resulting VERSION replies."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_commit_whose_recipe_names_other_bytes_is_stale(outer: Member, offered
     outer.send(Upload(blob=blob_of(b"update")), b"update")
     answer = outer.ask(commit_of([other]))
     assert isinstance(answer, Stale)
-    assert "other bytes" in answer.reason
+    assert "does not match the digest" in answer.reason
 
 
 def test_a_commit_that_consumes_a_replaced_row_is_stale(

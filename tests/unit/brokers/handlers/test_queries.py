@@ -1,4 +1,4 @@
-"""Fetching, status, reports, hints, and what garbage is answered."""
+"""Downloads, status, reports, notifications and replies to malformed messages."""
 
 from __future__ import annotations
 
@@ -86,11 +86,11 @@ def test_a_fetch_that_begins_anew_has_the_blob_checked(stage: Stage, worker: Mem
     stage.is_disk_slow = True
     fetch = Fetch(transfer=9, digest=blob_of(big).digest)
     worker.say(fetch, channel=Channel.BULK)
-    assert [order.is_doubted for order in stage.waiting] == [False, False]
+    assert [order.is_suspect for order in stage.waiting] == [False, False]
     worker.say(fetch, channel=Channel.BULK)
-    assert [order.is_doubted for order in stage.waiting[2:]] == [True, False]
+    assert [order.is_suspect for order in stage.waiting[2:]] == [True, False]
     worker.say(fetch.model_copy(update={"offset": 4096}), channel=Channel.BULK)
-    assert [order.is_doubted for order in stage.waiting[4:]] == [False, False]
+    assert [order.is_suspect for order in stage.waiting[4:]] == [False, False]
 
 
 def test_fetches_of_one_client_are_bounded(stage: Stage, worker: Member, big: bytes) -> None:

@@ -1,4 +1,4 @@
-"""What HISTORY gives: the tape, in parts that fit a message."""
+"""HISTORY returns the version history in pages that fit a message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""OFFER, its answers, and the row that is kept for ever."""
+"""OFFER, its replies and the permanent contribution status."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is wrong with a run although every process works: said when it begins and when it ends, shown while it lasts."""
+"""Alerts are logged when they fire and resolve, and shown while active."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from isles.brokers.monitoring.alerts import (
     ALONE_CYCLES,
     DISK_FACTOR,
     EXPIRED_IN_A_ROW,
+    OTHER_STORE_ALERTS_MAX,
     SHOWN_SECONDS,
-    STRANGERS_MAX,
     WARNINGS_MAX,
-    Warnings,
+    Alerts,
 )
 from isles.proto.ids import ContributionId
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Welcome
@@ -34,7 +34,7 @@ class Case:
     """Warnings, and what they said, in order."""
 
     def __init__(self, **settings: Any) -> None:
-        self.warnings = Warnings(RoutingSettings(**settings))
+        self.warnings = Alerts(RoutingSettings(**settings))
         self.said: list[str] = []
         self.logs: list[Log] = []
         self.version = 0
@@ -48,13 +48,13 @@ class Case:
     def commit(self, *learners: str, training: tuple[str, ...] = EVERYBODY, sync: SyncSettings = SYNC) -> None:
         self.version += 1
         where = {"fragment": 0, "version": self.version}
-        self.hear(self.warnings.take_commit(learners, training, where, sync, float(self.version)))
+        self.hear(self.warnings.record_commit(learners, training, where, sync, float(self.version)))
 
     def expire(self, learner: str, number: int) -> None:
-        self.hear(self.warnings.take_expiry(ContributionId(learner, 0, "aa" * 8, number), 70, 1.0))
+        self.hear(self.warnings.record_expiry(ContributionId(learner, 0, "aa" * 8, number), 70, 1.0))
 
     def look(self, *, disk: int = DISK, stored: int = 0, live: tuple[str, ...] = EVERYBODY, unix: float = 1.0) -> None:
-        self.hear(self.warnings.look(disk_free_bytes=disk, stored_bytes=stored, live=live, unix=unix))
+        self.hear(self.warnings.poll(disk_free_bytes=disk, stored_bytes=stored, live=live, unix=unix))
 
     @property
     def shown(self) -> list[tuple[str, str]]:
@@ -132,8 +132,8 @@ def test_a_learner_whose_contributions_expire_one_after_the_other_is_outdated_un
         case.expire("a", number)
     assert case.said == ["learner.outdated"]
     assert case.shown == [("learner.outdated", "a")]
-    case.hear(case.warnings.take_acceptance("a"))
-    case.hear(case.warnings.take_acceptance("a"))
+    case.hear(case.warnings.record_acceptance("a"))
+    case.hear(case.warnings.record_acceptance("a"))
     assert case.said == ["learner.outdated", "learner.caught_up"]
     assert case.shown == []
 
@@ -141,7 +141,7 @@ def test_a_learner_whose_contributions_expire_one_after_the_other_is_outdated_un
 def test_contributions_that_expire_between_others_that_are_in_time_are_nothing_to_say(case: Case) -> None:
     for number in range(20):
         case.expire("a", number)
-        case.hear(case.warnings.take_acceptance("a"))
+        case.hear(case.warnings.record_acceptance("a"))
     assert case.said == []
 
 
@@ -265,9 +265,14 @@ def test_a_process_whose_state_is_of_another_store_with_a_run_of_the_same_name_i
 def test_however_many_processes_of_other_runs_knock_there_is_room_for_other_warnings(
     stage: Stage, worker: Member
 ) -> None:
-    for number in range(STRANGERS_MAX + 3):
+    for number in range(OTHER_STORE_ALERTS_MAX + 3):
         stage.member("worker", f"us-{number}", f"{number:016x}").join(run="trial", store="ee" * 16)
-    assert len(status_of(worker).warnings) == stage.events().count("run.duplicated") == STRANGERS_MAX < WARNINGS_MAX
+    assert (
+        len(status_of(worker).warnings)
+        == stage.events().count("run.duplicated")
+        == OTHER_STORE_ALERTS_MAX
+        < WARNINGS_MAX
+    )
 
 
 def test_a_process_that_comes_back_to_its_own_store_is_let_in(stage: Stage, worker: Member) -> None:

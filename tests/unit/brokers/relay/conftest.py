@@ -1,4 +1,4 @@
-"""A home broker, a relay and clients of it on one stage: all cores, no sockets, a clock that is set by hand."""
+"""Fixtures that connect the state machines of a home broker, a relay and clients, with a manual clock."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from isles.brokers.relay.events import (
     HomeSaid,
     Instruction,
     KeepKeys,
-    KeepOffer,
     MapBlob,
-    OfferKept,
+    OfferSaved,
     Recheck,
+    SaveOffer,
     SendUp,
 )
 from isles.brokers.relay.limits import RelayingSettings
-from isles.brokers.relay.state import Kept
+from isles.brokers.relay.state import StoredState
 from isles.brokers.store.blobs import MemoryBlobs, MissingBlobError
 from isles.brokers.store.io_pool import perform
 from isles.proto.client import protocol
@@ -63,11 +63,11 @@ class RelayDisk:
 
     def perform(self, order: Any) -> Any:
         match order:
-            case KeepOffer(offer):
+            case SaveOffer(offer):
                 kept = unpack(pack(offer))
                 assert isinstance(kept, Offer)
                 self.offers[offer.contribution.id] = kept
-                return OfferKept(offer.contribution.id)
+                return OfferSaved(offer.contribution.id)
             case DropOffer(name):
                 self.offers.pop(name, None)
                 return None
@@ -78,10 +78,10 @@ class RelayDisk:
                     return BlobUnmappable(blob, str(error))
         return perform(self.blobs, order)
 
-    def find(self) -> Kept:
+    def find(self) -> StoredState:
         self.blobs.sweep(set(self.blobs.blobs))
         blobs = tuple(BlobRef(digest=digest, size_bytes=len(data)) for digest, data in self.blobs.blobs.items())
-        return Kept(tuple(self.offers.values()), blobs, self.keys)
+        return StoredState(tuple(self.offers.values()), blobs, self.keys)
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Whom a relay with a key lets in: whom the home broker lets in, as soon and as long as it does."""
+"""A relay with a key enforces the home broker's allow-list."""
 
 from __future__ import annotations
 

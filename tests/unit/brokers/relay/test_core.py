@@ -1,4 +1,4 @@
-"""A relay between its region and its home broker: joining, what passes, and how it ends."""
+"""The relay's state machine: joining, proxying and shutdown."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.relay.proxy import PASSED_REQUESTS_FROM
+from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM
 from isles.proto.client.protocol import Hinted, Refused, Send, Welcomed
 from isles.proto.messages import (
     Accepted,
@@ -48,7 +48,7 @@ def test_every_question_gets_its_own_answer_whatever_its_number(world: Any) -> N
         worker.ask(AskVersion(fragment=1))
     for worker in workers:
         assert [type(answer) for answer in worker.answers()] == [Alive, Heads, VersionReply]
-    assert len(world.relay.state.passing) == 0
+    assert len(world.relay.state.proxy) == 0
 
 
 def test_no_number_of_a_passed_question_meets_one_of_the_relay_itself(world: Any) -> None:
@@ -59,7 +59,7 @@ def test_no_number_of_a_passed_question_meets_one_of_the_relay_itself(world: Any
     own = [message.request for message in world.passed_up if isinstance(message, RelayBeat)]
     assert passed
     assert own
-    assert min(passed) >= PASSED_REQUESTS_FROM > max(own)
+    assert min(passed) >= PROXIED_REQUESTS_FROM > max(own)
 
 
 def test_the_status_passes_without_a_session(world: Any) -> None:
@@ -86,7 +86,7 @@ def test_who_belongs_to_the_home_broker_is_sent_there(world: Any, role: Any) -> 
     speaker = world.speaker("someone", role).join()
     [refused] = speaker.told(Refused)
     assert refused.code == "denied"
-    assert "home broker itself" in refused.text
+    assert "directly to the home broker" in refused.text
 
 
 def test_a_session_that_the_relay_does_not_know_is_opened_again(world: Any) -> None:
@@ -125,9 +125,9 @@ def test_a_question_that_was_never_answered_is_forgotten(world: Any) -> None:
     world.is_link_up = False
     worker.ask(AskHeads())
     worker.die()
-    assert len(world.relay.state.passing) == 1
+    assert len(world.relay.state.proxy) == 1
     world.advance(120.0)
-    assert len(world.relay.state.passing) == 0
+    assert len(world.relay.state.proxy) == 0
 
 
 def test_who_leaves_has_left_at_home_and_is_counted_no_longer(world: Any) -> None:
@@ -162,7 +162,7 @@ def test_several_links_share_what_there_is_to_carry(make_world: Any, offer_of: A
     world.is_link_up = False
     for worker in workers:
         worker.ask(*offer_of(worker.client.hello.id))
-    links = {parcel.link for parcel in world.relay.state.outbox._under_way.values()}
+    links = {entry.link for entry in world.relay.state.outbox._in_flight.values()}
     assert links == {0, 1, 2}
     world.is_link_up = True
     world.advance(LONG_SECONDS)

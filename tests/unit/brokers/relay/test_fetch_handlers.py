@@ -1,4 +1,4 @@
-"""Payloads on their way into a region: each crosses the link once, whoever wants it."""
+"""Downloads through a relay: each payload is fetched from the home broker once."""
 
 from __future__ import annotations
 
@@ -97,6 +97,6 @@ def test_a_session_that_ends_is_waited_for_no_longer(world: Any) -> None:
     world.is_link_up = False
     worker.fetch(blob_of(PARAMETERS[0]))
     worker.die()
-    assert world.relay.state.wanted.num_asked(worker.client.session) == 1
+    assert world.relay.state.fetches.num_asked(worker.client.session) == 1
     world.advance(200.0)
-    assert world.relay.state.wanted.num_asked(worker.client.session) == 0
+    assert world.relay.state.fetches.num_asked(worker.client.session) == 0

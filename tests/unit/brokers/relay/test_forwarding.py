@@ -1,4 +1,4 @@
-"""Contributions and other payloads on their way home: what is kept, and what crosses the link only once."""
+"""Uploads through a relay: each payload is stored, then forwarded once."""
 
 from __future__ import annotations
 
@@ -228,10 +228,10 @@ def test_no_more_than_a_few_payloads_are_under_way_at_once(world: Any, offer_of:
     for number in range(3 * SENT_MAX):
         worker.ask(*offer_of(number=number, size=100))
     world.restart()
-    assert world.relay.state.outbox.num_under_way == SENT_MAX
+    assert world.relay.state.outbox.num_in_flight == SENT_MAX
     world.is_link_up = True
     world.advance(LONG_SECONDS)
-    assert world.relay.state.outbox.num_under_way == 0
+    assert world.relay.state.outbox.num_in_flight == 0
     assert world.disk.offers == {}
 
 

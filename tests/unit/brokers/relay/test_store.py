@@ -1,4 +1,4 @@
-"""What a relay keeps on its disk, and what it makes of what it finds there."""
+"""The relay's on-disk store and its recovery at start-up."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from isles.brokers.relay.events import (
     BlobMapped,
     BlobUnmappable,
     DropOffer,
-    KeepOffer,
     MapBlob,
-    OfferKept,
-    OfferNotKept,
+    OfferSaved,
+    OfferSaveFailed,
+    SaveOffer,
 )
 from isles.brokers.relay.store import BLOBS_NAME, KEYS_NAME, OFFERS_NAME, RelayFolder
 from isles.brokers.store.local.files import DiskFiles
@@ -57,7 +57,7 @@ def put(folder: RelayFolder, data: bytes, transfer: int = 1) -> None:
 def test_an_offer_that_was_kept_is_found_by_the_next_process(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, data = offer_of()
     put(folder, data)
-    assert folder.perform(KeepOffer(offer)) == OfferKept(offer.contribution.id)
+    assert folder.perform(SaveOffer(offer)) == OfferSaved(offer.contribution.id)
     kept = reopened().find()
     assert kept.offers == (offer,)
     assert kept.blobs == (offer.contribution.blob,)
@@ -66,7 +66,7 @@ def test_an_offer_that_was_kept_is_found_by_the_next_process(reopened: Any, fold
 def test_an_offer_that_was_dropped_is_not(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, data = offer_of()
     put(folder, data)
-    folder.perform(KeepOffer(offer))
+    folder.perform(SaveOffer(offer))
     folder.perform(DropOffer(offer.contribution.id, offer.contribution.blob))
     assert reopened().find().offers == ()
 
@@ -74,7 +74,7 @@ def test_an_offer_that_was_dropped_is_not(reopened: Any, folder: Any, offer_of: 
 def test_offers_are_found_in_the_order_in_which_they_came(reopened: Any, folder: Any, offer_of: Any) -> None:
     offers = [offer_of(name)[0] for name in ("us-3", "us-1", "us-2")]
     for offer in offers:
-        folder.perform(KeepOffer(offer))
+        folder.perform(SaveOffer(offer))
     found = reopened().find().offers
     assert found == tuple(sorted(offers, key=lambda one: (_stamp(folder, one), one.contribution.id)))
     assert len(found) == 3
@@ -88,7 +88,7 @@ def _stamp(folder: RelayFolder, offer: Any) -> int:
 @pytest.mark.parametrize("data", [b"", b"\x00garbage", b"\x92\x01\x80"])
 def test_a_damaged_offer_is_deleted_and_named(reopened: Any, folder: Any, offer_of: Any, data: bytes) -> None:
     offer, _ = offer_of()
-    folder.perform(KeepOffer(offer))
+    folder.perform(SaveOffer(offer))
     [path] = (folder.folder / OFFERS_NAME).iterdir()
     path.write_bytes(data)
     found = reopened()
@@ -99,7 +99,7 @@ def test_a_damaged_offer_is_deleted_and_named(reopened: Any, folder: Any, offer_
 
 def test_an_offer_under_anothers_name_is_not_believed(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
-    folder.perform(KeepOffer(offer))
+    folder.perform(SaveOffer(offer))
     [path] = (folder.folder / OFFERS_NAME).iterdir()
     path.rename(path.with_name(path.name.replace("us-1", "us-2")))
     assert reopened().find().offers == ()
@@ -160,7 +160,7 @@ def test_a_home_brokers_store_is_not_taken_over_and_neither_is_anything_else(tmp
 
 def test_a_home_broker_does_not_take_over_a_relays_folder(folder: Any) -> None:
     folder.close()
-    with pytest.raises(UsageError, match="no store"):
+    with pytest.raises(UsageError, match="not a store"):
         Store.open(folder.folder)
 
 
@@ -178,7 +178,7 @@ class FailingFiles(DiskFiles):
 def test_a_full_disk_keeps_no_offer_and_says_so(folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
     folder.files = FailingFiles(errno.ENOSPC)
-    assert isinstance(folder.perform(KeepOffer(offer)), OfferNotKept)
+    assert isinstance(folder.perform(SaveOffer(offer)), OfferSaveFailed)
     assert list((folder.folder / OFFERS_NAME).iterdir()) == []
 
 
@@ -186,4 +186,4 @@ def test_a_disk_that_fails_ends_the_process(folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
     folder.files = FailingFiles(errno.EIO)
     with pytest.raises(StoreError, match="could not make an offer durable"):
-        folder.perform(KeepOffer(offer))
+        folder.perform(SaveOffer(offer))

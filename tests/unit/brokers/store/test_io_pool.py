@@ -1,4 +1,4 @@
-"""The threads that work on the disk, and what becomes of their orders."""
+"""The disk thread pool and its results."""
 
 from __future__ import annotations
 

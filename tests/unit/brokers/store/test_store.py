@@ -63,7 +63,7 @@ def test_a_partial_blob_is_no_blob(blobs: BlobStore) -> None:
 def test_other_bytes_than_announced_are_refused_and_forgotten(blobs: BlobStore, sent: bytes) -> None:
     if sent:
         blobs.write(1, 0, sent)
-    with pytest.raises(PayloadError, match="send them again"):
+    with pytest.raises(PayloadError, match="Send it again"):
         blobs.finish(1, blob_of(DATA))
     put(blobs, DATA)
 
@@ -116,7 +116,7 @@ def test_damage_that_changes_no_time_is_found_once_somebody_doubts(tmp_path: Pat
     path.write_bytes(b"\xff" + DATA[1:])
     os.utime(path, ns=(stamp, stamp))
     assert isinstance(perform(blobs, ReadChunk(1, blob_of(DATA), 0, 10)), ChunkRead)
-    found = perform(blobs, ReadChunk(1, blob_of(DATA), 0, 10, is_doubted=True))
+    found = perform(blobs, ReadChunk(1, blob_of(DATA), 0, 10, is_suspect=True))
     assert isinstance(found, ReadFailed)
     assert found.code == "damaged"
 
@@ -180,7 +180,7 @@ def test_a_failed_fsync_of_file_or_folder_ends_the_process(
             raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(os, "fsync", fsync)
-    with pytest.raises(StoreError, match="promise"):
+    with pytest.raises(StoreError, match="so the broker is stopping"):
         blobs.finish(1, blob_of(DATA))
 
 
@@ -219,7 +219,7 @@ def test_a_store_is_free_again_however_its_process_ended(tmp_path: Path) -> None
 
 def test_a_file_is_no_store(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
-    with pytest.raises(UsageError, match="is a file or lies in one: name a folder"):
+    with pytest.raises(UsageError, match=r"is a file or is below one\. Specify a folder"):
         Store.open(tmp_path / "file")
 
 
@@ -236,7 +236,7 @@ def test_a_store_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 def test_a_folder_that_was_named_by_mistake_is_not_taken_over(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("precious")
-    with pytest.raises(UsageError, match="is no store, and not empty"):
+    with pytest.raises(UsageError, match="is not a store and is not empty"):
         Store.open(tmp_path)
     assert [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()] == [name]
 
@@ -307,7 +307,7 @@ def test_an_index_of_another_format_is_refused_and_left_alone(tmp_path: Path, fo
     database.execute("INSERT INTO meta VALUES ('format', ?)", (found,))
     database.commit()
     database.close()
-    with pytest.raises(StoreError, match="use the build that began its run"):
+    with pytest.raises(StoreError, match="Use the build that started the run"):
         SqliteIndex(tmp_path / "index.sqlite")
     database = sqlite3.connect(tmp_path / "index.sqlite")
     assert len(database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()) == 2

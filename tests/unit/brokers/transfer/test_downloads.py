@@ -1,4 +1,4 @@
-"""Several fetches of one client: what is under way to it is bounded for all of them together."""
+"""Concurrent downloads of one client share one window."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A broker with keys on a stage, relays, and who comes through them."""
+"""Fixtures for an in-memory broker with keys, its relays and their clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Contributions that relays hand over, and what a relay that lies gets; and brokers without keys."""
+"""Relayed offers at the home broker, including forged ones and brokers without keys."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_an_offer_of_another_run_is_not_taken(
     relay: Member, worker: Any, contribute: Contribute, refusal: Refusal, keys: Keys
 ) -> None:
     offer = Prover(keys["us-1"]).prove(Offer(contribution=contribute(worker, 0)), "another store")
-    assert "does not fit" in refusal(relay.ask(offer), "broken-rule")
+    assert "its proof is invalid" in refusal(relay.ask(offer), "broken-rule")
 
 
 def test_offers_of_an_incarnation_that_was_replaced_are_over(

@@ -1,4 +1,4 @@
-"""Sessions of those who come through relays: whose they are, and what a relay may do in them."""
+"""Ownership of relayed sessions, and the messages that a relay may send in them."""
 
 from __future__ import annotations
 
@@ -67,10 +67,10 @@ def test_an_evaluator_comes_through_a_relay_with_an_operators_key(relay: Member,
     ("signs_with", "role", "name", "why"),
     [
         ("", "worker", "us-1", "has no proof"),
-        ("relay-us", "worker", "us-1", "does not open worker"),
-        ("admin", "worker", "us-1", "does not open worker"),
-        ("us-1", "evaluator", "evaluator", "does not open evaluator"),
-        ("outer-1", "outer", "outer-1", "let it dial the home broker"),
+        ("relay-us", "worker", "us-1", "does not permit worker"),
+        ("admin", "worker", "us-1", "does not permit worker"),
+        ("us-1", "evaluator", "evaluator", "does not permit evaluator"),
+        ("outer-1", "outer", "outer-1", "Connect it directly to the home broker"),
     ],
 )
 def test_what_no_key_proves_opens_nothing(
@@ -82,7 +82,7 @@ def test_what_no_key_proves_opens_nothing(
 def test_a_relay_cannot_change_whose_hello_it_passes(relay: Member, behind: Behinds, refusal: Refusal) -> None:
     member = behind(relay)
     for change in ({"id": "us-2"}, {"incarnation": B}, {"rejoin": "00" * 16}, {"store": "00" * 16}):
-        assert "does not fit" in refusal(member.ask(member.hello().changed(**change)), "denied")
+        assert "its proof is invalid" in refusal(member.ask(member.hello().changed(**change)), "denied")
 
 
 def test_a_relay_cannot_make_a_hello_of_a_key_that_it_knows_the_name_of(
@@ -92,14 +92,14 @@ def test_a_relay_cannot_make_a_hello_of_a_key_that_it_knows_the_name_of(
     hello = forger.hello()
     assert hello.proof is not None
     forged = hello.changed(proof=hello.proof.changed(public=keys["us-1"].public))
-    assert "does not fit" in refusal(forger.ask(forged), "denied")
+    assert "its proof is invalid" in refusal(forger.ask(forged), "denied")
 
 
 def test_the_learner_of_one_key_is_not_anothers_through_a_relay_either(
     worker: Any, relay: Member, behind: Behinds, refusal: Refusal
 ) -> None:
     assert "belongs to another key" in refusal(behind(relay, "eu-1", inc=B).join(), "denied")
-    assert "with another key" in refusal(behind(relay, "eu-1", inc=A).join(), "denied")
+    assert "with a key other than" in refusal(behind(relay, "eu-1", inc=A).join(), "denied")
     assert isinstance(worker.ask(AskHeads()), Heads)
 
 
@@ -112,7 +112,7 @@ def test_an_id_is_given_through_a_relay_and_taken_again_with_a_proof_of_its_toke
     assert isinstance(welcome, Welcome)
     assert (welcome.learner, bool(welcome.rejoin)) == ("service-1", True)
     stale = unnamed.changed(id="service-1", rejoin=welcome.rejoin)
-    assert "does not fit" in refusal(member.ask(stale), "denied"), "HELLO is proved anew once it says more"
+    assert "its proof is invalid" in refusal(member.ask(stale), "denied"), "HELLO is proved anew once it says more"
     later = behind(relay, "service", name="service-1", inc=B)
     assert isinstance(later.join(rejoin=welcome.rejoin), Welcome)
 
@@ -128,12 +128,12 @@ def test_a_broker_that_cannot_verify_takes_no_relay(stage: Stage, refusal: Refus
     stage.verify = None
     stage.restart()
     answer = stage.member("relay", "relay-us", A, key=keys["relay-us"].public).join()
-    assert "isles[relay]" in refusal(answer, "denied")
+    assert "pip install '.[relay]'" in refusal(answer, "denied")
 
 
 def test_a_relays_key_opens_only_a_relay_and_others_keys_none(stage: Stage, refusal: Refusal, keys: Keys) -> None:
     member = stage.member("relay", "relay-us", A, key=keys["us-1"].public)
-    assert "opens worker, not relay" in refusal(member.join(), "denied")
+    assert "permits worker, not relay" in refusal(member.join(), "denied")
 
 
 # --------------------------------------------------------------------------------------------- the sessions of others
@@ -160,7 +160,7 @@ def test_in_the_session_of_its_client_a_relay_sends_no_payload(
 ) -> None:
     blob = blob_of(b"x" * 100)
     for said in (worker.offer(contribute(worker, 0)), Upload(blob=blob), Pardon(learner="us-1")):
-        assert "no relay may pass" in refusal(worker.ask(said), "bad-message")
+        assert "A relay may not forward" in refusal(worker.ask(said), "bad-message")
     [answer] = worker.say(Chunk(transfer=1, offset=0), b"x", Channel.BULK)
     refusal(answer.message, "bad-message")
     assert stage.router.state.uploads.unused_of_key("us-1") == (0, 0)

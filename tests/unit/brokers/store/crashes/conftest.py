@@ -1,4 +1,4 @@
-"""One life of a broker on a real folder, with notes of everything that it does to its store."""
+"""Fixtures that run a broker on a real folder and record every store operation."""
 
 from __future__ import annotations
 
@@ -107,13 +107,13 @@ class LateDisk(InlineDisk):
 
     def __init__(self, blobs: Any, wake: Callable[[], None]) -> None:
         super().__init__(blobs, wake)
-        self._orders: list[DiskOrder] = []
+        self._instructions: list[DiskOrder] = []
 
     def submit(self, order: DiskOrder) -> None:
-        self._orders.append(order)
+        self._instructions.append(order)
 
     def completed(self) -> list[DiskEvent]:
-        orders, self._orders = self._orders, []
+        orders, self._instructions = self._instructions, []
         for order in orders:
             super().submit(order)
         return super().completed()

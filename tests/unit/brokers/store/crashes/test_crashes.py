@@ -1,7 +1,7 @@
-"""A crash at every point: whatever a broker was doing, its store opens again and has all that was promised.
+"""Crash consistency: after a crash at any point, the store reopens with all acknowledged data.
 
-One life of a broker is recorded: uploads, contributions, commits, checkpoints, retention, a restart with its sweep.
-Then every prefix of its file operations becomes a disk, as a dead process or a power failure would leave it.
+The recorded run covers uploads, contributions, commits, checkpoints, retention and a restart with its sweep. Every
+prefix of its file operations is turned into the disk state that a process crash or a power failure would leave.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How the bytes of a long file reach the disk while more of them come."""
+"""Background syncing of large files while they are written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said when a store folder cannot be had."""
+"""Errors when a store folder cannot be locked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the files of deleted blobs serve later ones, and when they give their room back."""
+"""Reuse and release of the files of deleted blobs."""
 
 from __future__ import annotations
 

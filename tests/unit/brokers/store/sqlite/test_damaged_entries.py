@@ -1,4 +1,4 @@
-"""An entry of the index that is not what was written there is named by everybody who reads it."""
+"""Every reader of a corrupt index entry names it in the error."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_damaged_figure_is_named(stage: Stage) -> None:
     onlooker.join()
     onlooker.ask(Report(name="validation_loss", value=1.0, versions={0: 0}))
     stage.index._do("UPDATE reports SET info = x'c1'")
-    with pytest.raises(DamagedEntryError, match="entry of figure 1 "):
+    with pytest.raises(DamagedEntryError, match="entry of metric 1 "):
         stage.index.reports(0, 9, 999)
 
 

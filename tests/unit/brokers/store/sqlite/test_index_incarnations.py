@@ -1,4 +1,4 @@
-"""Which incarnation of a process is the current one, as the index remembers it."""
+"""Current and retired incarnations in the index."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the broker reads of its index: no answer takes longer because the run is old."""
+"""The cost of index queries does not grow with the age of a run."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 
-from isles.brokers.core.membership import DORMANT_SECONDS
-from isles.brokers.store.index import Commitment, Sums
+from isles.brokers.core.membership import ARCHIVE_SECONDS
+from isles.brokers.store.index import Commitment, RunTotals
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.messages import (
     AskHeads,
@@ -77,7 +77,7 @@ def test_no_message_makes_the_broker_read_a_growing_table_from_end_to_end(
         newer = stage.member("worker", worker.id, "a2" * 8)
         newer.join()
         newer.ask(Leave())
-        stage.advance(DORMANT_SECONDS + 1.0)
+        stage.advance(ARCHIVE_SECONDS + 1.0)
         stage.advance(60.0)
         stage.restart()
 
@@ -135,7 +135,7 @@ def test_learners_that_are_long_gone_cost_nothing(
             member.send(Offer(contribution=rejected), payload(member, 1))
             outer.ask(Settle(fragment=0, epoch=1, rejections=(Rejection(id=rejected.id, reason="not finite"),)))
             member.ask(Leave())
-        stage.advance(DORMANT_SECONDS + 1.0)
+        stage.advance(ARCHIVE_SECONDS + 1.0)
         stage.advance(60.0)
         for member in (worker, outer):
             member.join()
@@ -177,24 +177,24 @@ def test_heads_are_the_newest_versions_of_all_fragments_there_are() -> None:
 def test_sums_are_those_of_all_versions_that_were_committed() -> None:
     draw = random.Random(2)
     index = SqliteIndex(IN_MEMORY)
-    assert index.sums() == Sums(0, 0, 0.0, 0, 0, 0)
+    assert index.sums() == RunTotals(0, 0, 0.0, 0, 0, 0)
     written: list[tuple[VersionInfo, Commitment]] = []
     for number in range(300):
         fragment, version = divmod(number, 60)
         update = BlobRef(digest=f"{number:064x}", size_bytes=draw.randrange(10**6))
         info = VersionInfo(fragment=fragment, version=version, parameters_digest="0" * 64, update=update)
-        commitment = Commitment(f"{number:016x}", draw.randrange(10**9), draw.randrange(9), 0.25, draw.randrange(5))
+        stats = Commitment(f"{number:016x}", draw.randrange(10**9), draw.randrange(9), 0.25, draw.randrange(5))
         with suppress(KeyError), index.transaction():
-            index.put_version(info, commitment)
+            index.put_version(info, stats)
             if draw.random() < 0.2:
                 raise KeyError("this one is not committed")
-            written += [(info, commitment)] * (version > 0)
-    assert index.sums() == Sums(
+            written += [(info, stats)] * (version > 0)
+    assert index.sums() == RunTotals(
         rounds=len(written),
-        participants=sum(commitment.num_participants for _, commitment in written),
+        participants=sum(stats.num_participants for _, stats in written),
         fraction=0.25 * len(written),
-        staleness=sum(commitment.staleness for _, commitment in written),
-        tokens=sum(commitment.tokens for _, commitment in written),
+        staleness=sum(stats.staleness for _, stats in written),
+        tokens=sum(stats.tokens for _, stats in written),
         update_bytes=sum(info.update.size_bytes for info, _ in written if info.update),
     )
     index.close()

@@ -1,4 +1,4 @@
-"""A copy that is put over what a killed broker left never becomes a mixture of both."""
+"""A backup copied over a killed broker's store is never mixed with it."""
 
 from __future__ import annotations
 
