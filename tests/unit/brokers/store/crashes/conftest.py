@@ -109,8 +109,8 @@ class LateDisk(InlineDisk):
         super().__init__(blobs, wake)
         self._instructions: list[DiskOrder] = []
 
-    def submit(self, order: DiskOrder) -> None:
-        self._instructions.append(order)
+    def submit(self, instruction: DiskOrder) -> None:
+        self._instructions.append(instruction)
 
     def completed(self) -> list[DiskEvent]:
         orders, self._instructions = self._instructions, []
