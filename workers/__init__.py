@@ -1,6 +1,6 @@
-"""Learners: the `Learner` for one's own training loop, the built-in trainer, models and data.
+"""The `Learner` for custom training loops, and the built-in trainer, models and data loading.
 
-The names here are loaded when they are first used, so that the pure parts of this package load no tensor library.
+`Learner` is imported on first use, so that the pure modules of this package load no tensor library.
 """
 
 from __future__ import annotations

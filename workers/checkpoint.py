@@ -1,11 +1,11 @@
-"""What a learner writes to restart itself: one consistent cut at a step boundary, in a folder of its own.
+"""Write and read a learner's checkpoint: its consistent state at one step boundary.
 
-    checkpoint.json              line 1: digest of line 2; line 2: books, counters, cursor, the optimizer's scalars
-    checkpoint-<...>.safetensors parameters, anchors, residuals, lags, open payloads, buffers, the optimizer's tensors
+    checkpoint.json               line 1: digest of line 2; line 2: sync state, counters, cursor, optimizer scalars
+    checkpoint-<...>.safetensors  parameters, anchors, residuals, open payloads, buffers, optimizer tensors
 
-The JSON file names the other one and its digest, and is replaced last, atomically: a crash at any moment leaves the
-older checkpoint or the newer one. What does not check out is reported and treated as absent; the store's books win
-anyway. Nothing in it can run code.
+The JSON index names the tensor file and its digest, and is replaced last, atomically. A crash therefore leaves either
+the old or the new checkpoint. A corrupt checkpoint is logged and ignored, since the broker's ledger is authoritative.
+Loading never executes code.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ from isles.workers.sync.fragment_state import FragmentBooks
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
 LEFTOVERS: Final = ("checkpoint-*.safetensors", "checkpoint*.tmp", ".tmp*")
-"""Older tensors, and what a crash during a write leaves behind; the last are safetensors' own."""
+"""Old tensor files and the remains of interrupted writes. safetensors creates the `.tmp*` files."""
 HASH_BYTES: Final = 1 << 20
-"""Read at a time while hashing."""
+"""Read size for hashing."""
 WRITE_SECONDS_MAX: Final = 300.0
-"""Longest wait for a write under way at the end of the process: 100 GB on a fast disk."""
+"""Longest wait for a running write at exit; enough for 100 GB on a fast disk."""
 
 
 @dataclass
 class Checkpoint:
-    """One cut. All tensors are copies on the host, or are never changed."""
+    """A learner's state at one step boundary. Every tensor is a host copy or is never modified."""
 
     learner: str
     run: str
@@ -56,28 +56,28 @@ class Checkpoint:
     cursor: dict[int, int]
     books: tuple[FragmentBooks, ...]
     thetas: dict[int, torch.Tensor]
-    """Fragment -> live parameters, [num_values] float32; so are anchors and residuals."""
+    """Fragment -> live parameters, [num_values] float32. Anchors and residuals have the same layout."""
     anchors: dict[int, torch.Tensor]
     residuals: dict[int, torch.Tensor]
     payloads: dict[ContributionId, bytes]
-    """Of the open contributions."""
+    """Payloads of the open contributions."""
     lives: dict[str, torch.Tensor]
-    """Tensor -> live values, of those fragments' tensors that are not float32; with lags they are exact to the bit."""
+    """Name -> native values of each tensor that is not float32. With `lags`, they restore it bit for bit."""
     lags: dict[str, torch.Tensor]
-    """Tensor -> what its live values lack of the exact ones, float32 in its own shape."""
+    """Name -> rounding residual (exact minus native values), float32 in the tensor's shape."""
     buffers: dict[str, torch.Tensor]
-    """Those of the model's state that a file can hold."""
+    """The model's persistent buffers that can be serialised."""
     optimizer_name: str
     optimizer_state: dict[str, Any]
     """The optimizer's state_dict."""
     store: str = ""
-    """Name of the store that the run is in, as WELCOME told it; empty = not known."""
+    """Name of the run's store, from WELCOME; empty if unknown."""
     anchor_versions: dict[int, int] = field(default_factory=dict)
-    """Fragment -> the version whose values its anchor has: newer than the books' base if it had not been applied."""
+    """Fragment -> version of its anchor. Newer than the base version if it was not applied yet."""
     subtracted: tuple[int, ...] = ()
-    """Fragments whose open contribution is in that version, and out of the account."""
+    """Fragments whose open contribution is in the anchor and already subtracted from the pending delta."""
     shadows: dict[str, bool] = field(default_factory=dict)
-    """Key of the optimizer's state -> whether copies of the parameters are under it."""
+    """Optimizer state key -> whether it holds copies of the parameters."""
 
 
 class _Index(BaseModel):
@@ -112,23 +112,24 @@ class _DamagedError(Exception):
 
 
 def check_folder(folder: Path) -> None:
-    """Makes the folder if need be. Raises ConfigError if nothing can be written there: better now than at a crash."""
+    """Create the folder if needed. Raises ConfigError if it is not writable, so that this shows before a crash."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=folder):
             pass
     except OSError as error:
         raise ConfigError(
-            f"the checkpoint folder {folder} cannot be written ({error.strerror}): name another one, or correct its "
-            "permissions"
+            f"The checkpoint folder {folder} cannot be written ({error.strerror}). Choose another or fix its "
+            "permissions."
         ) from error
 
 
 def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
-    """Replaces the folder's checkpoint; returns the path of its index.
+    """Replace the folder's checkpoint and return the path of its index.
 
-    Raises OSError if the disk does not take it, ConfigError if the one that is there is another learner's, run's or
-    model's: it stays.
+    Raises:
+        OSError: If the write fails.
+        ConfigError: If the existing checkpoint belongs to another learner, run or model. It is kept.
     """
     folder.mkdir(parents=True, exist_ok=True)
     _refuse_if_taken(folder / INDEX_NAME, checkpoint)
@@ -165,7 +166,7 @@ def _refuse_if_taken(path: Path, checkpoint: Checkpoint) -> None:
     try:
         index = _read_index(path)
     except _DamagedError:
-        return  # nobody can use it any more
+        return  # a corrupt checkpoint may be overwritten
     if index is not None:
         digest = checkpoint.manifest_digest
         _check_owner(path, index, learner=checkpoint.learner, run=checkpoint.run, manifest_digest=digest)
@@ -175,11 +176,11 @@ _COPIED: Final = (
     "learner", "run", "manifest_digest", "incarnation", "num_steps", "tokens", "cursor", "books", "optimizer_name",
     "store", "anchor_versions", "subtracted", "shadows",
 )  # fmt: skip
-"""What the index holds as the checkpoint has it."""
+"""Fields that are identical in `Checkpoint` and `_Index`."""
 
 
 class CheckpointWriter:
-    """Writes checkpoints in a thread of its own, one at a time, and says what became of them."""
+    """Writes checkpoints in a background thread, one at a time, and logs the outcome."""
 
     def __init__(self, folder: Path, *, learner: str, clock: Clock, log: Logger) -> None:
         self._folder = folder
@@ -190,21 +191,21 @@ class CheckpointWriter:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a write is under way."""
+        """Whether a write is in progress."""
         return self._thread is not None and self._thread.is_alive()
 
     def start(self, checkpoint: Checkpoint) -> None:
-        """Begins a write; only when none is under way."""
+        """Start a write. No other write may be in progress."""
         assert not self.is_busy
         self._thread = threading.Thread(target=self._write, args=(checkpoint,), name="checkpoint")
         try:
             self._thread.start()
-        except RuntimeError:  # no thread can be started now: better late than none
+        except RuntimeError:  # no thread is available, so write synchronously
             self._thread = None
             self._write(checkpoint)
 
     def wait(self) -> None:
-        """Waits for the write under way."""
+        """Wait for the write in progress."""
         if self._thread is not None:
             self._thread.join(WRITE_SECONDS_MAX)
 
@@ -212,7 +213,7 @@ class CheckpointWriter:
         started = self._clock.now()
         try:
             path = write_checkpoint(self._folder, checkpoint)
-        except (ConfigError, MemoryError, OSError, RuntimeError, SafetensorError) as error:  # torch's are RuntimeErrors
+        except (ConfigError, MemoryError, OSError, RuntimeError, SafetensorError) as error:  # torch: RuntimeError
             text = str(error) or repr(error)
             self._log.warning("checkpoint.failed", learner=self._learner, path=str(self._folder), text=text)
             return
@@ -224,9 +225,9 @@ class CheckpointWriter:
 
 
 def read_checkpoint(folder: Path, *, learner: str, run: str, manifest_digest: str, log: Logger) -> Checkpoint | None:
-    """The folder's checkpoint; None if there is none that can be used, which is logged with the reason.
+    """Return the folder's checkpoint, or None if it is missing or corrupt. Corruption is logged.
 
-    Raises ConfigError if it is whole but of another learner, run or model: its owner may still want it.
+    Raises ConfigError if it is intact but belongs to another learner, run or model, which may still need it.
     """
     path = folder / INDEX_NAME
     try:
@@ -240,9 +241,9 @@ def read_checkpoint(folder: Path, *, learner: str, run: str, manifest_digest: st
             newer = _read_index(path)
             if newer is None or newer.tensors_file == index.tensors_file:
                 raise
-            return _read_content(folder, newer)  # a learner whose end nobody waited for has just written its last one
+            return _read_content(folder, newer)  # the previous process has just finished its last write
     except _DamagedError as error:
-        log.warning("checkpoint.damaged", learner=learner, path=str(path), text=f"{error}: going on without it")
+        log.warning("checkpoint.damaged", learner=learner, path=str(path), text=f"{error}; continuing without it")
         return None
 
 
@@ -250,11 +251,11 @@ def _read_content(folder: Path, index: _Index) -> Checkpoint:
     try:
         return _assemble(index, _read_tensors(folder, index))
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        raise _DamagedError(f"its content has another form ({type(error).__name__})") from error
+        raise _DamagedError(f"its content has an invalid format ({type(error).__name__})") from error
 
 
 def origin_of(folder: Path) -> tuple[str, str]:
-    """The run that the folder's checkpoint is of, and its store; both empty if there is none that can be read."""
+    """Return the run and store of the folder's checkpoint, or empty strings if none is readable."""
     try:
         index = _read_index(folder / INDEX_NAME)
     except _DamagedError:
@@ -270,12 +271,12 @@ def _read_index(path: Path) -> _Index | None:
     except OSError as error:
         raise _DamagedError(f"it cannot be read ({error.strerror})") from error
     if len(lines) != 3 or digest_of(lines[1]).encode() != lines[0]:
-        raise _DamagedError("its index does not have the digest it was written with")
+        raise _DamagedError("its index does not match its digest")
     try:
         return _Index.model_validate_json(lines[1])
     except ValidationError as error:
         fault = error.errors(include_url=False, include_input=False)[0]
-        raise _DamagedError(f"its index has another form ({place_of(fault['loc'])}: {fault['msg']})") from error
+        raise _DamagedError(f"its index has an invalid format ({place_of(fault['loc'])}: {fault['msg']})") from error
 
 
 def _check_owner(path: Path, index: _Index, *, learner: str, run: str, manifest_digest: str) -> None:
@@ -283,8 +284,8 @@ def _check_owner(path: Path, index: _Index, *, learner: str, run: str, manifest_
     for what, wanted in {"learner": learner, "run": run, "model": manifest_digest[:12]}.items():
         if found[what] != wanted:
             raise ConfigError(
-                f"the checkpoint {path} is of {what} {found[what]}, this worker has {what} {wanted}: give it another "
-                "checkpoint folder, or empty this one if nobody needs it"
+                f"The checkpoint {path} belongs to {what} {found[what]}, but this worker has {what} {wanted}. Use "
+                "another checkpoint folder, or empty this one if it is no longer needed."
             )
 
 
@@ -292,7 +293,7 @@ def _read_tensors(folder: Path, index: _Index) -> dict[str, torch.Tensor]:
     path = folder / Path(index.tensors_file).name
     try:
         if _digest(path) != index.tensors_digest:
-            raise _DamagedError(f"{path.name} does not have the digest it was written with")
+            raise _DamagedError(f"{path.name} does not match its digest")
         return load_file(path)
     except (OSError, SafetensorError) as error:
         raise _DamagedError(f"{path.name} cannot be read ({error})") from error
@@ -303,14 +304,14 @@ def _assemble(index: _Index, tensors: Mapping[str, torch.Tensor]) -> Checkpoint:
     for name, tensor in tensors.items():
         kind, _, rest = name.partition(".")
         by_kind.setdefault(kind, {})[rest] = tensor
-    opened = {str(books.fragment): books.open.id for books in index.books if books.open and books.open.has_payload}
+    opened = {str(state.fragment): state.open.id for state in index.books if state.open and state.open.has_payload}
     try:
         payloads = {named: by_kind["payload"][fragment].numpy().tobytes() for fragment, named in opened.items()}
         optimizer_state = _unflatten(index.optimizer_state, tensors)
     except KeyError as error:
         raise _DamagedError(f"{index.tensors_file} lacks {error}") from error
     if not isinstance(optimizer_state, dict):
-        raise _DamagedError("the state of its optimizer is no table")
+        raise _DamagedError("its optimizer state is not a dict")
     vectors = {
         kind: {int(fragment): vector for fragment, vector in by_kind.get(kind, {}).items()}
         for kind in ("theta", "anchor", "residual")
@@ -328,11 +329,11 @@ def _assemble(index: _Index, tensors: Mapping[str, torch.Tensor]) -> Checkpoint:
     )
 
 
-# ------------------------------------------------------------------------------------------------- the optimizer's tree
+# ------------------------------------------------------------------------------------------------------ optimizer state
 
 
 def _flatten(tree: object, path: str, tensors: dict[str, torch.Tensor]) -> Any:
-    """Plain data for JSON; tensors move into `tensors` under their path. Raises ConfigError for anything else."""
+    """Convert a tree to JSON data, moving tensors into `tensors` by path. Raises ConfigError for other types."""
     match tree:
         case None | bool() | int() | float() | str():
             return tree
@@ -350,8 +351,8 @@ def _flatten(tree: object, path: str, tensors: dict[str, torch.Tensor]) -> Any:
             kind = "list" if isinstance(tree, list) else "tuple"
             return {kind: [_flatten(value, f"{path}.{index}", tensors) for index, value in enumerate(tree)]}
     raise ConfigError(
-        f"{path}: an optimizer whose state holds a {type(tree).__name__} cannot be checkpointed; use one whose state "
-        "is tensors and numbers, or start this worker without a checkpoint folder"
+        f"{path}: an optimizer whose state holds a {type(tree).__name__} cannot be checkpointed. Use one whose state "
+        "is tensors and numbers, or start this worker without a checkpoint folder."
     )
 
 

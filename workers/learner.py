@@ -1,14 +1,8 @@
-"""The door to a run: put a `Learner` around a model and its optimizer, call it each step, and train for ever alone.
+"""Connect a PyTorch training loop to an isles run.
 
-    learner = Learner(model, optimizer, broker="tcp://host:7700", learner="us-0", budget=Budget(tokens=10**9))
-    with learner:
-        for batch in data:
-            loss(model, batch).backward(); optimizer.step(); optimizer.zero_grad()
-            learner.step(tokens=batch.numel())
-            if learner.budget_reached: break
-
-`step` costs a subtraction when a version has arrived, and a copy of one fragment to the host unless another thread can
-take it. A broker that is away costs nothing: training goes on, and what was learned meanwhile is handed in later.
+Call `Learner.step` after each optimizer step; synchronisation runs in the background. A step costs one subtraction when
+a version has arrived, and one fragment copy to the host if no other thread can make it. During a broker outage training
+continues, and the work is submitted later.
 """
 
 from __future__ import annotations
@@ -50,32 +44,32 @@ from isles.workers.environment import (
 )
 from isles.workers.sync.counters import Counters, check_step
 from isles.workers.sync.events import DrainRequested, Welcomed
-from isles.workers.sync.executor import Performer
+from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
 from isles.workers.sync.state_machine import Session
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.training.identity import Claim, claim_given, claim_learner, new_incarnation
+from isles.workers.training.identity import Claim, claim_given, lock_learner_id, new_incarnation
 
-GOODBYE_SECONDS: Final = 2.0
-"""Longest wait for the broker to hear that we leave; it finds out anyway when the lease expires."""
+LEAVE_SECONDS: Final = 2.0
+"""Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
 NAME_RULE: Final = (
-    f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, no mark at the ends"
+    f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, starting and ending with a "
+    "letter or digit"
 )
 NO_CURSOR: Final[Mapping[int, int]] = MappingProxyType({})
-"""Of a step that says nothing of data."""
-CUT_SHARE_MAX: Final = 0.01
-"""Share of the time that may go into copying checkpoints: for a large model they become rarer than was asked for."""
+CHECKPOINT_TIME_FRACTION_MAX: Final = 0.01
+"""Largest fraction of time spent capturing checkpoints. Large models checkpoint less often than configured."""
 
 
 @dataclass(frozen=True)
 class _Started:
-    """What a learner has from `start` on."""
+    """The components that exist after `start`."""
 
     record: RunRecord
     store: str
     session: Session
-    performer: Performer
+    performer: SyncExecutor
     courier: Courier
 
 
@@ -177,7 +171,7 @@ class Learner:
             checkpoint_dir = default_checkpoint_dir()
         for what, name in {"learner": learner, "region": region, "run": run or DEFAULT_RUN}.items():
             if name is not None and not is_name(name):
-                raise ConfigError(f"{what} = {name!r} is no name: {NAME_RULE}")
+                raise ConfigError(f"{what} = {name!r} is not a valid name. Use {NAME_RULE}.")
         self._model = model
         self._optimizer = optimizer
         self._route = resolve_route(broker, key)
@@ -196,7 +190,6 @@ class Learner:
                 run or DEFAULT_RUN, sync or SyncSettings(), budget, seed, task, dict(task_settings or {}), corpus_digest
             )
         )
-        said = dict(stated or {})
         self._hello = Hello(
             role="worker",
             id=self._requested_name,
@@ -204,7 +197,7 @@ class Learner:
             region=region,
             run=run,
             incarnation=new_incarnation(),
-            stated=said,
+            stated=dict(stated or {}),
         )
         self._region = region
         self._num_shards = num_shards
@@ -218,18 +211,17 @@ class Learner:
         self._started: _Started | None = None
         self._is_left = False
         self.tokens = 0
-        """Tokens this learner learned from, checkpoints included."""
+        """Tokens that this learner trained on, including those restored from a checkpoint."""
         self._seconds_in_step = 0.0
         self._counters = Counters()
-        self._stepped_at = self._next_cut = 0.0
+        self._stepped_at = self._next_checkpoint = 0.0
         self._is_flushing = False
         self._counts_peers = True
         self._shard_request: RequestShards | None = None
         self._report_at_tokens = 0.0
-        self._progress_max = 0.0
-        self._unmerged_max = 0.0
+        self._progress_max = self._unmerged_max = 0.0
 
-    # ------------------------------------------------------------------------------------------------- what users call
+    # ------------------------------------------------------------------------------------------------------- public API
 
     def __enter__(self) -> Self:
         self.start()
@@ -245,14 +237,19 @@ class Learner:
             self.close()
 
     def start(self) -> None:
-        """Joins the run, or starts it; returns when the model has the newest version of every fragment.
+        """Join or start the run, and block until the model holds the newest parameters. `with` calls this.
 
-        Raises UnreachableError if that takes too long or is stopped, RefusedError or FencedError if the broker will not
-        have this learner, ManifestError for a model or optimizer that cannot be synchronised, ManifestMismatchError for
-        a model that is not the run's, ConfigError for a checkpoint of another learner, run or model.
+        Raises:
+            UnreachableError: On timeout or a stop request.
+            RefusedError: If the broker refuses this learner.
+            FencedError: If a newer process has the same learner ID.
+            ManifestError: If the model or optimizer cannot be synchronised.
+            ManifestMismatchError: If the model differs from the run's.
+            ConfigError: If the checkpoint belongs to another learner, run or model.
+            UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable.
         """
         if self._started is not None:
-            raise UsageError(f"learner {self._name} was started before: make a new Learner for each time")
+            raise UsageError(f"Learner {self._name} was already started. Create a new Learner to join again.")
         try:
             self._acquire_identity()
             self._join()
@@ -261,11 +258,21 @@ class Learner:
             raise
 
     def step(self, tokens: int, cursor: Mapping[int, int] | None = None) -> None:
-        """Call it after each inner step: `tokens` it learned from, `cursor` data shard -> items taken since the start.
+        """Record one inner step, apply new versions and submit the work that is due.
 
-        Waits for no other machine, unless in a deterministic run for the version that is due. Raises FencedError if a
-        newer incarnation of this learner exists, RefusedError if the broker refuses it for good, ManifestError if the
-        model has become another one, UnreachableError if a thread of this process hangs, UsageError for wrong numbers.
+        Call it after each optimizer step. It never waits for another machine, except for a version that is due in a
+        deterministic run.
+
+        Args:
+            tokens: Number of tokens in the step; 0 if the step was skipped.
+            cursor: Data shard -> items consumed from it since the run began.
+
+        Raises:
+            FencedError: If a newer process has the same learner ID.
+            RefusedError: If the broker refuses this learner permanently.
+            ManifestError: If the model's structure or frozen values have changed.
+            UnreachableError: If a background thread hangs, or a version that is due does not arrive.
+            UsageError: If an argument is out of range, or the learner is not in a run.
         """
         check_step(tokens, cursor)
         performer = self._joined.performer
@@ -279,18 +286,18 @@ class Learner:
         performer.take_step(tokens, seconds, cursor or NO_CURSOR)
         if self.tokens >= self._report_at_tokens:
             self._report_now()
-        if self._writer is not None and self._clock.now() >= self._next_cut and not self._writer.is_busy:
+        if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
             self._cut()
         self._stepped_at = self._clock.now()
         self._seconds_in_step += self._stepped_at - begun
 
     def flush(self, timeout_seconds: float = 0.0) -> bool:
-        """Hand in all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
+        """Submit all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
 
         Until the next `step`, no round's quorum waits for this learner. Raises what `step` raises.
 
         Args:
-            timeout_seconds: Longest wait for news from the broker.
+            timeout_seconds: Longest wait for a message from the broker.
 
         Returns:
             Whether none of this learner's work is left unmerged.
@@ -298,7 +305,7 @@ class Learner:
         started = self._joined
         if self._is_flushing:
             started.courier.mailbox.wait(timeout_seconds)
-        started.performer.settle(DrainRequested())
+        started.performer.process_pending(DrainRequested())
         started.performer.copies.finish()
         if not self._is_flushing:
             self._is_flushing = True
@@ -307,14 +314,19 @@ class Learner:
         return started.session.is_drained
 
     def ignore_peers(self) -> None:
-        """Stop counting the other learners' unmerged work, for example because one hangs and never hands it in."""
+        """Stop counting the other learners' unmerged work, for example because one hangs and never submits it."""
         self._counts_peers = False
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
-        """Hands in all work and waits until it is merged, then leaves the run; no step may follow.
+        """Submit all work, wait until it is merged, and leave the run. No step may follow.
 
-        Returns whether everything was merged within `timeout_seconds`; what was not stays in the checkpoint. Raises
-        what `step` raises.
+        Leaving the `with` block without an exception calls this. Raises the same errors as `step`.
+
+        Args:
+            timeout_seconds: Longest wait for the merge. Defaults to `drain_timeout_seconds`.
+
+        Returns:
+            Whether all work was merged in time. Unmerged work stays in the checkpoint.
         """
         started = self._running
         session, performer = started.session, started.performer
@@ -323,28 +335,28 @@ class Learner:
         limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
         deadline = self._clock.now() + limit
         performer.copies.finish()
-        performer.close()  # nobody trains meanwhile
+        performer.close()  # no more optimizer steps follow
         try:
-            performer.settle(DrainRequested())
+            performer.process_pending(DrainRequested())
             while not session.is_drained and started.courier.mailbox.wait(deadline - self._clock.now()):
-                performer.settle()
-        finally:  # also if somebody will not wait that long
-            if self._writer is not None and not performer.is_torn:
+                performer.process_pending()
+        finally:  # write the checkpoint even after an interrupt
+            if self._writer is not None and not performer.is_inconsistent:
                 self._writer.wait()
                 self._cut(is_last=True)
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
-        started.courier.stop(goodbye_seconds=GOODBYE_SECONDS)
+        started.courier.stop(leave_seconds=LEAVE_SECONDS)
         return session.is_drained
 
     def close(self) -> None:
-        """Ends the courier without handing anything in; idempotent. `drain` first if the work matters."""
+        """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
         if self._started is not None:
             self._is_left = True
             try:
                 self._started.performer.close()
-            finally:  # also if somebody will not wait that long: a courier says that we live
+            finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 self._started.courier.stop()
         if self._writer is not None:
             self._writer.wait()
@@ -365,10 +377,13 @@ class Learner:
         joined.courier.submit(self._shard_request)
 
     def wait_for_snapshot(self) -> None:
-        """Returns when the parameters may be changed; `optimizer.step` does this by itself.
+        """Wait until the background copy of the parameters is complete.
 
-        To be called by whoever changes them in another way between a `step` and the next one of the optimizer, such as
-        for an evaluation. Raises UnreachableError if a copy under way does not end.
+        Call it before changing parameters outside the optimizer, for example to evaluate averaged weights.
+        `optimizer.step` waits automatically.
+
+        Raises:
+            UnreachableError: If the copy does not finish in time.
         """
         self._running.performer.copies.finish()
 
@@ -379,13 +394,13 @@ class Learner:
 
     @property
     def seconds_blocked(self) -> float:
-        """Time spent in `step`, and by the optimizer's steps in waiting for a copy."""
+        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots."""
         waited = 0.0 if self._started is None else self._started.performer.copies.seconds_waited
         return self._seconds_in_step + waited
 
     @property
     def progress(self) -> float:
-        """The share of the budget that all learners have trained on, merged or not, in [0, 1]. It never decreases.
+        """The fraction of the budget that all learners have trained on, merged or not, in [0, 1]. It never decreases.
 
         Equal to `merged_progress` in deterministic runs and with a budget in rounds.
         """
@@ -396,7 +411,7 @@ class Learner:
 
     @property
     def merged_progress(self) -> float:
-        """The share of the budget that is in the versions held, in [0, 1]."""
+        """The fraction of the budget that is in the versions held, in [0, 1]."""
         session = self._running.session
         return self.record.budget.progress(
             tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
@@ -441,18 +456,18 @@ class Learner:
 
     @property
     def shards(self) -> dict[int, int]:
-        """Data shard leased to this learner -> items taken from it so far, by whoever took them."""
+        """Leased data shard -> items consumed from it so far by all learners."""
         cursor = self._running.session.cursor
         return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._running.courier.shards.items()}
 
     @property
     def num_steps(self) -> int:
-        """Inner steps of this learner, checkpoints included."""
+        """This learner's inner steps, including those restored from a checkpoint."""
         return self._running.session.num_steps
 
     @property
     def record(self) -> RunRecord:
-        """What everybody in the run agrees on."""
+        """The run record: the settings, budget and model manifest that all processes share."""
         return self._running.record
 
     @property
@@ -467,13 +482,13 @@ class Learner:
     @property
     def _running(self) -> _Started:
         if self._started is None:
-            raise UsageError(f"learner {self._name} has not been started: use it inside a `with learner:` block")
+            raise UsageError(f"Learner {self._name} has not been started. Use it inside a `with learner:` block.")
         return self._started
 
     @property
     def _joined(self) -> _Started:
         if self._is_left:
-            raise UsageError(f"learner {self._name} has left the run, no step may follow: make a new Learner")
+            raise UsageError(f"Learner {self._name} has left the run. Create a new Learner to continue training.")
         return self._started or self._running  # one call less in every step
 
     # -------------------------------------------------------------------------------------------------------- starting
@@ -484,7 +499,7 @@ class Learner:
         if self._owns_folder:
             identity = Claim(name, root)
         elif name or self._route.key is None or self._connect is not None:
-            identity = claim_learner(name, root, host=socket.gethostname())
+            identity = lock_learner_id(name, root, host=socket.gethostname())
         else:
             identity = claim_given(
                 root,
@@ -531,7 +546,7 @@ class Learner:
         started.performer.start()
         self._take_heads(started, joined, deadline)
         self._stepped_at = self._clock.now()
-        self._next_cut = self._stepped_at + self._checkpoint_seconds
+        self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
         fields = {"versions": self.versions, "progress": round(self.progress, 4)}
         self._log.info("learner.joined", learner=self._name, region=self._region, **fields)
         self._log.info("model.described", learner=self._name, **policy(joined.manifest))
@@ -545,11 +560,13 @@ class Learner:
         return self._route.connect(
             hello,
             self._clock,
-            lambda way, seconds: self._log.warning("way.changed", address=way, silent_seconds=round(seconds, 1)),
+            lambda address, seconds: self._log.warning(
+                "way.changed", address=address, silent_seconds=round(seconds, 1)
+            ),
         )
 
     def _begin(self, connection: Connection, joined: Joined, tensors: ModelTensors) -> _Started:
-        """Compares the checkpoint, if there is one, with the store's books, and restores what they leave of it."""
+        """Build the components, restoring the parts of the checkpoint that agree with the broker's ledger."""
         record = joined.record
         checkpoint = None
         if self._checkpoint_dir is not None:
@@ -570,9 +587,9 @@ class Learner:
             cursor=None if checkpoint is None else checkpoint.cursor,
             num_steps=0 if checkpoint is None else checkpoint.num_steps,
         )
-        orders = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
+        instructions = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
         flat = FlatModel(tensors, joined.manifest)
-        performer = Performer(
+        performer = SyncExecutor(
             session,
             flat,
             self._optimizer,
@@ -598,15 +615,15 @@ class Learner:
             log=self._log,
             check_model=ModelWatch(self._model, self._optimizer, tensors).check,
         )
-        performer.perform(orders)
+        performer.execute(instructions)
         return _Started(record, joined.welcome.store, session, performer, performer.courier)
 
     def _take_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
-        """Waits for the newest version of every fragment, as far as it was known when this learner joined."""
+        """Wait for the versions that were newest when this learner joined."""
         heads = {head.fragment: head.version for head in joined.welcome.heads}
         while not is_current(started.session, heads):
             if self._should_stop():
-                started.courier.stop(goodbye_seconds=GOODBYE_SECONDS)
+                started.courier.stop(leave_seconds=LEAVE_SECONDS)
                 raise UnreachableError(f"stopped before the parameters had arrived from the broker at {self._address}")
             left = deadline - self._clock.now()
             if not started.courier.mailbox.wait(min(left, SLICE_SECONDS)) and left <= 0:
@@ -614,22 +631,23 @@ class Learner:
                     fragment for fragment, head in heads.items() if started.session.versions.get(fragment) != head
                 ]
                 raise UnreachableError(
-                    f"the broker at {self._address} let this worker in, but its parameters did not arrive within "
-                    f"{self._join_timeout_seconds:g} s (fragments {missing}): is the link fast enough for the model?"
+                    f"Joined the broker at {self._address}, but the parameters did not arrive within "
+                    f"{self._join_timeout_seconds:g} s (fragments {missing}). Check the link's speed or raise "
+                    "join_timeout_seconds."
                 )
-            started.performer.settle()
+            started.performer.process_pending()
 
     # ------------------------------------------------------------------------------------------------------- counting
 
     def _report(self) -> Progress:
-        """Counters since this incarnation began; called by the courier thread."""
+        """Return this incarnation's counters. Runs on the communication thread."""
         if self._started is None:
             return self._counters.progress(is_draining=False)
         session = self._started.session
         return self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
 
     def _report_now(self) -> None:
-        """Report between heartbeats: in a short run, one heartbeat is a large share of the budget."""
+        """Report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""
         workload = self.workload
         num_reports = REPORTS_PER_BUDGET * (1 + (workload.num_peers if workload else 0))
         self._report_at_tokens = self.tokens + (self.record.budget.tokens or math.inf) / num_reports
@@ -655,6 +673,8 @@ class Learner:
         )
         if checkpoint is not None and self._writer is not None:
             ended = self._clock.now()
-            self._next_cut = ended + max(self._checkpoint_seconds, (ended - begun) / CUT_SHARE_MAX)
+            self._next_checkpoint = ended + max(
+                self._checkpoint_seconds, (ended - begun) / CHECKPOINT_TIME_FRACTION_MAX
+            )
             checkpoint.store = self._running.store
             self._writer.start(checkpoint)

@@ -1,7 +1,4 @@
-"""What a worker and an evaluator can be told: the sections `worker` and `evaluator` of every source of settings.
-
-Nothing here is agreed between processes: what a run's processes must have in common stands in its record.
-"""
+"""The `worker` and `evaluator` settings. They are local to a process; shared settings are in the run record."""
 
 from __future__ import annotations
 
@@ -45,60 +42,57 @@ DeviceName = Annotated[
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
 
 RANK_VARIABLE: Final = "LOCAL_RANK"
-"""Environment variable, also of torchrun: the place of a process among those of its machine, which share its GPUs."""
+"""Environment variable, also set by torchrun, with a process's index on its machine. Selects the GPU."""
 
 THREADS_MAX: Final = 1024
-"""More cores than any one machine gives to one process."""
+"""Upper limit, above the core count of any machine."""
 
 Threads = Annotated[int, Field(ge=0, le=THREADS_MAX)]
 
 
 class _ClientSettings(BaseModel):
-    """What every process that computes on the model and talks to a broker has."""
+    """Settings common to workers and evaluators."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     broker: BrokerAddress = Field(
-        default=DEFAULT_BROKER, description="address of the broker: tcp://HOST:PORT, which stands for three ports"
+        default=DEFAULT_BROKER, description="broker address, tcp://HOST:PORT; PORT is the first of three ports"
     )
     key: Path | None = Field(
-        default=None, description="key file of this process, made by `isles keys`; a broker without keys wants none"
+        default=None, description="key file from `isles keys`; omit it for a broker without authentication"
     )
     relay: BrokerAddress | None = Field(
         default=None,
-        description="address of the relay of this region, which is talked to instead of the broker; if a broker is "
-        "named, too, it is the way while the relay is silent",
+        description="address of the regional relay to connect through; a broker address, if also set, is the fallback",
     )
     relay_timeout_seconds: Positive = Field(
         default=RELAY_TIMEOUT_SECONDS,
-        description="silence of the relay after which the broker is asked, in seconds; some heartbeats of the broker",
+        description="seconds of relay silence before falling back to the broker; allow several heartbeats",
     )
-    device: DeviceName = Field(
-        default="auto", description="where the model is computed; auto takes cuda, then mps, then cpu"
-    )
+    device: DeviceName = Field(default="auto", description="compute device; auto tries cuda, then mps, then cpu")
 
     @property
     def route(self) -> Route:
-        """How it reaches its run. With a relay, a broker that nobody named is none."""
+        """The route to the run. With a relay, the broker is used only if it was set explicitly."""
         broker = self.broker if self.relay is None or "broker" in self.model_fields_set else None
         return Route(broker, self.key, self.relay, self.relay_timeout_seconds)
 
     @property
     def address(self) -> str:
-        """Whom it means to talk to, for sentences."""
+        """The primary address, for messages."""
         return self.route.address
 
 
 class WorkerSettings(_ClientSettings):
-    """One worker: which learner it runs, where, how fast, and how patient it is."""
+    """A worker's identity, compute resources, checkpoints and timeouts."""
 
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
         default="",
-        description="name of the learner, the same after every restart; empty = with a key one that the broker gives, "
-        "else the host's name, numbered from the second worker of one checkpoint folder on",
+        description="learner ID, stable across restarts; if empty, assigned by the broker (with a key) or derived "
+        "from the host name",
     )
-    region: Name = Field(default="local", description="name of the place, for status and relays")
-    threads: Threads = Field(default=0, description="threads of one tensor operation; 0 = torch decides")
+    region: Name = Field(default="local", description="region name, for status output and relays")
+    threads: Threads = Field(default=0, description="CPU threads per tensor operation; 0 = torch's default")
     precision: Precision = Field(
         default="auto",
         description="autocast precision; auto is bf16 (fp16 on older GPUs) for --model on CUDA, and fp32 otherwise",
@@ -106,25 +100,23 @@ class WorkerSettings(_ClientSettings):
     gradient_accumulation: Annotated[int, Field(ge=1, le=65_536)] = Field(
         default=1, description="batches per optimizer step"
     )
-    step_seconds: NotNegative = Field(
-        default=0.0, description="an inner step takes at least so many seconds, waiting if need be; 0 = full speed"
-    )
+    step_seconds: NotNegative = Field(default=0.0, description="minimum seconds per inner step; 0 = full speed")
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
-        default=16, description="data shards that the learner reads in turn"
+        default=16, description="number of data shards to lease at a time"
     )
     checkpoint_dir: Path | None = Field(
         default=Path("checkpoints"),
-        description="folder below which the learner writes its checkpoint, under its own name; without one a restarted "
-        "worker is a new learner",
+        description="folder for checkpoints, with one subfolder per learner; without it a restarted worker cannot "
+        "resume",
     )
-    checkpoint_seconds: Positive = Field(default=10.0, description="seconds between two checkpoints")
+    checkpoint_seconds: Positive = Field(default=10.0, description="seconds between checkpoints")
     join_timeout_seconds: Positive = Field(
         default=120.0, description="seconds to wait for the broker and for data before giving up"
     )
     drain_timeout_seconds: Positive = Field(
-        default=30.0, description="seconds to wait, at the end, until the last work is merged"
+        default=30.0, description="seconds to wait at shutdown for the remaining work to be merged"
     )
-    log_every_seconds: Positive = Field(default=5.0, description="seconds between two lines about the progress")
+    log_every_seconds: Positive = Field(default=5.0, description="seconds between progress log lines")
 
     @field_validator("id")
     @classmethod
@@ -133,42 +125,42 @@ class WorkerSettings(_ClientSettings):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        _check_patience(self.route, self.join_timeout_seconds)
+        _check_join_timeout(self.route, self.join_timeout_seconds)
         return self
 
 
 class EvaluatorSettings(_ClientSettings):
-    """The evaluator: how often it validates the global parameters."""
+    """An evaluator's schedule and timeouts."""
 
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
-        default="evaluator", description="name of this evaluator; a second one needs another"
+        default="evaluator", description="evaluator ID, unique in the run"
     )
-    threads: Threads = Field(default=1, description="threads of one tensor operation; 0 = torch decides")
+    threads: Threads = Field(default=1, description="CPU threads per tensor operation; 0 = torch's default")
     every_cycles: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
-        default=1, description="cycles between two evaluations: each fragment has advanced so often"
+        default=1, description="new versions of every fragment between evaluations"
     )
     every_seconds_min: NotNegative = Field(
-        default=5.0, description="seconds between the beginnings of two evaluations, at least"
+        default=5.0, description="minimum seconds between the starts of two evaluations"
     )
     quiet_seconds: Positive = Field(
-        default=5.0, description="a finished run without a new version for so many seconds is evaluated once more"
+        default=5.0, description="seconds without a new version before a finished run is evaluated again"
     )
     save_every: Annotated[int, Field(ge=0, le=BUDGET_MAX)] = Field(
         default=0, description="keep an intermediate model every this many merged tokens; 0 = none"
     )
     save_dir: Path = Field(default=Path("models"), description="folder for intermediate models")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(
-        default=5, description="how far it steps back for learners on the same machine; 0 = not at all"
+        default=5, description="nice increment, to yield CPU to learners on the same machine; 0 = none"
     )
     join_timeout_seconds: Positive = Field(default=120.0, description="seconds to wait for the broker before giving up")
     record_timeout_seconds: NotNegative = Field(
         default=0.0, description="seconds to wait for the first worker to start the run; 0 = no limit"
     )
     fetch_timeout_seconds: Positive = Field(
-        default=600.0, description="seconds that bringing all fragments may take before it is tried again"
+        default=600.0, description="seconds allowed for fetching all fragments before a retry"
     )
     final_timeout_seconds: Positive = Field(
-        default=30.0, description="seconds that fetching and reporting may take once it was told to stop"
+        default=30.0, description="seconds allowed for the final fetch and report after a stop request"
     )
 
     @field_validator("id")
@@ -182,23 +174,23 @@ class EvaluatorSettings(_ClientSettings):
     def _check(self) -> Self:
         if wrong := faults(times_of("evaluator", self)):
             raise ValueError(wrong[0])
-        _check_patience(self.route, self.join_timeout_seconds)
+        _check_join_timeout(self.route, self.join_timeout_seconds)
         return self
 
 
-def _check_patience(route: Route, join_timeout_seconds: float) -> None:
+def _check_join_timeout(route: Route, join_timeout_seconds: float) -> None:
     if route.relay and route.broker and join_timeout_seconds <= route.relay_timeout_seconds:
         raise ValueError(
-            f"join_timeout_seconds = {join_timeout_seconds:g} is not over relay_timeout_seconds = "
-            f"{route.relay_timeout_seconds:g}, so a process whose relay is away would give up before it asks the home "
-            "broker: raise the first or lower the second"
+            f"join_timeout_seconds = {join_timeout_seconds:g} must exceed relay_timeout_seconds = "
+            f"{route.relay_timeout_seconds:g}, or joining times out before the fallback to the home broker. Raise the "
+            "first or lower the second."
         )
 
 
 def _checked_name(name: str) -> str:
     if name and not is_name(name):
         raise ValueError(
-            f"{name!r} is no name: up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, "
-            "beginning and ending without a mark"
+            f"{name!r} is not a valid name. Use up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and "
+            "underscores, starting and ending with a letter or digit."
         )
     return name

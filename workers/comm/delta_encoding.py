@@ -1,4 +1,4 @@
-"""From a learner's account to the contribution that it offers: the heavy part of contributing. Needs no connection."""
+"""Quantise a pending delta into a contribution and its payload. CPU-heavy; performs no I/O."""
 
 from __future__ import annotations
 
@@ -20,51 +20,52 @@ from isles.workers.tensors.flat import FlatModel
 
 @dataclass(frozen=True, slots=True)
 class Encode:
-    """Make the payload of this account and offer it."""
+    """Command to encode a pending delta and offer it to the broker."""
 
     take: TakeAccount
-    account: Account[torch.Tensor]
-    """A snapshot."""
+    delta: Account[torch.Tensor]
+    """A snapshot of the pending delta."""
     theta: torch.Tensor
-    """A copy of the live parameters, [num_values] float32 on the host, that nobody else has; overwritten with the
-    account."""
+    """A private copy of the live parameters, [num_values] float32 on the host. Overwritten with the delta."""
 
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A contribution and its bytes."""
+    """A contribution and its payload."""
 
     contribution: Contribution
     payload: bytes
 
 
-def encode_account(order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
-    """The contribution of an account; None if it decodes to zeros that nobody has to hear of.
+def encode_account(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+    """Encode a pending delta. Return None if it decodes to zeros and need not be sent.
 
-    Those of parameters are told if tokens stand for them: progress counts every token in each fragment, so a fragment
-    that no gradient reaches would keep the run from its end.
+    A zero delta of parameters is still sent if it represents tokens. Progress counts every token in each fragment, so a
+    fragment without gradients would otherwise keep the run from finishing.
 
-    Raises NonFiniteError if a value is NaN or infinite, RangeError if one is too large for the run's codec.
+    Raises:
+        NonFiniteError: If a value is NaN or infinite.
+        RangeError: If a value is too large for the run's codec.
     """
-    fragment = order.take.fragment
+    fragment = command.take.fragment
     codec = codecs_of(flat.fragments[fragment], sync).up
-    theta = order.theta
-    encoded = encode_with_stats(codec, theta, partial(contribution_in, theta, order.account, theta))
-    if encoded.is_zero and (flat.fragments[fragment].is_buffers or not order.take.tokens):
+    theta = command.theta
+    encoded = encode_with_stats(codec, theta, partial(contribution_in, theta, command.delta, theta))
+    if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
-    return Encoded(_contribution(order.take, codec, encoded.payload), encoded.payload)
+    return Encoded(_contribution(command.take, codec, encoded.payload), encoded.payload)
 
 
 def contribution_in(
-    out: torch.Tensor, account: Account[torch.Tensor], theta: torch.Tensor, first: int, last: int
+    out: torch.Tensor, delta: Account[torch.Tensor], theta: torch.Tensor, first: int, last: int
 ) -> None:
-    """The values first..last-1 of `account.contribution(theta)`, to the same bits, in those of `out`.
+    """Write `delta.contribution(theta)[first:last]`, bit for bit, into the same range of `out`.
 
-    That may be `theta`: a fragment of fresh memory would cost as much time as quantising it.
+    `out` may be `theta`: allocating a fragment takes as long as quantising it.
     """
-    part = torch.sub(account.anchor[first:last], theta[first:last], out=out[first:last])
-    if account.residual is not None:
-        part += account.residual[first:last]
+    part = torch.sub(delta.anchor[first:last], theta[first:last], out=out[first:last])
+    if delta.residual is not None:
+        part += delta.residual[first:last]
 
 
 def _contribution(take: TakeAccount, codec: CodecName, payload: bytes) -> Contribution:

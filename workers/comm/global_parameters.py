@@ -1,7 +1,4 @@
-"""The global parameters as anybody can have them from the broker, without being a learner.
-
-Used by the evaluator after each cycle, and once by whoever writes the trained model to a file.
-"""
+"""Fetch the global parameters from the broker without joining as a learner, for evaluation and export."""
 
 from __future__ import annotations
 
@@ -37,14 +34,14 @@ from isles.workers.tensors.flat import fit
 _Reply = TypeVar("_Reply", bound=Message)
 
 FETCHES_MAX: Final = 5
-"""How often a fragment is asked for anew when what the answer named cannot be had: the store keeps the last few
-versions, so one that moves on during a slow transfer is caught at the second try."""
+"""Fetch attempts per fragment. The store keeps only recent versions, so a blob can be pruned during a slow transfer;
+the second attempt normally succeeds."""
 
 PARAMETERS_CODEC: Final = "fp32"
-"""Whole parameters are stored as they are."""
+"""Full parameters are stored without quantisation."""
 
 ASK_SECONDS: Final = 15.0
-"""Longest wait for an answer of the broker that is not a blob: one that was restarted is back by then."""
+"""Longest wait for a reply other than a blob; long enough for a broker restart."""
 
 
 @dataclass(frozen=True)
@@ -59,10 +56,10 @@ class FragmentValues:
 
 
 class GlobalParameters:
-    """A copy of the global parameters that follows them: each fetch brings it to the newest versions."""
+    """A local copy of the global parameters."""
 
     def __init__(self, record: RunRecord, fragments: Mapping[FragmentId, FragmentValues] | None = None) -> None:
-        """Starts empty, or with these fragments. Raises MessageError if the record's manifest is none."""
+        """Start empty or with `fragments`. Raises MessageError if the record's manifest is invalid."""
         self.record = record
         self.manifest = Manifest.from_text(record.manifest)
         self.fragments: dict[FragmentId, FragmentValues] = dict(fragments or {})
@@ -80,19 +77,18 @@ class GlobalParameters:
 
     @property
     def progress(self) -> float:
-        """The global step as a share of the budget, in [0, 1]."""
+        """The merged fraction of the budget, in [0, 1]."""
         versions = sum(held.version for held in self._trained())
         return self.record.budget.progress(tokens_merged=self.tokens, rounds_committed=versions)
 
     def _trained(self) -> list[FragmentValues]:
-        """All but a fragment of buffers, which comes last and may never change."""
+        """Return all fragments except the buffer fragment, which is last and may never change."""
         return [held for fragment, held in self.fragments.items() if fragment < self.record.sync.num_fragments]
 
     def tensors(self) -> dict[str, Tensor]:
-        """Name -> values, in the shape and type of the model; a tied tensor stands under each of its names.
+        """Return name -> tensor in the model's shape and dtype. A tied tensor appears under each of its names.
 
-        Frozen tensors and the buffers that are not merged are not among them: they are no part of a version. All
-        fragments must be held.
+        Frozen tensors and unmerged buffers are not part of a version and are omitted. All fragments must be held.
         """
         found: dict[str, Tensor] = {}
         types = {spec.name: spec.dtype for spec in self.manifest.tensors}
@@ -105,7 +101,7 @@ class GlobalParameters:
 
     @torch.no_grad()
     def load_into(self, model: nn.Module) -> None:
-        """Copies the values into a model of the same names. Raises ManifestMismatchError if it is another model."""
+        """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
         own: dict[str, Tensor] = dict(model.named_parameters(remove_duplicate=False))
         own |= dict(model.named_buffers(remove_duplicate=False))
         for name, values in self.tensors().items():
@@ -113,14 +109,14 @@ class GlobalParameters:
             if tensor is None or tensor.shape != values.shape:
                 what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
                 raise ManifestMismatchError(
-                    f"tensor {name!r} of the run {self.record.run} has the shape {tuple(values.shape)}, the model "
-                    f"here has {what}: build it from the run's task and task settings"
+                    f"Tensor {name!r} of run {self.record.run} has the shape {tuple(values.shape)}, but the local "
+                    f"model has {what}. Build it from the run's task and task settings."
                 )
             tensor.copy_(values)
 
 
 class ParameterFetcher:
-    """Brings versions over a connection, blocking. Belongs to the connection's thread."""
+    """Fetches versions with blocking calls. Use it only on the connection's thread."""
 
     def __init__(
         self,
@@ -132,9 +128,9 @@ class ParameterFetcher:
         clock: Clock | None = None,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`timeout_seconds` bounds each call of a method, `address` is for messages about it.
+        """Set up the fetcher. `timeout_seconds` limits each call, and `address` appears in errors.
 
-        Once `should_stop` says so, a call under way ends with UnreachableError.
+        A running call raises UnreachableError once `should_stop` returns True.
         """
         self._connection = connection
         self._record = record
@@ -145,10 +141,12 @@ class ParameterFetcher:
         self._should_stop = should_stop
 
     def newest(self, held: GlobalParameters | None = None) -> GlobalParameters:
-        """The newest version of every fragment, by updates from what is `held` where that is shorter.
+        """Fetch the newest version of every fragment, as updates to `held` where that is shorter.
 
-        Raises UnreachableError after the timeout, PayloadError if what came is not what the broker says it is,
-        RefusedError if the broker refuses this process.
+        Raises:
+            UnreachableError: On timeout.
+            PayloadError: If the data does not match the broker's metadata.
+            RefusedError: If the broker refuses this process.
         """
         deadline = self._clock.now() + self._timeout_seconds
         fragments = {
@@ -160,7 +158,7 @@ class ParameterFetcher:
         return GlobalParameters(self._record, fragments)
 
     def first(self) -> GlobalParameters:
-        """Version 0 of every fragment, which is kept for ever. Raises as `newest`."""
+        """Fetch version 0 of every fragment, which is never pruned. Raises the same errors as `newest`."""
         deadline = self._clock.now() + self._timeout_seconds
         fragments = {}
         for fragment in self._manifest.fragments:
@@ -186,7 +184,7 @@ class ParameterFetcher:
                 values = self._follow(begin, reply, deadline)
                 return FragmentValues(reply.head.version, reply.head.tokens_total, values)
             except PayloadError as error:
-                # The other way the next time: the broker may not know of what went wrong with this one.
+                # Alternate between updates and a snapshot: the broker may be unaware of this failure.
                 fault, begin = error, held if begin is None else None
         assert fault is not None
         raise fault
@@ -197,17 +195,17 @@ class ParameterFetcher:
         return _checked(self._fetch(info.parameters, info.fragment, deadline), info)
 
     def _follow(self, begin: FragmentValues | None, reply: VersionReply, deadline: float) -> Tensor:
-        """Theta_w = Theta_v + the updates of v + 1 .. w, one after the other in float32, as the outer made them."""
+        """Add the updates v + 1 .. w to version v in order, in float32, exactly as the outer did."""
         head = reply.head
         if reply.snapshot is not None:
             first, values = reply.snapshot.version, self._snapshot(reply.snapshot, deadline)
         elif begin is not None:
             first, values = begin.version, begin.values
         else:
-            raise PayloadError(f"the broker has no way to version {head.version} of fragment {head.fragment}")
+            raise PayloadError(f"the broker has no update chain to version {head.version} of fragment {head.fragment}")
         if first + len(reply.updates) != head.version:
             raise PayloadError(
-                f"the broker's way from version {first} of fragment {head.fragment} does not lead to {head.version}"
+                f"the update chain from version {first} of fragment {head.fragment} does not lead to {head.version}"
             )
         for update in reply.updates:
             values = values + self._fetch(update, head.fragment, deadline)
@@ -223,26 +221,28 @@ class ParameterFetcher:
         num_values = self._manifest.fragments[fragment].num_values
         self._connection.fetch(blob, bytes_max=payload_bytes_max(num_values))
         while (left := deadline - self._clock.now()) > 0 and not self._should_stop():
-            for news in self._connection.poll(left):
-                raise_if_refused(news, self._address)
-                if isinstance(news, FetchFailed) and news.blob.digest == blob.digest:
-                    raise PayloadError(news.text)
-                if isinstance(news, Fetched) and news.blob.digest == blob.digest:
-                    return decode(news.data, num_values=num_values)
+            for event in self._connection.poll(left):
+                raise_if_refused(event, self._address)
+                if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
+                    raise PayloadError(event.text)
+                if isinstance(event, Fetched) and event.blob.digest == blob.digest:
+                    return decode(event.data, num_values=num_values)
         raise UnreachableError(
-            f"the parameters of fragment {fragment} did not arrive from {self._address} within "
-            f"{self._timeout_seconds:g} s: is the broker still running, and is the link fast enough for "
-            f"{blob.size_bytes} bytes?"
+            f"The parameters of fragment {fragment} did not arrive from {self._address} within "
+            f"{self._timeout_seconds:g} s. Check that the broker is running and the link is fast enough for "
+            f"{blob.size_bytes} bytes."
         )
 
 
 def ask(
     connection: Connection, message: Message, kind: type[_Reply], timeout_seconds: float, *, address: str
 ) -> _Reply:
-    """Asks and waits for a reply of this kind; a question nobody answered in time is not asked again later.
+    """Send a request and wait for a reply of type `kind`. A request that times out is not retried later.
 
-    Raises UnreachableError after the timeout, PayloadError for any other reply, RefusedError if the broker refuses
-    this process.
+    Raises:
+        UnreachableError: On timeout.
+        PayloadError: If the reply has another type.
+        RefusedError: If the broker refuses this process.
     """
     try:
         reply = connection.ask_and_wait(message, timeout_seconds, address=address)
@@ -254,20 +254,20 @@ def ask(
 
 
 def _checked(values: Tensor, info: VersionInfo) -> Tensor:
-    """The values, if they are those of that version. Raises PayloadError."""
+    """Return `values`. Raises PayloadError if they do not match the version's digest."""
     if parameters_digest(values) != info.parameters_digest:
         raise PayloadError(
-            f"the parameters of fragment {info.fragment}, version {info.version}, are not those that the outer made: "
-            "they were damaged in the store, or this build of torch adds differently"
+            f"The parameters of fragment {info.fragment}, version {info.version}, do not match the outer's digest. "
+            "They were damaged in the store, or this build of torch adds differently."
         )
     return values
 
 
 def payload_bytes_max(num_values: int) -> int:
-    """Largest legal payload of a fragment, in bytes, in whichever codec: a run may have changed its codecs."""
+    """Return a fragment's largest valid payload in bytes, over all codecs, since a run may change codecs."""
     return max(bound_bytes(name, num_values) for name in CODEC_NAMES)
 
 
 def parameters_digest(values: Tensor) -> str:
-    """Digest of the little-endian bytes of float32 (values,), on any device."""
+    """Hash the little-endian bytes of float32 (values,), on any device."""
     return digest_of(values.detach().cpu().contiguous().numpy().astype("<f4", copy=False).view("u1").data)

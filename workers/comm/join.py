@@ -1,7 +1,7 @@
-"""How a learner gets into a run: it finds the run's record, or writes it from its own weights if there is none.
+"""Join a run, or start it from this learner's weights if the broker has none.
 
-The first INIT wins, atomically. Whoever comes second, or late, adopts the record and takes the versions of the store:
-a fresh learner's weights never become an existing run's parameters.
+The first INIT wins atomically. Later learners adopt the run record and the stored versions, so a new learner's weights
+never replace an existing run's parameters.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors
 
 LOOK_AGAIN_SECONDS: Final = 2.0
-"""Wait between two looks at a run that nobody has started yet, should the hint about it be lost."""
+"""Poll interval while waiting for a run to start, in case the notification is lost."""
 
 FIRST_VERSION_TRIES_MAX: Final = 3
-"""How often INIT is tried when the broker answers it with an error, before its text is passed on."""
+"""INIT attempts before the broker's error is raised."""
 
 
 @dataclass(frozen=True)
 class NewRun:
-    """What the record of a run that does not exist yet would say."""
+    """The settings with which to start a run."""
 
     run: str
     sync: SyncSettings
@@ -50,7 +50,7 @@ class NewRun:
     corpus_digest: str = ""
 
     def record(self, manifest: Manifest) -> RunRecord:
-        """The record, for a model with this manifest."""
+        """Build the run record for a model with this manifest."""
         return RunRecord(
             run=self.run,
             seed=self.seed,
@@ -74,7 +74,7 @@ class Joined:
 
 
 class Joiner:
-    """Talks to the broker until there is a run and this learner is in it; blocks, with a deadline."""
+    """Performs the blocking join handshake, with a deadline."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Joiner:
         log: Logger,
         resumes: str = "",
     ) -> None:
-        """`resumes` is the run that this learner's checkpoint is of: it starts no other, and not that one anew."""
+        """Set up the handshake. If `resumes` names the run of a checkpoint, no new run is ever started."""
         self._connection = connection
         self._tensors = tensors
         self._new_run = new_run
@@ -103,17 +103,20 @@ class Joiner:
         self._session = ""
 
     def join(self) -> Joined:
-        """Returns when this learner is in the run.
+        """Block until this learner has joined the run.
 
-        Raises UnreachableError if that takes longer than the time given or is stopped, RefusedError or FencedError if
-        the broker will not have it, ManifestError or ManifestMismatchError if the model is not the run's.
+        Raises:
+            UnreachableError: On timeout or a stop request.
+            RefusedError: If the broker refuses or fences (FencedError) this learner.
+            ManifestError: If the model cannot be synchronised.
+            ManifestMismatchError: If the model differs from the run's.
         """
         try:
             return self._join()
         except FencedError:
             raise
         except (RefusedError, ManifestError, ManifestMismatchError, UnreachableError):
-            # It may have been let in, while there was no run or before the models were compared: no round is to wait.
+            # The broker may have admitted this learner already. Leave, so that no round waits for it.
             if self._session:
                 self._connection.leave_and_wait(self._session, LEAVE_SECONDS)
             raise
@@ -122,9 +125,9 @@ class Joiner:
         welcome, fault = self._say_hello(), ""
         if welcome.run_record is None and self._resumes:
             raise RefusedError(
-                f"the broker at {self._address} has no run, but this learner's checkpoint is of the run "
-                f"{self._resumes}: its store was emptied, or this is another broker; give it the old store, or start "
-                "all workers anew with empty checkpoint folders"
+                f"The broker at {self._address} has no run, but this learner's checkpoint belongs to run "
+                f"{self._resumes}: its store was emptied, or this is another broker. Restore the old store, or restart "
+                "all workers with empty checkpoint folders."
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
@@ -134,7 +137,7 @@ class Joiner:
                     self._log.warning("message.refused", code="init", text=fault)
         while welcome.run_record is None:
             if self._new_run is not None:
-                raise RefusedError(f"the broker at {self._address} took no INIT of this worker, {fault}")
+                raise RefusedError(f"The broker at {self._address} rejected this worker's INIT: {fault}")
             self._wait_for_start()
             welcome = self._say_hello()
         return self._check(welcome, welcome.run_record)
@@ -144,11 +147,11 @@ class Joiner:
         if manifest.digest != record.manifest_digest:
             difference = manifest.difference(Manifest.from_text(record.manifest))
             advice = (
-                "build it from the run's task and task settings" if record.task else "give every learner the same model"
+                "Build it from the run's task and task settings."
+                if record.task
+                else "Give every learner the same model."
             )
-            raise ManifestMismatchError(
-                f"this worker's model is not that of the run {record.run}: {difference}; {advice}"
-            )
+            raise ManifestMismatchError(f"This worker's model does not match run {record.run}: {difference}. {advice}")
         # From now on a broker that serves another run, or another model, refuses this process.
         hello = self._connection.client.hello
         update = {"run": record.run, "manifest_digest": manifest.digest}
@@ -160,62 +163,63 @@ class Joiner:
 
     def _say_hello(self) -> Welcome:
         self._connection.start()
-        news = self._wait_until(lambda news: isinstance(news, Welcomed), "answered")
-        assert isinstance(news, Welcomed)
-        self._session = news.welcome.new_session
-        return news.welcome
+        event = self._wait_until(lambda event: isinstance(event, Welcomed), "answered")
+        assert isinstance(event, Welcomed)
+        self._session = event.welcome.new_session
+        return event.welcome
 
     def _ask(self, message: Message, payload: bytes | None = None) -> Message:
         self._connection.ask(message, payload)
-        news = self._wait_until(
-            lambda news: isinstance(news, Answered) and news.ask is message, "took this worker's model"
+        event = self._wait_until(
+            lambda event: isinstance(event, Answered) and event.ask is message, "accepted this worker's model"
         )
-        assert isinstance(news, Answered)
-        return news.reply
+        assert isinstance(event, Answered)
+        return event.reply
 
     def _wait_for_start(self) -> None:
-        """Waits for another worker's INIT, or long enough that looking again is due."""
+        """Wait for another worker's INIT, or until the next poll is due."""
         until = min(self._deadline, self._clock.now() + LOOK_AGAIN_SECONDS)
-        self._poll_until(lambda news: isinstance(news, Hinted) and news.hint.kind == "initialised", until)
+        self._poll_until(lambda event: isinstance(event, Hinted) and event.hint.kind == "initialised", until)
         if self._clock.now() >= self._deadline:
             raise UnreachableError(
-                f"the broker at {self._address} has no run yet, and no worker with run settings has started one within "
-                f"{self._timeout_seconds:g} s: give this worker a budget and sync settings, or start one that has them"
+                f"The broker at {self._address} has no run yet, and no worker started one within "
+                f"{self._timeout_seconds:g} s. Give this learner a budget (budget= or ISLES_RUN__TOKENS), or start one "
+                "that has a budget."
             )
 
     def _wait_until(self, is_wanted: Callable[[News], bool], what: str) -> News:
-        news = self._poll_until(is_wanted, self._deadline)
-        if news is None:
+        event = self._poll_until(is_wanted, self._deadline)
+        if event is None:
             raise UnreachableError(
-                f"no broker {what} at {self._address} within {self._timeout_seconds:g} s: is it running there, and do "
-                "the three ports reach it from this machine?"
+                f"No broker {what} at {self._address} within {self._timeout_seconds:g} s. Check that it is running and "
+                "that its three ports are reachable from this machine."
             )
-        return news
+        return event
 
     def _poll_until(self, is_wanted: Callable[[News], bool], until: float) -> News | None:
         while (left := until - self._clock.now()) > 0:
             if self._should_stop():
-                raise UnreachableError(f"stopped before the broker at {self._address} had let this worker in")
-            for news in self._connection.poll(min(left, SLICE_SECONDS)):
-                raise_if_refused(news, self._address)
-                if is_wanted(news):
-                    return news
+                raise UnreachableError(f"stopped before the broker at {self._address} admitted this worker")
+            for event in self._connection.poll(min(left, SLICE_SECONDS)):
+                raise_if_refused(event, self._address)
+                if is_wanted(event):
+                    return event
         return None
 
 
 def with_origin(hello: Hello, checkpoint_dir: Path | None) -> Hello:
-    """The same HELLO with the run and the store that a learner's checkpoint is of: another store refuses it.
+    """Add the checkpoint's run and store to a HELLO, so that a broker with another store refuses it.
 
-    A checkpoint of a run with another name than the one that is wanted is left for its reader to complain of.
+    A checkpoint of a differently named run is ignored here; `read_checkpoint` reports it.
     """
     run, store = ("", "") if checkpoint_dir is None else origin_of(checkpoint_dir)
     return hello.model_copy(update={"run": run, "store": store}) if store and hello.run in ("", run) else hello
 
 
 def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -> None:
-    """Compares this learner's times, in seconds, with those of the run and of its broker, and says them once.
+    """Check this learner's timeouts, in seconds, against those of the run and broker, and log them once.
 
-    Raises ConfigError if they cannot work.
+    Raises ConfigError if they are incompatible.
     """
     told = times_of("sync", joined.record.sync) | times_told(joined.welcome.limits)
     named = {f"worker.{name}_seconds": seconds for name, seconds in own.items()}
@@ -223,9 +227,9 @@ def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -
 
 
 def offer_first_version(tensors: ModelTensors, new_run: NewRun, ask: Callable[..., Message]) -> str:
-    """Offers a model as version 0 of a new run; returns what the broker objected to, or an empty text.
+    """Offer a model as version 0 of a new run. Return the broker's error text, or an empty string.
 
-    `ask(message, payload)` waits for the answer. Raises ManifestError for a model that cannot be split as asked.
+    `ask(message, payload)` must block for the reply. Raises ManifestError if the model cannot be split as requested.
     """
     manifest = Manifest.build(tensors.specs, tensors.aliases, new_run.sync.num_fragments)
     flat = FlatModel(tensors, manifest)
@@ -249,7 +253,7 @@ def _text_of(reply: Message) -> str:
 
 
 def is_current(session: Session, heads: Mapping[int, int]) -> bool:
-    """Whether training may begin. A deterministic run that goes on applies later versions at their own steps."""
+    """Return whether training may begin. A resumed deterministic run applies newer versions at fixed steps."""
     if not session.is_ready or session.sync.is_deterministic:
         return session.is_ready
     return all(session.versions[fragment] >= version for fragment, version in heads.items())

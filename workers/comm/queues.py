@@ -1,9 +1,7 @@
-"""What the courier thread has for the training thread, and what the training thread has for the courier.
+"""Events from the communication thread to the training thread, and commands in the other direction.
 
-Nothing here grows while one side is slow: a newer version replaces an unapplied older one of its fragment, a cue
-replaces a cue, and a fragment has at most one contribution that facts can be about.
-
-What the training thread asks of its courier, beside encoding.
+The mailbox stays bounded when one side is slow. A newer version or sync request replaces the previous one of its
+fragment, and other events concern the fragment's single open contribution.
 """
 
 from __future__ import annotations
@@ -15,117 +13,117 @@ from dataclasses import dataclass
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync.events import Cued, Event, PaceTold, VersionArrived
-from isles.workers.tensors.fork_safety import abandon_in_copies
+from isles.workers.sync.events import Cued, Event, StepTimesReported, VersionArrived
+from isles.workers.tensors.fork_safety import abandon_after_fork
 
 
 class Mailbox:
-    """Facts for the session, in order."""
+    """Ordered events for the sync state machine."""
 
     def __init__(self) -> None:
         self._condition = threading.Condition()
-        self._facts: list[Event] = []
+        self._events: list[Event] = []
         self._is_urgent = False
-        """Whether some fact may order something now."""
+        """Whether a queued event may need action now."""
         self.open_fragments: set[int] = set()
-        """Those with an open contribution, where a cue orders nothing. The training thread keeps this set."""
+        """Fragments with an open contribution, where a sync request has no effect. Set by the training thread."""
         self._arrivals: dict[int, VersionArrived] = {}
-        self._cues: dict[int, Cued] = {}
-        self._pace: PaceTold | None = None
+        self._sync_requests: dict[int, Cued] = {}
+        self._step_times: StepTimesReported | None = None
         self.failure: Exception | None = None
-        """What ends this process, if anything does."""
-        self._is_rung = False
-        abandon_in_copies(self)
+        """The fatal error, if any."""
+        self._is_woken = False
+        abandon_after_fork(self)
 
-    def post(self, fact: Event, *, is_urgent: bool = True) -> None:
-        """Adds a fact about a contribution; one that is not urgent is taken with whatever comes next."""
+    def post(self, event: Event, *, is_urgent: bool = True) -> None:
+        """Queue an event about a contribution. A non-urgent one is delivered along with the next event."""
         with self._condition:
-            self._facts.append(fact)
+            self._events.append(event)
             self._is_urgent |= is_urgent
             self._condition.notify_all()
 
     def arrive(self, arrival: VersionArrived) -> None:
-        """Replaces what has arrived for the fragment and was not taken."""
+        """Queue a version, replacing the fragment's undelivered one."""
         with self._condition:
             self._arrivals[arrival.fragment] = arrival
             self._condition.notify_all()
 
-    def cue(self, cue: Cued) -> None:
-        """Replaces the fragment's cue."""
+    def sync_request(self, sync_request: Cued) -> None:
+        """Queue a sync request, replacing the fragment's previous one."""
         with self._condition:
-            self._cues[cue.fragment] = cue
+            self._sync_requests[sync_request.fragment] = sync_request
             self._condition.notify_all()
 
-    def tell_pace(self, pace: PaceTold) -> None:
-        """Replaces the pace; nobody is woken for it."""
+    def set_step_times(self, step_times: StepTimesReported) -> None:
+        """Replace the step times without waking the training thread."""
         with self._condition:
-            self._pace = pace
+            self._step_times = step_times
 
     def fail(self, failure: Exception) -> None:
-        """What ends this process; the first one counts."""
+        """Record a fatal error. The first one wins."""
         with self._condition:
             self.failure = self.failure or failure
             self._condition.notify_all()
 
     def abandon(self) -> None:
-        """Tells why nothing comes any more in a copy of the process."""
+        """Fail in a forked child, where no event can arrive."""
         self.failure = UsageError(
-            "this process is a copy (a fork) of the one in which its learner was started, and the run would never hear "
-            "of it: make and start a learner in the process that trains"
+            "This process is a fork of the one that started the learner, so its work cannot reach the run. Create and "
+            "start the learner in the process that trains."
         )
 
-    def ring(self) -> None:
-        """Something changed that is no fact for the session, such as the leased shards."""
+    def wake(self) -> None:
+        """Wake the training thread for a change that is not an event, such as new shard leases."""
         with self._condition:
-            self._is_rung = True
+            self._is_woken = True
             self._condition.notify_all()
 
     @property
     def is_quiet(self) -> bool:
-        """Whether nothing has to be taken now; asked without a lock, so what comes meanwhile is seen the next time."""
-        if self._is_urgent or self._arrivals or self.failure or self._is_rung or self._pace:
+        """Whether nothing needs handling now. Takes no lock; the next call sees a concurrent event."""
+        if self._is_urgent or self._arrivals or self.failure or self._is_woken or self._step_times:
             return False
-        return not self._cues or self._cues.keys() <= self.open_fragments
+        return not self._sync_requests or self._sync_requests.keys() <= self.open_fragments
 
     def take(self) -> Sequence[Event]:
-        """Everything that has come, versions last; does not wait."""
+        """Remove and return all events, versions last. Does not block."""
         with self._condition:
-            self._is_rung = self._is_urgent = False
-            facts = [*self._facts, *self._cues.values()]
-            facts += [self._pace] if self._pace is not None else []
-            facts += self._arrivals.values()
-            self._facts.clear()
-            self._cues.clear()
-            self._pace = None
+            self._is_woken = self._is_urgent = False
+            events = [*self._events, *self._sync_requests.values()]
+            events += [self._step_times] if self._step_times is not None else []
+            events += self._arrivals.values()
+            self._events.clear()
+            self._sync_requests.clear()
+            self._step_times = None
             self._arrivals.clear()
-            return facts
+            return events
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Waits until there is something to take; False after the timeout."""
+        """Wait for an event. Return False on timeout."""
         with self._condition:
-            return self._condition.wait_for(self._has_news, max(0.0, timeout_seconds))
+            return self._condition.wait_for(self._has_events, max(0.0, timeout_seconds))
 
-    def _has_news(self) -> bool:
-        return bool(self._facts or self._arrivals or self._cues or self.failure or self._is_rung)
+    def _has_events(self) -> bool:
+        return bool(self._events or self._arrivals or self._sync_requests or self.failure or self._is_woken)
 
 
 @dataclass(frozen=True, slots=True)
-class Forget:
-    """This contribution is closed."""
+class DropPayload:
+    """Drop the payload of a closed contribution."""
 
     id: ContributionId
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
-    """Bring the newest version of this fragment, and the own row."""
+class FetchVersion:
+    """Fetch the fragment's newest version and this learner's contribution status."""
 
     fragment: int
 
 
 @dataclass(frozen=True, slots=True)
 class RequestShards:
-    """Lease so many data shards, give these back."""
+    """Return some data shards and lease others, to hold `num_wanted`."""
 
     num_wanted: int
     returned: dict[int, int]
@@ -139,8 +137,8 @@ class ReportProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class SayGoodbye:
-    """Send the last counters, LEAVE, and end."""
+class LeaveRun:
+    """Send the final counters and LEAVE, then stop."""
 
 
-Errand = Encode | Forget | Want | RequestShards | ReportProgress | SayGoodbye
+Command = Encode | DropPayload | FetchVersion | RequestShards | ReportProgress | LeaveRun

@@ -1,8 +1,7 @@
-"""What a process takes over from the run record, and what it must bring itself.
+"""Read the run record from the broker and combine it with local settings.
 
-The first worker of a run writes the record; everybody later reads it and builds the same model from it. Two things
-are never taken from another machine: the name of a task, which would be code to run, and the path of the corpus. The
-corpus is compared by its digest instead.
+The first worker writes the record, and later processes build the same model from it. A custom task's name is never
+taken from it, because that would select code to run. Nor is the corpus path; the corpus is compared by digest.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, PER_
 from isles.workers.training.identity import Identity, new_incarnation
 
 SLICE_SECONDS: Final = 0.25
-"""Longest single wait for the broker: a request to stop is seen within it."""
+"""Longest wait between checks for a stop request."""
 
 LEAVE_SECONDS: Final = 2.0
-"""For the answer to a LEAVE; without it the broker finds out when the lease has run out."""
+"""Longest wait for the reply to LEAVE. If LEAVE is lost, the lease expires instead."""
 
 _Answer = TypeVar("_Answer", Status, Welcome)
 
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
-"""Settings of a task that say where something is on this machine."""
+"""Task settings that are local paths."""
 
 COMPARED: Final = ALWAYS_RECORDED - PER_WORKER
 """Settings of the built-in tasks that the broker compares; `adopt` compares the rest."""
@@ -46,7 +45,7 @@ RECORD_KEYS: Final[Mapping[str, str]] = {
     "run.tokens": "budget.tokens",
     "run.rounds": "budget.rounds",
 }
-"""Settings of a process -> where they stand in the run record; `sync` has its own name there."""
+"""Setting -> its key in the run record. The `sync` keys are the same in both."""
 
 
 def task_name(config: Config) -> str:
@@ -61,7 +60,7 @@ def own_task_settings(config: Config) -> dict[str, Scalar]:
     return dict(config.sections["task"].model_dump(exclude_unset=True))
 
 
-def statements(config: Config) -> dict[str, Scalar]:
+def explicit_settings(config: Config) -> dict[str, Scalar]:
     """Return the explicit settings that the broker compares with the run record, under the record's keys."""
     is_built_in = isinstance(config.sections.get("task"), TaskSettings)
     stated: dict[str, Scalar] = {}
@@ -89,22 +88,22 @@ def data_messages(task: Task) -> tuple[str, Sequence[str]]:
 
 
 def make_task(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Task:
-    """The run's task, or without a record the task of this process's own settings.
+    """Build the run's task, or the locally configured one if there is no record.
 
-    `name` and `own` are this process's settings. Raises ConfigError if the run trains another task or on another
-    corpus, and what `load_task` raises.
+    `name` and `own` are this process's task name and settings. Raises ConfigError if the run has another task or
+    corpus, and any error of `load_task`.
     """
     if record is None:
         return load_task(name, own)
     if not record.task:
         raise ConfigError(
-            f"the run {record.run} was begun by a training loop of its own, not by `isles worker`: only that loop can "
-            "join it; for another run start a broker with another --store"
+            f"Run {record.run} was started by a custom training loop, not by `isles worker`, so only that loop can "
+            "join it. For a new run, start a broker with another --store."
         )
     if record.task != name and not {record.task, name} <= BUILT_IN_TASKS:
         raise ConfigError(
-            f"the run {record.run} trains the task {record.task!r}, this process was told {name!r}: a task is code, so "
-            f"it is never taken from the network; start this process with --task {record.task!r} if you trust it"
+            f"Run {record.run} trains the task {record.task!r}, but this process has {name!r}. A task is code, so it "
+            f"is never taken from the network. Pass --task {record.task!r} if you trust it."
         )
     if record.task in BUILT_IN_TASKS:
         return _check_data(record, _adopt_built_in(record, own))
@@ -128,9 +127,9 @@ def _check_data(record: RunRecord, task: Task) -> Task:
                 "start a new run; with --private-data each site may have its own."
             )
         raise ConfigError(
-            f"the corpus here has the digest {task.corpus_digest[:12] or 'of nothing'}, that of the run {record.run} "
-            f"{record.corpus_digest[:12]}: give every process the same files (task.corpus); the default, Python's own "
-            "library, is the same only under the same Python version"
+            f"The local corpus has digest {task.corpus_digest[:12] or '(none)'}, but run {record.run} has "
+            f"{record.corpus_digest[:12]}. Give every process the same files (task.corpus). The default corpus, "
+            "Python's standard library, requires the same Python version."
         )
     return task
 
@@ -138,9 +137,9 @@ def _check_data(record: RunRecord, task: Task) -> Task:
 def connect(
     route: Route, role: Role, name: str, *, stated: Mapping[str, Scalar] | None = None, clock: Clock | None = None
 ) -> Connection:
-    """A new incarnation's connection over ZeroMQ; nothing is said yet.
+    """Create a ZeroMQ connection for a new incarnation, without sending anything.
 
-    Raises ConfigError for an address or a key file that cannot be used.
+    Raises ConfigError for an invalid address or key file.
     """
     return route.connect(Hello(role=role, id=name, incarnation=new_incarnation(), stated=dict(stated or {})), clock)
 
@@ -153,19 +152,22 @@ def read_run_record(
     should_stop: Callable[[], bool] = lambda: False,
     clock: Clock | None = None,
 ) -> RunRecord | None:
-    """The record of the run at the broker; None if no worker has started it yet.
+    """Return the broker's run record, or None if no run has started.
 
-    Needs no session, so that no learner is disturbed. Raises UnreachableError after the timeout or a request to stop,
-    RefusedError if something in `stated` is not the run's, or the broker will not have this process.
+    Opens no session, so it cannot fence a learner.
+
+    Raises:
+        UnreachableError: On timeout or a stop request.
+        RefusedError: If `stated` contradicts the run, or the broker refuses this process.
     """
     address, connection = route.address, connect(route, "operator", "reader", clock=clock)
 
-    def read(news: News) -> Status | None:
-        if not isinstance(news, Answered):
+    def read(event: News) -> Status | None:
+        if not isinstance(event, Answered):
             return None
-        if isinstance(news.reply, Status):
-            return news.reply
-        raise RefusedError(f"the broker at {address} cannot say which run it serves: {as_error(news.reply).text}")
+        if isinstance(event.reply, Status):
+            return event.reply
+        raise RefusedError(f"The broker at {address} could not report its run: {as_error(event.reply).text}")
 
     try:
         connection.ask(AskStatus(reports_after=COUNT_MAX, wants_record=True))
@@ -174,7 +176,7 @@ def read_run_record(
         connection.close()
     record = status.run_record
     if record is not None and (difference := record.first_difference(dict(stated or {}))):
-        raise RefusedError(f"the run {record.run} at {address} is another one: {difference}")
+        raise RefusedError(f"Run {record.run} at {address} has different settings: {difference}")
     return record
 
 
@@ -187,10 +189,9 @@ def asking_for_id(
     incarnation: str,
     should_stop: Callable[[], bool],
 ) -> Iterator[Identity]:
-    """An id that the broker gives to a worker with a key, and what takes it again. Raises as `say_hello`.
+    """Yield a broker-assigned learner ID and rejoin token. Requires a key; raises as `say_hello` does.
 
-    Whoever asks again as the same incarnation is given the same one, until the context is left without an error: that
-    says that the id is kept.
+    The same incarnation gets the same ID until the context exits without an error, which confirms that the ID is saved.
     """
     address, connection = route.address, connect(route, "worker", "")
     hello = connection.client.hello
@@ -198,9 +199,9 @@ def asking_for_id(
     try:
         welcome = say_hello(connection, timeout_seconds, address=address, should_stop=should_stop)
         if not welcome.rejoin:
-            raise RefusedError(f"the broker at {address} gives no ids: name this learner with --id")
+            raise RefusedError(f"The broker at {address} does not assign IDs. Name this learner with --id.")
         yield Identity(id=welcome.learner, rejoin=welcome.rejoin)
-        # This was another incarnation than the one that is to train: no round has to wait for it.
+        # Training uses another incarnation, so no round should wait for this one.
         connection.leave_and_wait(welcome.new_session, LEAVE_SECONDS)
     finally:
         connection.close()
@@ -209,14 +210,14 @@ def asking_for_id(
 def say_hello(
     connection: Connection, timeout_seconds: float, *, address: str, should_stop: Callable[[], bool]
 ) -> Welcome:
-    """Waits until the broker has let us in, but not once a stop was requested.
+    """Send HELLO and wait for WELCOME.
 
-    Raises UnreachableError after the timeout or a request to stop, RefusedError or FencedError if it will not.
+    Raises UnreachableError on timeout or a stop request, and RefusedError or FencedError if the broker refuses.
     """
     connection.start()
 
-    def read(news: News) -> Welcome | None:
-        return news.welcome if isinstance(news, Welcomed) else None
+    def read(event: News) -> Welcome | None:
+        return event.welcome if isinstance(event, Welcomed) else None
 
     return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop)
 
@@ -230,12 +231,12 @@ def _wait_for(
     should_stop: Callable[[], bool],
     clock: Clock | None = None,
 ) -> _Answer:
-    """The first answer that `read` finds in the news. Raises as `say_hello`."""
+    """Return the first answer that `read` extracts from a connection event. Raises as `say_hello` does."""
     clock = clock or SystemClock()
     deadline = clock.now() + timeout_seconds
     while (left := deadline - clock.now()) > 0 and not should_stop():
-        for news in connection.poll(min(left, SLICE_SECONDS)):
-            raise_if_refused(news, address)
-            if (answer := read(news)) is not None:
+        for event in connection.poll(min(left, SLICE_SECONDS)):
+            raise_if_refused(event, address)
+            if (answer := read(event)) is not None:
                 return answer
     raise unanswered(address, timeout_seconds)

@@ -1,1 +1,1 @@
-
+"""Training data: sources, readers, tokenisation, caching and sharding."""

@@ -1,9 +1,8 @@
-"""The text that a run trains on, as bytes, split into training and validation text.
+"""Load a byte-level text corpus and split it into training and validation text.
 
-Two sources: the Python standard library's own source, which every machine that runs isles already has, or a folder of
-text files. Files are read in sorted order and whole files are held out for validation, chosen by a hash of their
-relative path, so every process of a run sees the same split without talking about it. The digest covers paths, bytes
-and split: processes whose texts differ find out before they train together.
+The source is a folder of text files, or Python's standard library, which every machine has. Files are read in sorted
+order and held out by a hash of their relative path, so all processes get the same split without coordination. The
+digest covers paths, bytes and split, which exposes differing corpora before training starts.
 """
 
 from __future__ import annotations
@@ -25,20 +24,20 @@ from isles.workers.data.formats import COMPRESSION_SUFFIXES, format_of
 from isles.workers.data.notes import Notes
 
 HELD_OUT_SHARE: Final = 0.05
-"""Share of the files, and roughly of the bytes, kept for validation."""
+"""Fraction of the files, and roughly of the bytes, kept for validation."""
 
 HELD_OUT_SHARE_MIN: Final = 0.01
 HELD_OUT_SHARE_MAX: Final = 0.2
-"""When whole files would hold out less or more than this, as with few large files, the end of each file is held out."""
+"""If whole files would hold out a fraction outside this range, the end of each file is held out instead."""
 
 CORPUS_BYTES_MAX: Final = 2 << 30
-"""Largest corpus: every process holds it in memory, so more belongs into a task of one's own."""
+"""Size limit, since every process holds the corpus in memory. Larger data needs `--data` or a custom task."""
 
 CORPUS_FILES_MAX: Final = 200_000
-"""Most files of a corpus; above it, somebody named a whole disk."""
+"""File count limit. More suggests that a whole disk was given by mistake."""
 
 SNIFFED_BYTES: Final = 8192
-"""A file with a zero byte in its first 8 KiB is no text; the same rule decides in version control."""
+"""A file with a zero byte in its first 8 KiB counts as binary, as in version control."""
 
 LEFT_OUT_FOLDERS: Final = frozenset(
     {"__pycache__", "dist-packages", "idle_test", "pydoc_data", "site-packages", "test", "tests"}
@@ -52,7 +51,7 @@ LEFT_OUT_PREFIXES: Final = ("_sysconfigdata", "config-")
 
 @dataclass(frozen=True, slots=True)
 class Corpus:
-    """A text in two parts."""
+    """Training and validation bytes."""
 
     training: Tensor
     """uint8 (bytes,)"""
@@ -62,7 +61,7 @@ class Corpus:
     """Lower-case hexadecimal digest of every path, its bytes, and where the split is."""
     num_files: int
     warnings: tuple[str, ...] = ()
-    """Sentences that name skipped files, and structured files that are trained on as raw bytes."""
+    """Warnings that name skipped files, and structured files that are trained on as raw bytes."""
 
 
 def load_corpus(folder: Path | None = None) -> Corpus:
@@ -74,19 +73,19 @@ def load_corpus(folder: Path | None = None) -> Corpus:
     if folder is None:
         return _read(standard_library(), library_paths(standard_library()), Notes())
     if not folder.is_dir():
-        raise UsageError(f"task.corpus = {folder} is no folder: name a folder of text files, or use --data")
+        raise UsageError(f"task.corpus = {folder} is not a folder. Pass a folder of text files, or use --data.")
     notes = Notes()
     corpus = _read(folder, text_paths(folder, notes), notes)
     return replace(corpus, warnings=notes.sentences())
 
 
 def standard_library() -> Path:
-    """The folder of this Python's standard library."""
+    """Return the folder of this Python's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def library_paths(root: Path) -> list[str]:
-    """Relative paths of the library's own source files, sorted, with `/` between the parts."""
+    """Return the sorted relative POSIX paths of the standard library's source files."""
     return sorted(
         path
         for path in _walk(root, LEFT_OUT_FOLDERS, None)
@@ -97,17 +96,17 @@ def library_paths(root: Path) -> list[str]:
 
 
 def text_paths(root: Path, notes: Notes | None = None) -> list[str]:
-    """Relative paths of all files below `root` that are not hidden, sorted, with `/` between the parts."""
+    """Return the sorted relative POSIX paths of all non-hidden files below `root`."""
     return sorted(_walk(root, frozenset(), notes))
 
 
 def is_held_out(path: str) -> bool:
-    """Whether the file at this relative path is for validation: true for about 5 % of all paths."""
+    """Return whether the file at this relative path is for validation: true for about 5 % of all paths."""
     return int.from_bytes(hashlib.sha256(path.encode("utf-8", "surrogateescape")).digest()[:8]) < HELD_OUT_SHARE * 2**64
 
 
 def _walk(root: Path, left_out: frozenset[str], notes: Notes | None) -> Iterator[str]:
-    """Relative paths of the files below `root`, in no particular order; hidden files and folders are passed over."""
+    """Yield the relative paths of the files below `root`, unordered, skipping hidden files and folders."""
     for folder, folders, files in os.walk(root, onerror=_refuse):
         if notes is not None:
             for name in sorted(folders + files):
@@ -122,23 +121,23 @@ def _walk(root: Path, left_out: frozenset[str], notes: Notes | None) -> Iterator
 
 
 def _refuse(error: OSError) -> None:
-    """Stop at a folder that cannot be listed: to pass over it would train on another text than the others do."""
+    """Fail on an unreadable folder. Skipping it would give this process a different corpus."""
     raise _unreadable(error) from error
 
 
 def _unreadable(error: OSError) -> UsageError:
-    return UsageError(f"{error.filename} could not be read ({error.strerror}): mend it or move it out of the corpus")
+    return UsageError(f"{error.filename} could not be read ({error.strerror}). Fix it or move it out of the corpus.")
 
 
 def _read(root: Path, paths: list[str], notes: Notes) -> Corpus:
     """Read the files, decide the split, and digest all of it."""
     if len(paths) > CORPUS_FILES_MAX:
-        raise UsageError(f"{root} holds {len(paths)} files, more than {CORPUS_FILES_MAX}: name a smaller folder")
+        raise UsageError(f"{root} holds {len(paths)} files, more than {CORPUS_FILES_MAX}. Choose a smaller folder.")
     texts: list[tuple[str, bytes]] = []
-    room = CORPUS_BYTES_MAX
+    bytes_left = CORPUS_BYTES_MAX
     for path in paths:
-        text = _read_file(root / path, room)
-        room -= len(text)
+        text = _read_file(root / path, bytes_left)
+        bytes_left -= len(text)
         if text and b"\0" not in text[:SNIFFED_BYTES]:
             texts.append((path, text))
             if format_of(Path(path)) not in ("text", "other") or Path(path).suffix in COMPRESSION_SUFFIXES:
@@ -148,27 +147,27 @@ def _read(root: Path, paths: list[str], notes: Notes) -> Corpus:
         else:
             notes.skip("file", "empty or not a regular file", path)
     if not texts:
-        failure = f"no text was found below {root}: name a folder of text files with task.corpus."
+        failure = f"No text was found below {root}. Set task.corpus to a folder of text files."
         raise UsageError(" ".join([failure, *notes.sentences()]))
     held_out = sum(len(text) for path, text in texts if is_held_out(path))
     has_whole_files = HELD_OUT_SHARE_MIN <= held_out / sum(len(text) for _, text in texts) <= HELD_OUT_SHARE_MAX
     return _split(texts, has_whole_files=has_whole_files)
 
 
-def _read_file(path: Path, room: int) -> bytes:
-    """The bytes of a regular file no larger than `room`; nothing for pipes, devices and links that lead nowhere."""
+def _read_file(path: Path, bytes_left: int) -> bytes:
+    """Read a regular file of at most `bytes_left`. Return no bytes for pipes, devices and broken links."""
     try:
         if not path.is_file():
             return b""
-        if path.stat().st_size > room:
-            raise UsageError(f"with {path} the corpus is above {CORPUS_BYTES_MAX >> 30} GiB: name a smaller folder")
+        if path.stat().st_size > bytes_left:
+            raise UsageError(f"The corpus exceeds {CORPUS_BYTES_MAX >> 30} GiB at {path}. Choose a smaller folder.")
         return path.read_bytes()
     except OSError as error:
         raise _unreadable(error) from error
 
 
 def _split(texts: list[tuple[str, bytes]], *, has_whole_files: bool) -> Corpus:
-    """Put each file into its part: whole, or cut where its last twentieth begins."""
+    """Assign whole files to training or validation, or hold out the last 5% of each."""
     training, validation = bytearray(), bytearray()
     digest = begin_digest()
     for path, text in texts:
@@ -186,5 +185,5 @@ def _split(texts: list[tuple[str, bytes]], *, has_whole_files: bool) -> Corpus:
 
 
 def _tensor(data: bytearray) -> Tensor:
-    """The bytes as a uint8 tensor that shares their memory."""
+    """Wrap the bytes in a uint8 tensor that shares their memory."""
     return torch.frombuffer(data, dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)

@@ -1,14 +1,13 @@
-"""The training text as 1,024 virtual shards, and a reader of those that a learner holds.
+"""Divide the training text into 1,024 virtual shards, and read the leased ones.
 
-The text is cut into windows of context + 1 bytes of which neighbours share one: the last target of a window is the
-first input of the next. The windows are dealt to the shards in turn, so that every shard, and thereby every learner,
-reads from everywhere in the text. No byte is copied and no file is written; a shard is arithmetic. The broker leases
-shards to learners, each with its *cursor*: the number of windows taken from it since the run began. A cursor alone says
-what comes next, so a shard goes from learner to learner without repeating or skipping anything but what its last holder
-had not yet handed in.
+The text is split into windows of context + 1 bytes that overlap by one: a window's last target is the next one's first
+input. Windows are assigned round-robin, so every shard covers the whole text. Shards are computed, never stored.
 
-    pass  = cursor // windows per shard        how often the shard has been read from end to end
-    place = cursor %  windows per shard        position in this pass's order, a permutation by (seed, shard, pass)
+The broker leases each shard with its cursor, the number of windows consumed since the run began. The cursor alone
+determines the next window, so a change of holder skips nothing and repeats only unsubmitted work.
+
+    pass  = cursor // windows per shard     completed passes over the shard
+    place = cursor %  windows per shard     index into a permutation seeded by (seed, shard, pass)
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ NUM_SHARDS: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class ShardPlan:
-    """Where the windows of every shard lie; equal for all processes of a run."""
+    """The positions of every shard's windows; identical in all processes of a run."""
 
     num_bytes: int
     context: int
@@ -38,25 +37,21 @@ class ShardPlan:
     num_shards: int = NUM_SHARDS
 
     def __post_init__(self) -> None:
-        """Refuse a text that is too short.
-
-        Raises:
-            UsageError: a shard would not hold one window.
-        """
+        """Raise UsageError if the text is too short for one window per shard."""
         if self.windows_per_shard < 1:
             needed = self.num_shards * self.context + 1
             raise UsageError(
-                f"the corpus has {self.num_bytes} bytes of training text, but {self.num_shards} shards of at least one "
-                f"window of {self.context + 1} bytes need {needed}: add text or lower task.context"
+                f"The corpus has {self.num_bytes} bytes of training text, but {self.num_shards} shards of at least one "
+                f"window of {self.context + 1} bytes need {needed}. Add text or lower task.context."
             )
 
     @property
     def windows_per_shard(self) -> int:
-        """The same for every shard: a pass is over after this many windows."""
+        """The length of one pass, equal for all shards."""
         return (self.num_bytes - 1) // self.context // self.num_shards
 
     def order(self, shard: int, pass_number: int) -> list[int]:
-        """The windows of a shard in the order of one pass: a permutation of range(windows_per_shard).
+        """Return a shard's window order for one pass: a permutation of range(windows_per_shard).
 
         Sorts the windows by the raw numbers of a Philox generator. Unlike the shuffles of random libraries, its
         stream is guaranteed to stay the same in future releases of numpy.
@@ -65,7 +60,7 @@ class ShardPlan:
         return [int(i) for i in np.argsort(keys.random_raw(self.windows_per_shard), kind="stable")]
 
     def start(self, shard: int, window: int) -> int:
-        """Offset in the text of a window's first byte; the window ends context + 1 bytes later."""
+        """Return the offset of a window's first byte; the window ends context + 1 bytes later."""
         return (window * self.num_shards + shard) * self.context
 
 
@@ -91,19 +86,19 @@ class ShardReader:
         return dict(self._cursors)
 
     def replace(self, leased: Mapping[int, int]) -> None:
-        """Hold exactly these shards from now on: shard -> cursor, as the broker leased them.
+        """Hold exactly the shards in `leased` (shard -> cursor).
 
-        A shard held before goes on from the larger cursor: the broker knows only what was handed in. Shards go on in
-        their turns, new ones queue up behind.
+        A shard that is already held continues from the larger cursor, since the broker knows only submitted work. New
+        shards join the end of the rotation.
 
         Raises:
-            UsageError: a shard or cursor that the plan does not have.
+            UsageError: If a shard or cursor is out of range.
         """
         for shard, cursor in leased.items():
             if not 0 <= shard < self._plan.num_shards or cursor < 0:
                 raise UsageError(
-                    f"shard {shard} with cursor {cursor} is none of this run's {self._plan.num_shards} shards: "
-                    "the broker and this worker disagree about the data; start them from one release"
+                    f"Shard {shard} with cursor {cursor} is out of range for this run's {self._plan.num_shards} "
+                    "shards. The broker and this worker disagree about the data; run the same release on both."
                 )
         held = self._cursors
         self._cursors = {shard: max(leased[shard], held.get(shard, 0)) for shard in sorted(leased)}
@@ -120,20 +115,22 @@ class ShardReader:
         self._turns.rotate(-turn)
 
     def finished_shards(self) -> dict[int, int]:
-        """Those read to the end of a pass since they were leased, with their cursors: to be returned for others."""
+        """Return shard -> cursor for shards that completed a pass since they were leased."""
         return {shard: self._cursors[shard] for shard in self._cursors if self._pass(shard) > self._first_passes[shard]}
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        """Inputs and targets, both int64 (batch size, context), on the CPU: one window of each shard in turn.
+        """Return inputs and targets, both int64 (batch size, context) on the CPU, drawn round-robin from the shards.
 
-        With fewer shards than windows in a batch, shards give several. Finished ones are read again until replaced:
-        a learner whose broker is away goes on.
+        A shard may supply several windows. Finished shards are reread until replaced, so training continues during a
+        broker outage.
 
         Raises:
-            UsageError: no shard is held.
+            UsageError: If no shard is held.
         """
         if not self._turns:
-            raise UsageError("this learner holds no data shard: there are more learners than shards; stop some of them")
+            raise UsageError(
+                "This learner holds no data shard: there are more learners than shards. Stop some of them."
+            )
         starts = torch.tensor([self._next_start() for _ in range(self._batch_size)])
         windows = self._text[starts.unsqueeze(1) + self._spans].long()  # (B, T + 1)
         return windows[:, :-1].contiguous(), windows[:, 1:].contiguous()
@@ -154,21 +151,20 @@ class ShardReader:
 
 
 def validation_windows(text: Tensor, num_windows: int, context: int) -> tuple[Tensor, Tensor]:
-    """Fixed windows, evenly spaced over the held-out text: inputs and targets, both int64 (windows, context).
+    """Return evenly spaced validation windows as inputs and targets, both int64 (windows, context).
 
-    `text` is uint8 (bytes,). Fewer windows come back when the text has no room for so many without overlap, so no
-    target is counted twice.
+    `text` is uint8 (bytes,). Fewer windows are returned if they would overlap, so no target counts twice.
 
     Raises:
-        UsageError: the text is shorter than one window.
+        UsageError: If the text is shorter than one window.
     """
-    room = (len(text) - 1) // context
-    if room < 1:
+    capacity = (len(text) - 1) // context
+    if capacity < 1:
         raise UsageError(
-            f"the held-out text has {len(text)} bytes, fewer than one window of {context + 1}: "
-            "add text to the corpus or lower task.context"
+            f"The held-out text has {len(text)} bytes, fewer than one window of {context + 1}. Add text to the corpus "
+            "or lower task.context."
         )
-    count = min(num_windows, room)
+    count = min(num_windows, capacity)
     last = len(text) - context - 1
     starts = torch.tensor([index * last // max(1, count - 1) for index in range(count)])
     windows = text[starts.unsqueeze(1) + torch.arange(context + 1)].long()

@@ -1,1 +1,1 @@
-
+"""The built-in GPT, pretrained model loading and LoRA."""

@@ -31,7 +31,7 @@ FEED_FORWARD_FACTOR: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class GPTConfig:
-    """The shape of a model; all four are needed to rebuild it from its parameters."""
+    """The hyperparameters that define the model's shape."""
 
     layers: int = 4
     width: int = 128
@@ -39,14 +39,10 @@ class GPTConfig:
     context: int = 128
 
     def __post_init__(self) -> None:
-        """Refuse shapes that no model has.
-
-        Raises:
-            ValueError: a number is below 1, or the heads do not split the width into even parts.
-        """
+        """Raise ValueError if a size is below 1 or the head width is not an even integer."""
         for name in ("layers", "width", "heads", "context"):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name} = {getattr(self, name)}: a model needs at least 1")
+                raise ValueError(f"{name} = {getattr(self, name)} must be at least 1")
         if self.width % (2 * self.heads):
             raise ValueError(
                 f"width = {self.width} does not split into {self.heads} heads of an even width: "
@@ -63,7 +59,7 @@ def normalise(x: Tensor) -> Tensor:
 
 
 def rotary_tables(context: int, head_width: int) -> tuple[Tensor, Tensor]:
-    """Cosine and sine of every position's angles, each float32 (context, head_width / 2).
+    """Return the cosine and sine of every position's angles, each float32 (context, head_width / 2).
 
     Source: Su et al., RoFormer, arXiv 2104.09864, equation 34: position t turns pair i by t * base^(-2i/D).
     """
@@ -73,7 +69,7 @@ def rotary_tables(context: int, head_width: int) -> tuple[Tensor, Tensor]:
 
 
 def rotate(x: Tensor, cosine: Tensor, sine: Tensor) -> Tensor:
-    """Turn the pairs (x[i], x[i + D/2]) by their position's angles: (B, N, T, D) with tables (T, D/2)."""
+    """Rotate the pairs (x[i], x[i + D/2]) by their position's angles: (B, N, T, D) with tables (T, D/2)."""
     first, second = x.chunk(2, dim=-1)
     return torch.cat((first * cosine - second * sine, first * sine + second * cosine), dim=-1)
 
@@ -111,7 +107,7 @@ class FeedForward(nn.Module):
 
 
 class Block(nn.Module):
-    """One layer: attention, then feed-forward, each added to the stream it reads."""
+    """One transformer layer: attention, then feed-forward, each with a residual connection."""
 
     def __init__(self, config: GPTConfig) -> None:
         super().__init__()
@@ -138,14 +134,14 @@ class GPT(nn.Module):
         self.blocks = nn.ModuleList(Block(config) for _ in range(config.layers))
         self.head = nn.Linear(config.width, VOCABULARY, bias=False)
         cosine, sine = rotary_tables(config.context, config.width // config.heads)
-        # Not part of the model's state: both follow from the configuration, so nobody needs to be sent them.
+        # Not persistent: both tables follow from the configuration and need no synchronisation.
         self.register_buffer("cosine", cosine, persistent=False)
         self.register_buffer("sine", sine, persistent=False)
         self.initialise(generator)
 
     @torch.no_grad()
     def initialise(self, generator: torch.Generator | None = None) -> None:
-        """Draw all parameters afresh, in the order of their names.
+        """Initialise all parameters, in the order of their names.
 
         Maps that write into the residual stream start smaller by sqrt(2 x layers), so that its variance does not
         grow with depth (Radford et al., GPT-2, section 2.3). A small head makes the first loss ln 256 = 5.55.
@@ -156,7 +152,7 @@ class GPT(nn.Module):
             parameter.normal_(0.0, std, generator=generator)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Logits of the next byte at every position: int64 (B, T) -> float (B, T, 256), T at most the context."""
+        """Return next-byte logits: int64 (B, T) -> float (B, T, 256), T at most the context."""
         length = inputs.shape[1]
         cosine, sine = self.cosine[:length], self.sine[:length]
         x = normalise(self.embedding(inputs))  # (B, T, C)
@@ -166,7 +162,7 @@ class GPT(nn.Module):
         return logits
 
     def loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Mean cross-entropy in nats per byte, a scalar; both arguments int64 (B, T)."""
+        """Return the mean cross-entropy in nats per byte, a scalar; both arguments int64 (B, T)."""
         logits = self(inputs)
         return functional.cross_entropy(logits.view(-1, VOCABULARY), targets.reshape(-1))
 
@@ -174,7 +170,7 @@ class GPT(nn.Module):
     def generate(
         self, prompt: bytes, num_bytes: int, *, temperature: float = 0.8, generator: torch.Generator | None = None
     ) -> Iterator[int]:
-        """Continue `prompt` by `num_bytes` sampled bytes; yields each as soon as it is there.
+        """Continue `prompt` by `num_bytes` sampled bytes, yielding one at a time.
 
         Temperature 0 takes the likeliest byte each time. An empty prompt stands for a line feed. Only the last
         `context` bytes are seen. `generator` must live on the CPU, whatever the model's device.

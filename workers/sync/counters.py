@@ -1,4 +1,4 @@
-"""What a learner has done since its process began, as it tells others now and then."""
+"""The step and token counters that a learner reports in heartbeats."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from typing import Final
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX, Progress
 
-STEP_SECONDS_SHARE: Final = 0.1
+STEP_SECONDS_WEIGHT: Final = 0.1
 """Weight of the newest inner step in the moving average that PROGRESS reports."""
 TOKENS_MAX: Final = 2**32
-"""Of one inner step: the largest batches have a hundredth of it, and a million such steps are counted without loss."""
+"""Token limit per inner step: 100 times the largest batches, yet a million such steps still sum exactly."""
 
 
 @dataclass
 class Counters:
-    """Those of one incarnation."""
+    """The counters of one incarnation."""
 
     tokens: int = 0
     steps: int = 0
     step_seconds: float = 0.0
-    """Moving average of what an inner step takes, in seconds."""
+    """Moving average of the inner step time."""
 
     def count(self, tokens: int, seconds: float) -> None:
-        """An inner step was taken."""
+        """Record one inner step."""
         self.tokens += tokens
         self.steps += 1
-        self.step_seconds += (1.0 if self.steps == 1 else STEP_SECONDS_SHARE) * (seconds - self.step_seconds)
+        self.step_seconds += (1.0 if self.steps == 1 else STEP_SECONDS_WEIGHT) * (seconds - self.step_seconds)
 
     def progress(self, *, is_draining: bool, unmerged: tuple[tuple[int, int], ...] = ()) -> Progress:
-        """What the broker is told."""
+        """Build the PROGRESS message."""
         return Progress(
             steps=self.steps,
             tokens=self.tokens,
@@ -43,10 +43,7 @@ class Counters:
 
 
 def check_step(tokens: object, cursor: Mapping[int, int] | None) -> None:
-    """What goes out with a contribution hours later is refused here, where its cause is still on the stack.
-
-    Raises UsageError for numbers that cannot be right.
-    """
+    """Raise UsageError for invalid arguments of `step` at the call, instead of when they are sent much later."""
     is_right = isinstance(tokens, int) and 0 <= tokens <= TOKENS_MAX
     if is_right and not cursor:
         return
@@ -57,6 +54,6 @@ def check_step(tokens: object, cursor: Mapping[int, int] | None) -> None:
         is_right = False
     if not is_right or not all(0 <= shard < SHARDS_MAX and 0 <= taken <= COUNT_MAX for shard, taken in places):
         raise UsageError(
-            f"step(tokens={tokens!r}, cursor={cursor or {}!r}): tokens is a count up to {TOKENS_MAX}, and a cursor has "
-            f"shards 0..{SHARDS_MAX - 1} with the number of items taken from each, up to {COUNT_MAX}"
+            f"Invalid step(tokens={tokens!r}, cursor={cursor or {}!r}): tokens is a count up to {TOKENS_MAX}, "
+            f"and cursor maps shards 0..{SHARDS_MAX - 1} to item counts up to {COUNT_MAX}"
         )

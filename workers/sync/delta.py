@@ -1,19 +1,18 @@
-"""What a learner owes to the run, per fragment: the arithmetic of its unmerged work, written once.
+"""The arithmetic of a fragment's pending delta: a pseudo-gradient with error feedback.
 
     U = anchor - theta + residual
 
-`U`, the account, is all work of this learner that is in no version it has taken in, quantisation error included.
+U is all local work, including quantisation error, that is not in a received version.
 
-    advance   a newer version becomes the anchor; U loses what that has of it, theta stays
-    follow    theta moves toward the anchor by the rule of the run; U stays
-    reset     theta becomes the anchor, and U nothing
+    advance   a newer version becomes the anchor; U loses its merged part; theta is unchanged
+    follow    theta moves toward the anchor by the run's apply rule; U is unchanged
+    reset     theta becomes the anchor, and U becomes zero
 
-So a version may be taken in at any moment, and theta follows when it may be changed. Either way every rule counts each
-piece of work once (books "exact"), or does as its paper has it (books "published").
+The anchor can therefore advance at any time, and theta follows at a step boundary. With "exact" accounting every rule
+counts all work exactly once; with "published" it behaves as in its paper.
 
-Generic over what a vector is: flat fp32 tensors in the product, exact integers in the tests. Only `+`, `-` and
-multiplication by a number are used, and nothing is changed in place; `isles.workers.sync.delta_buffers` does that, where nobody
-else has a vector.
+The vector type is generic: fp32 tensors in production, exact integers in tests. Nothing is modified in place here;
+`delta_buffers` has the in-place equivalents.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from isles.proto.run_record import ApplyRule, Books, SyncSettings
 
 
 class Vector(Protocol):
-    """What the arithmetic needs of a fragment's values."""
+    """The operations required of a fragment's values."""
 
     def __add__(self, other: Self, /) -> Self: ...
     def __sub__(self, other: Self, /) -> Self: ...
@@ -39,23 +38,23 @@ V = TypeVar("V", bound=Vector)
 
 @dataclass(frozen=True, slots=True)
 class Subtract(Generic[V]):
-    """Change of the live parameters: subtract this. It does not depend on them."""
+    """An update that subtracts a correction, which does not depend on the live parameters."""
 
-    lead: V
+    correction: V
 
     def of(self, theta: V) -> V:
-        """The new live parameters."""
-        return theta - self.lead
+        """Return the new live parameters."""
+        return theta - self.correction
 
 
 @dataclass(frozen=True, slots=True)
 class Replace(Generic[V]):
-    """Change of the live parameters: they become this."""
+    """An update that overwrites the live parameters."""
 
     values: V
 
     def of(self, theta: V) -> V:
-        """The new live parameters."""
+        """Return the new live parameters."""
         return self.values
 
 
@@ -70,65 +69,64 @@ class Account(Generic[V]):
     """
 
     anchor: V
-    """Values of the last version taken in."""
+    """Values of the last received version."""
     residual: V | None = None
-    """What must be added to `anchor - theta` to get the unmerged work; None = zero, which it is under rebase as soon as
-    theta has followed."""
+    """Added to `anchor - theta` to give the unmerged work. None means zero, as after `follow` under rebase."""
     rule: ApplyRule = "rebase"
     alpha: float = 0.5
-    """Share of the live parameters that blend keeps."""
+    """Fraction of the live parameters that blend keeps."""
     books: Books = "exact"
     version: int = 0
-    """Whose values the anchor has."""
+    """The anchor's version."""
     open: ContributionId | None = None
-    """The contribution that is yet to be subtracted, if a version has it."""
+    """The contribution to subtract once a version contains it."""
 
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> Account[V]:
-        """An account that follows the rules of a run."""
+        """Create a pending delta with the run's apply rule and accounting."""
         return cls(anchor, residual, sync.apply_rule, sync.blend_alpha, sync.books, version)
 
     def snapshot(self) -> Account[V]:
-        """This account as it is now."""
+        """Return a shallow copy."""
         return Account(self.anchor, self.residual, self.rule, self.alpha, self.books, self.version, self.open)
 
     def contribution(self, theta: V) -> V:
-        """U: what a contribution made now would hold."""
+        """Return U, the content of a contribution made now."""
         unmerged = self.anchor - theta
         return unmerged if self.residual is None else unmerged + self.residual
 
     def residual_on(self, newer: V, merged: V | None) -> V:
-        """The residual once `newer`, which has `merged` of the account, is the anchor."""
+        """Return the residual relative to the anchor `newer`, which contains the part `merged` of this delta."""
         residual = self.anchor - newer
         if self.residual is not None:
             residual = residual + self.residual
         return residual if merged is None else residual - merged
 
     def advance(self, version: int, newer: V, merged: V | None = None) -> None:
-        """A newer version, with these values, is the anchor from now on.
+        """Make `newer` the anchor.
 
         `merged` is the decoded payload of the open contribution, if this version has it.
         """
-        self.take_in(version, newer, self.residual_on(newer, merged), is_own=merged is not None)
+        self.set_anchor(version, newer, self.residual_on(newer, merged), is_own=merged is not None)
 
-    def take_in(self, version: int, newer: V, residual: V, *, is_own: bool) -> None:
-        """`advance`, given what `residual_on` says; `is_own`: the open contribution was subtracted."""
+    def set_anchor(self, version: int, newer: V, residual: V, *, is_own: bool) -> None:
+        """Advance with the result of `residual_on`. `is_own` means that the open contribution was subtracted."""
         self.version, self.anchor, self.residual = version, newer, residual
         if is_own:
             self.open = None
 
     def is_rebased(self, *, is_own: bool) -> bool:
-        """Whether how theta follows does not depend on it. `is_own`: it follows a version with own work in it."""
+        """Return whether the update is independent of theta. `is_own` means that the version contains local work."""
         return self.rule == "rebase" or (self.rule == "hybrid" and not is_own)
 
     def follow(self, theta: Callable[[], V], *, is_own: bool) -> Change[V] | None:
-        """What becomes of the live parameters now that they may change; None = nothing.
+        """Return the update that moves the live parameters toward the anchor, or None if there is none.
 
-        `theta` reads them and is called only by rules that need them.
+        `theta` reads the parameters and is called only by rules that need them.
         """
-        if self.is_rebased(is_own=is_own):  # new theta = anchor - U: the parameters hold the whole account
-            lead, self.residual = self.residual, None
-            return None if lead is None else Subtract(lead)
+        if self.is_rebased(is_own=is_own):  # new theta = anchor - U: the parameters hold the whole delta
+            correction, self.residual = self.residual, None
+            return None if correction is None else Subtract(correction)
         before = theta()
         after = self.anchor
         if self.rule != "overwrite":
@@ -140,13 +138,13 @@ class Account(Generic[V]):
         return Replace(after)
 
     def apply(self, version: int, newer: V, merged: V | None, theta: Callable[[], V]) -> Change[V]:
-        """`advance`, and `follow` at once."""
+        """Call `advance`, then `follow`."""
         self.advance(version, newer, merged)
         change = self.follow(theta, is_own=merged is not None)
-        assert change is not None, "an account that was advanced has something to follow"
+        assert change is not None, "advance always leaves a residual"
         return change
 
     def reset(self) -> Replace[V]:
-        """Discards all unmerged work: the live parameters become the anchor."""
+        """Discard all unmerged work: the live parameters become the anchor."""
         self.residual = self.open = None
         return Replace(self.anchor)

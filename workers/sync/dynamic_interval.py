@@ -1,9 +1,8 @@
-"""How many inner steps a learner takes between two contributions, by its speed. Pure.
+"""Scale a learner's sync interval H by its speed. Pure.
 
-Learners of unequal speed that all take H steps contribute at unequal times: a round of all waits for the slowest, and
-without cues the contributions drift apart. With H in proportion to the speed all take about the same time. The
-idea is that of dynamic local updates (asynchronous local SGD, arXiv 2401.09135), which measure speeds by the fastest
-learner; the median is used here, so that one that is new or broken moves nobody's H.
+With a fixed H, a full round waits for the slowest learner, and contributions drift apart without sync requests. With H
+proportional to speed, all learners take about the same time. Dynamic local updates (arXiv 2401.09135) scale by the
+fastest learner; this module uses the median, so that a new or faulty learner does not affect the others.
 """
 
 from __future__ import annotations
@@ -11,15 +10,13 @@ from __future__ import annotations
 from typing import Final
 
 INTERVAL_FACTOR_MAX: Final = 8
-"""Most times H that a fast learner takes: its base is as many steps old when it contributes, and a step time of nearly
-zero, as before the first real step, would mean no contribution at all."""
+"""Largest multiple of H. Bounds staleness, and keeps a near-zero step time from suppressing all contributions."""
 
 
 def paced_interval(interval_steps: int, *, typical_seconds: float, own_seconds: float) -> int:
-    """H_m = clamp(round(H * typical / own), 1, INTERVAL_FACTOR_MAX * H), in inner steps.
+    """Return clamp(round(H * typical / own), 1, INTERVAL_FACTOR_MAX * H), in inner steps.
 
-    The seconds are those of one inner step, of the fleet's median learner and of this one; H if either is 0, that is
-    not known yet.
+    The times are per inner step, of the median learner and of this one. Return H if either is 0 (unknown).
     """
     if typical_seconds <= 0 or own_seconds <= 0:
         return interval_steps

@@ -1,4 +1,4 @@
-"""What a learner's session is told and what it orders: the two vocabularies of `isles.workers.sync.state_machine`. Pure."""
+"""The input events and output instructions of the sync state machine. Pure."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ class Cued:
 
 
 @value
-class PaceTold:
-    """How long one inner step takes a typical learner of the run, and this one, in seconds; 0 = not known."""
+class StepTimesReported:
+    """Seconds per inner step of the median learner and of this one; 0 if unknown."""
 
     typical_seconds: float
     own_seconds: float
@@ -46,7 +46,7 @@ class PaceTold:
 
 @value
 class VersionArrived:
-    """The values of a version are here, with the learner's own row, both from one VERSION reply."""
+    """A version was built. `row` is the learner's contribution status from the same VERSION reply."""
 
     fragment: int
     version: int
@@ -56,7 +56,7 @@ class VersionArrived:
 
 @value
 class PayloadEncoded:
-    """What TakeAccount asked for is encoded."""
+    """The delta of a SubmitDelta instruction was encoded."""
 
     id: ContributionId
     is_zero: bool = False
@@ -65,7 +65,7 @@ class PayloadEncoded:
 
 @value
 class PayloadFailed:
-    """What TakeAccount asked for cannot be encoded; it was never offered."""
+    """The delta of a SubmitDelta instruction could not be encoded and was never offered."""
 
     id: ContributionId
     reason: str
@@ -73,8 +73,8 @@ class PayloadFailed:
 
 
 @value
-class FragmentSpoiled:
-    """NaN or infinity stands in the live parameters of this fragment."""
+class FragmentNonFinite:
+    """The fragment's live parameters contain NaN or infinity."""
 
     fragment: int
     reason: str
@@ -90,25 +90,25 @@ class Welcomed:
 
 @value
 class DrainRequested:
-    """Hand in everything at the coming boundaries.
+    """Submit all unmerged work at the next boundaries.
 
-    With `is_exact` also what no token stands for: quantisation errors, until they encode to zeros.
+    With `is_exact`, also submit quantisation residuals that represent no tokens, until they encode to zeros.
     """
 
     is_exact: bool = False
 
 
 Answer = Expired | Merged | Rejected | Fenced
-"""What an offer may be answered with; from ACCEPTED nothing follows, so it is not told."""
+"""Replies to an offer. ACCEPTED needs no action and is not delivered."""
 Event = (
     StepTaken
     | Boundary
     | Cued
-    | PaceTold
+    | StepTimesReported
     | VersionArrived
     | PayloadEncoded
     | PayloadFailed
-    | FragmentSpoiled
+    | FragmentNonFinite
     | Welcomed
     | DrainRequested
     | Answer
@@ -119,7 +119,7 @@ Event = (
 
 @value
 class TakeAccount:
-    """Copy U of the fragment now; encode it; tell PayloadEncoded; offer it until answered, always the same bytes."""
+    """Snapshot and encode the fragment's delta, report PayloadEncoded, and offer the same bytes until answered."""
 
     fragment: int
     id: ContributionId
@@ -129,12 +129,12 @@ class TakeAccount:
     seconds: float
     cursor: Mapping[int, int]
     since_version: int | None = None
-    """On which the oldest of this work was done, if that is not the base."""
+    """The version on which the oldest of this work was done, if it is not the base."""
 
 
 @value
 class ApplyVersion:
-    """Apply this version by the account's rule; `subtract` is the own contribution that is in it, if any."""
+    """Apply a version by the run's apply rule. `subtract` is this learner's contribution in it, if any."""
 
     fragment: int
     version: int
@@ -143,9 +143,9 @@ class ApplyVersion:
 
 @value
 class Reset:
-    """Live parameters become the anchor, and no work is unmerged.
+    """Set the live parameters to the anchor and discard the unmerged work.
 
-    The books go on from `version` (None: from their base); the anchor may be newer.
+    `version` is the new base version, or None to keep the base. The anchor may be newer.
     """
 
     fragment: int
@@ -156,7 +156,7 @@ class Reset:
 
 @value
 class AskVersion:
-    """Ask the broker for the way from `base_version` (None: nothing is held) to the head."""
+    """Ask the broker for the updates from `base_version` (None: nothing is held) to the head."""
 
     fragment: int
     base_version: int | None
@@ -171,14 +171,14 @@ class ForgetPayload:
 
 @value
 class Await:
-    """Take no inner step before something arrived for this fragment; then Boundary."""
+    """Pause training until an event arrives for this fragment, then send Boundary."""
 
     fragment: int
 
 
 @value
 class Log:
-    """Say this; event and fields are of `isles.proto.observability.events`."""
+    """Log an event defined in `isles.proto.observability.events`."""
 
     level: Literal["debug", "info", "warning"]
     event: str
@@ -197,34 +197,32 @@ Instruction = TakeAccount | ApplyVersion | Reset | AskVersion | ForgetPayload | 
 
 
 def log_reset(learner: str, fragment: int, tokens: int, reason: str) -> Log:
-    """Work was discarded; that is never silent."""
+    """Build the warning that accompanies all discarded work."""
     return Log(
         "warning", "learner.reset", {"learner": learner, "fragment": fragment, "reason": reason, "tokens": tokens}
     )
 
 
 def log_merged(merged: ContributionId, version: int) -> Log:
-    """An own contribution is in the version that is held now."""
     fields = {"learner": merged.learner, "fragment": merged.fragment, "number": merged.number, "version": version}
     return Log("debug", "contribution.merged", fields)
 
 
 def log_applied(learner: str, fragment: int, version: int, base_version: int | None) -> Log:
-    """A newer version is held now."""
     fields = {"learner": learner, "fragment": fragment, "version": version, "base_version": base_version}
     return Log("debug", "version.applied", fields)
 
 
 def stop_before_newer_incarnation(learner: str) -> Stop:
-    """The same learner was started again elsewhere."""
-    return Stop(is_fenced=True, text=f"a newer incarnation of learner {learner} exists: this one must end")
+    """Build the Stop for a learner whose ID was taken over by another process."""
+    return Stop(is_fenced=True, text=f"Stopping because a newer incarnation of learner {learner} exists.")
 
 
 def stop_before_older_store(learner: str, fragment: int, version: int, head: int) -> Stop:
-    """A checkpoint that is ahead of the store belongs to another one."""
+    """Build the Stop for a checkpoint that is ahead of the store and so belongs to another one."""
     text = (
-        f"learner {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
-        f"{head}: its store is older than this run or another one's; give this worker an empty checkpoint folder, or "
-        "the broker the right store"
+        f"Learner {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
+        f"{head}: its store is older or belongs to another run. Give this worker an empty checkpoint folder, or the "
+        "broker the right store."
     )
     return Stop(is_fenced=False, text=text)

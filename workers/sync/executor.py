@@ -1,4 +1,4 @@
-"""Does to the model what the session orders, in the training thread, between two inner steps."""
+"""Execute the sync state machine's instructions on the model, in the training thread, between inner steps."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
 from isles.workers.checkpoint import Checkpoint
 from isles.workers.comm.delta_encoding import Encode
-from isles.workers.comm.queues import Forget, Mailbox, Want
+from isles.workers.comm.queues import DropPayload, FetchVersion, Mailbox
 from isles.workers.comm.thread import Courier
-from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import (
     ApplyVersion,
     AskVersion,
@@ -24,7 +24,7 @@ from isles.workers.sync.events import (
     Boundary,
     Event,
     ForgetPayload,
-    FragmentSpoiled,
+    FragmentNonFinite,
     Instruction,
     Log,
     PayloadEncoded,
@@ -36,20 +36,20 @@ from isles.workers.sync.events import (
 from isles.workers.sync.state_machine import NOT_FINITE, Session
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import BufferSlot
-from isles.workers.tensors.optimizer_copies import Shadows
+from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
 from isles.workers.tensors.snapshots import Copies
 
 AWAIT_SECONDS: Final = 120.0
-"""Longest wait of a deterministic run for the version it has to apply: a round takes far less, a stuck one for ever."""
+"""Longest wait for a due version in a deterministic run; far longer than a healthy round."""
 SLICE_SECONDS: Final = 0.2
-"""Longest wait without a look at whether to stop."""
+"""Longest wait between checks for a stop request."""
 
-SPOILED: Final = f"{NOT_FINITE}: NaN or infinity in the live values"
-"""Why a fragment is reset before anything of it was offered."""
+NON_FINITE_REASON: Final = f"{NOT_FINITE}: NaN or infinity in the live values"
+"""The reason for a reset that happens before anything was offered."""
 
 
-class Performer:
-    """Brings facts from the courier to the session, and its orders to the model. Belongs to the training thread."""
+class SyncExecutor:
+    """Feeds events to the state machine and executes its instructions. Use it only on the training thread."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Performer:
         clock: Clock,
         log: Logger,
     ) -> None:
-        """`buffers` are all those of the model's state, by name; checkpoints have them. `should_stop` ends waits."""
+        """Set up the executor. `buffers` are the persistent buffers to checkpoint; `should_stop` ends waits."""
         self._session = session
         self._flat = flat
         self._optimizer = optimizer
@@ -70,210 +70,214 @@ class Performer:
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
-        self.accounts = Accounts(flat, session.sync)
+        self.accounts = DeltaBuffers(flat, session.sync)
         self.copies = Copies(flat, optimizer, clock)
-        self.shadows = Shadows(optimizer)
+        self.shadows = OptimizerParamCopies(optimizer)
         self._encoding: set[ContributionId] = set()
-        """Contributions whose payload is being made."""
+        """Contributions that are being encoded."""
         self._awaited: set[int] = set()
-        self._is_looking = False
-        self.is_torn = False
-        """Whether the session believes something that was not done: a call is under way, or an exception ended one."""
-        self._courier: Courier
+        self._is_scanning = False
+        self.is_inconsistent = False
+        """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
+        self._comm_thread: Courier
         self._mailbox: Mailbox
 
     @property
     def courier(self) -> Courier:
-        """Where facts come from and copies go; it is made after a checkpoint was restored."""
-        return self._courier
+        """The communication thread. It is set after the checkpoint is restored."""
+        return self._comm_thread
 
     @courier.setter
     def courier(self, courier: Courier) -> None:
-        self._courier, self._mailbox = courier, courier.mailbox
+        self._comm_thread, self._mailbox = courier, courier.mailbox
 
     def start(self) -> None:
-        """From now on the inner optimizer is listened to."""
+        """Install the optimizer hooks."""
         self.copies.start()
         self.shadows.start()
 
     def close(self) -> None:
-        """Leaves it alone; idempotent. What the session orders is still done."""
+        """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
         self.shadows.close()
         self.copies.close()
 
-    # ---------------------------------------------------------------------------------------------------------- facts
+    # ----------------------------------------------------------------------------------------------------------- events
 
-    def take_mail(self) -> None:
-        """Tells the session what the courier has for it. Raises what ended the courier."""
+    def dispatch_events(self) -> None:
+        """Dispatch the mailbox's events, or raise the communication thread's error.
+
+        The state counts as inconsistent meanwhile: an interrupt would lose events, so no checkpoint may follow it.
+        """
         if self._mailbox.failure is not None:
             raise self._mailbox.failure
-        was_torn, self.is_torn = self.is_torn, True  # for a checkpoint: what is taken and not told is lost
-        for fact in self._mailbox.take():
-            if isinstance(fact, PayloadEncoded | PayloadFailed):
-                self._encoding.discard(fact.id)
-                if isinstance(fact, PayloadEncoded) and not fact.is_zero:
-                    continue  # the session would do nothing, and its code is out of the caches by now
-            self.tell(fact)
-        self.is_torn = was_torn
+        was_inconsistent, self.is_inconsistent = self.is_inconsistent, True
+        for event in self._mailbox.take():
+            if isinstance(event, PayloadEncoded | PayloadFailed):
+                self._encoding.discard(event.id)
+                if isinstance(event, PayloadEncoded) and not event.is_zero:
+                    continue  # a no-op for the state machine; skipping it avoids CPU cache misses
+            self.dispatch(event)
+        self.is_inconsistent = was_inconsistent
 
     def take_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> None:
-        """One inner step is done. Most ask for nothing, and touch little: all of this is out of the caches by now."""
-        if self.is_torn:
-            raise self._torn()
-        self.is_torn = True
+        """Record an inner step. The common path touches little memory, since CPU caches are cold after a step."""
+        if self.is_inconsistent:
+            raise self._inconsistency_error()
+        self.is_inconsistent = True
         if not self._mailbox.is_quiet:
-            self.take_mail()
+            self.dispatch_events()
         if not tokens:
-            self._look_at_buffers()
+            self._check_buffers()
         if not self._session.count_step(tokens, seconds, cursor):
-            self.tell(Boundary())
-            self._wait_if_told()
-        self.is_torn = False
+            self.dispatch(Boundary())
+            self._await_versions()
+        self.is_inconsistent = False
 
-    def settle(self, *news: Event) -> None:
-        """Does what can be done without a further inner step, after telling `news`; for waits and drains."""
-        if self.is_torn:
-            raise self._torn()
-        self.is_torn = True
-        self.take_mail()
-        for event in (*news, Boundary()):
-            self.tell(event)
-        self.is_torn = False
+    def process_pending(self, *events: Event) -> None:
+        """Dispatch queued events, `events` and a boundary without an inner step; for waits and drains."""
+        if self.is_inconsistent:
+            raise self._inconsistency_error()
+        self.is_inconsistent = True
+        self.dispatch_events()
+        for event in (*events, Boundary()):
+            self.dispatch(event)
+        self.is_inconsistent = False
 
-    def _torn(self) -> Exception:
-        """After a call that ended halfway: what is handed in now might undo the work of others."""
+    def _inconsistency_error(self) -> Exception:
+        """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
         return self._mailbox.failure or UsageError(
-            f"a step of learner {self._session.learner} was interrupted halfway, so that its books and its parameters "
-            "may disagree: end this process, and start again from the last checkpoint"
+            f"A step of learner {self._session.learner} was interrupted halfway, so its sync state and parameters may "
+            "disagree. Restart this process from the last checkpoint."
         )
 
-    def tell(self, event: Event) -> None:
-        """Tells the session one thing and does what it orders."""
+    def dispatch(self, event: Event) -> None:
+        """Pass one event to the state machine and execute the resulting instructions."""
         if instructions := self._session.handle(event, self._clock.now()):
-            self.perform(instructions)
+            self.execute(instructions)
 
-    def _wait_if_told(self) -> None:
-        """A deterministic run applies each version at its own step, and waits for it there, unless it is to stop."""
+    def _await_versions(self) -> None:
+        """Wait for the versions that a deterministic run must apply at this step, unless a stop is requested."""
         if not self._awaited:
             return
         deadline = self._clock.now() + AWAIT_SECONDS
         while self._awaited and not self._should_stop():
             self._wait(deadline, f"the version with this learner's contribution to fragment {min(self._awaited)}")
-            self.take_mail()
+            self.dispatch_events()
             self._awaited.clear()
-            self.tell(Boundary())
+            self.dispatch(Boundary())
 
     def _wait(self, deadline: float, what: str) -> None:
-        """Returns when there is mail, or a stop was requested. Raises UnreachableError after the deadline."""
+        """Wait for an event or a stop request. Raises UnreachableError after the deadline."""
         while not self._mailbox.wait(min(SLICE_SECONDS, deadline - self._clock.now())):
             if self._clock.now() < deadline:
                 if self._should_stop():
                     return
                 continue
             raise UnreachableError(
-                f"{what} did not come within {AWAIT_SECONDS:g} s, and there is no way on without it: are broker and "
-                "outer running?"
+                f"Timed out after {AWAIT_SECONDS:g} s waiting for {what}. Check that the broker and outer are running."
             )
 
-    # ---------------------------------------------------------------------------------------------------------- orders
+    # ----------------------------------------------------------------------------------------------------- instructions
 
-    def perform(self, instructions: Sequence[Instruction]) -> None:
-        """Does what the session orders. Raises FencedError or RefusedError if that is to stop."""
-        is_spoiled = False
+    def execute(self, instructions: Sequence[Instruction]) -> None:
+        """Execute instructions in order. Raises FencedError or RefusedError for Stop."""
+        is_non_finite = False
         for one in instructions:
             match one:
                 case TakeAccount():
-                    self._take_account(one)
+                    self._submit_delta(one)
                 case ApplyVersion():
                     self._apply(one)
                 case Reset():
                     self._reset(one)
-                    is_spoiled |= one.is_not_finite
+                    is_non_finite |= one.is_not_finite
                 case AskVersion(fragment=fragment):
-                    self._courier.submit(Want(fragment))
+                    self._comm_thread.submit(FetchVersion(fragment))
                 case ForgetPayload(id=closed):
                     self._mailbox.open_fragments.discard(closed.fragment)
-                    self._courier.submit(Forget(closed), is_urgent=False)
+                    self._comm_thread.submit(DropPayload(closed), is_urgent=False)
                 case Await(fragment=fragment):
                     self._awaited.add(fragment)
                 case Log(level=level, event=event, fields=fields):
                     getattr(self._log, level)(event, **fields)
                 case Stop(is_fenced=is_fenced, text=text):
                     failure = (FencedError if is_fenced else RefusedError)(text)
-                    self._mailbox.fail(failure)  # so that a further call says the same
+                    self._mailbox.fail(failure)  # later calls raise the same error
                     raise failure
-        if is_spoiled:
-            self._look_for_spoiled()
+        if is_non_finite:
+            self._reset_non_finite()
 
-    def _take_account(self, order: TakeAccount) -> None:
-        """The one copy: live parameters to the host. The courier computes U from it and from the anchor.
+    def _submit_delta(self, instruction: TakeAccount) -> None:
+        """Copy the live parameters to the host and queue them for encoding. This is the only copy made.
 
-        Wherever that can be it is taken on another thread, before the parameters change.
+        Where possible another thread makes it, before the parameters next change.
         """
-        account = self.accounts.lend(order.id)
-        self._encoding.add(order.id)
-        self._mailbox.open_fragments.add(order.fragment)
-        self.copies.take(order.fragment, lambda theta: self._courier.submit(Encode(order, account, theta)))
+        delta = self.accounts.borrow(instruction.id)
+        self._encoding.add(instruction.id)
+        self._mailbox.open_fragments.add(instruction.fragment)
+        self.copies.take(
+            instruction.fragment, lambda theta: self._comm_thread.submit(Encode(instruction, delta, theta))
+        )
 
-    def _apply(self, order: ApplyVersion) -> None:
-        """The courier has taken the version into the account; now the live parameters follow."""
+    def _apply(self, instruction: ApplyVersion) -> None:
+        """Move the live parameters toward the anchor, which the communication thread has already advanced."""
         self.copies.finish()
-        with self.shadows.following(self._flat.parameters(order.fragment)):
-            unneeded = self.accounts.follow(order.fragment, is_own=order.subtract is not None)
-        self.copies.let_go(order.fragment, unneeded)
+        with self.shadows.following(self._flat.parameters(instruction.fragment)):
+            unneeded = self.accounts.follow(instruction.fragment, is_own=instruction.subtract is not None)
+        self.copies.free_in_background(instruction.fragment, unneeded)
 
-    def _reset(self, order: Reset) -> None:
-        self._courier.estimate = None  # it counts the work that is discarded here
+    def _reset(self, instruction: Reset) -> None:
+        self._comm_thread.estimate = None  # it counts the work that is discarded here
         self.copies.finish()
-        parameters = self._flat.parameters(order.fragment)
-        is_spoiled = order.is_not_finite or not self._flat.is_finite(order.fragment)  # a checkpoint may be, too
+        parameters = self._flat.parameters(instruction.fragment)
+        is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
         with self.shadows.following(parameters):
-            self.accounts.reset(order.fragment)
-        if is_spoiled:
+            self.accounts.reset(instruction.fragment)
+        if is_non_finite:
             self.shadows.forget(parameters)
 
-    def _look_for_spoiled(self) -> None:
-        """NaN in one fragment comes back through the gradients unless every spoiled fragment is reset with it."""
-        if self._is_looking:
+    def _reset_non_finite(self) -> None:
+        """Reset all non-finite fragments together; otherwise NaN returns through the gradients."""
+        if self._is_scanning:
             return
-        self._is_looking = True
+        self._is_scanning = True
         for fragment in self.accounts:
             if not self._flat.is_finite(fragment):
-                self.tell(FragmentSpoiled(fragment, SPOILED))
-        self.tell(Boundary())
-        self._is_looking = False
+                self.dispatch(FragmentNonFinite(fragment, NON_FINITE_REASON))
+        self.dispatch(Boundary())
+        self._is_scanning = False
 
-    def _look_at_buffers(self) -> None:
-        """A step of no tokens was skipped, mostly for NaN, which its forward pass may have left in buffers.
+    def _check_buffers(self) -> None:
+        """Check the buffers after a skipped step, whose forward pass may have left NaN in them.
 
-        A model that uses them while it trains would find it there at every step until the next contribution.
+        A model that reads them in training would otherwise fail at every step until the next contribution.
         """
         last = self._flat.fragments[-1]
         if last.is_buffers and not self._flat.is_finite(last.fragment_id):
-            self.tell(FragmentSpoiled(last.fragment_id, SPOILED))
+            self.dispatch(FragmentNonFinite(last.fragment_id, NON_FINITE_REASON))
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
     def cut(
         self, learner: str, incarnation: str, run: str, manifest_digest: str, tokens: int, *, is_last: bool = False
     ) -> Checkpoint | None:
-        """Copies everything at this boundary; None while a payload is still being encoded: try at the next one.
+        """Copy the learner's state. Return None while a payload is being encoded; retry at the next boundary.
 
-        Nothing new is contributed in between, so that will be soon. The last cut waits instead, and those of a
-        deterministic run.
+        New contributions are held until then, so a retry soon succeeds. The last checkpoint, and those of a
+        deterministic run, wait for the encoding instead.
         """
         if self._encoding:
-            self.take_mail()
+            self.dispatch_events()
         deadline = self._clock.now() + AWAIT_SECONDS
         while self._encoding and (is_last or self._session.sync.is_deterministic):
-            self._wait(deadline, "a payload of this worker's courier")
-            self.take_mail()
+            self._wait(deadline, "this worker to encode a payload")
+            self.dispatch_events()
         self._session.hold_contributions(is_held=bool(self._encoding))
         accounts = {} if self._encoding else self.accounts.snapshots()
-        if self._encoding or self.accounts.is_torn:
+        if self._encoding or self.accounts.is_inconsistent:
             return None
-        books = self._session.checkpoint_books()
-        opened = [one.open.id for one in books if one.open is not None and one.open.has_payload]
+        states = self._session.checkpoint_books()
+        opened = [one.open.id for one in states if one.open is not None and one.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
         for fragment in accounts:
@@ -287,65 +291,65 @@ class Performer:
             num_steps=self._session.num_steps,
             tokens=tokens,
             cursor=dict(self._session.cursor),
-            books=books,
+            books=states,
             thetas={fragment: self._flat.gather(fragment) for fragment in accounts},
-            anchors={fragment: account.anchor for fragment, account in accounts.items()},
+            anchors={fragment: delta.anchor for fragment, delta in accounts.items()},
             residuals={fragment: one.residual for fragment, one in accounts.items() if one.residual is not None},
-            anchor_versions={fragment: account.version for fragment, account in accounts.items()},
+            anchor_versions={fragment: delta.version for fragment, delta in accounts.items()},
             subtracted=tuple(named.fragment for named in opened if accounts[named.fragment].open != named),
-            payloads={named: self._courier.payloads[named] for named in opened},
+            payloads={named: self._comm_thread.payloads[named] for named in opened},
             lives=lives,
             lags=lags,
             buffers={name: one for name, slot in self._buffers.items() if (one := slot.saved()) is not None},
             optimizer_name=type(self._optimizer).__name__,
             optimizer_state=_copied(self._optimizer.state_dict()),
-            shadows=dict(self.shadows.verdicts),
+            shadows=dict(self.shadows.is_copy_by_key),
         )
 
     def restore(self, checkpoint: Checkpoint) -> None:
-        """Takes what the session goes on with; fragments that start over will take the head instead.
+        """Restore the model, optimizer and deltas. Fragments that start over adopt the head later.
 
-        Raises ConfigError if the checkpoint is of another inner optimizer.
+        Raises ConfigError if the checkpoint was written with another inner optimizer.
         """
         name = type(self._optimizer).__name__
         if checkpoint.optimizer_name != name:
             raise ConfigError(
-                f"the checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, this "
-                f"worker trains with {name}: use the same inner optimizer, or another checkpoint folder"
+                f"The checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
+                f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder."
             )
         self._restore_optimizer(checkpoint.optimizer_state)
-        self.shadows.verdicts = dict(checkpoint.shadows)
+        self.shadows.is_copy_by_key = dict(checkpoint.shadows)
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:
                 self._buffers[buffer].put(values)
-        for books in self._session.books:
-            fragment = books.fragment
-            if books.base is None:
+        for state in self._session.books:
+            fragment = state.fragment
+            if state.base is None:
                 continue
-            opened = books.open if fragment not in checkpoint.subtracted else None
+            opened = state.open if fragment not in checkpoint.subtracted else None
             self.accounts.open(
                 fragment,
                 checkpoint.anchors[fragment],
                 checkpoint.residuals.get(fragment),
-                version=checkpoint.anchor_versions.get(fragment, books.base),
+                version=checkpoint.anchor_versions.get(fragment, state.base),
                 own=opened.id if opened is not None and opened.has_payload else None,
             )
-        for fragment, theta in checkpoint.thetas.items():  # all of them: a shadow follows from where it was
+        for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
             self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
 
     def _restore_optimizer(self, saved: dict[str, Any]) -> None:
-        """Puts back the state to the last bit: torch rounds what is kept in singles to the parameters' type."""
+        """Restore the state exactly. `load_state_dict` alone rounds float32 state to the parameters' dtype."""
         try:
             self._optimizer.load_state_dict(saved)
         except ValueError as error:
             raise ConfigError(
-                f"the checkpoint's optimizer does not fit the one of this worker ({error}): give it the parameters in "
-                "the same groups and order, or use another checkpoint folder"
+                f"The checkpoint's optimizer does not match this worker's ({error}). Pass the parameters in the same "
+                "groups and order, or use another checkpoint folder."
             ) from error
         parameters = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
         for number, kept in saved.get("state", {}).items():
             if not isinstance(number, int) or not isinstance(kept, dict):
-                continue  # something that belongs to no parameter
+                continue  # not per-parameter state
             found = self._optimizer.state[parameters[number]]
             for key, value in kept.items():
                 if isinstance(value, torch.Tensor) and found[key].dtype != value.dtype:
@@ -353,7 +357,7 @@ class Performer:
 
 
 def _copied(tree: Any) -> Any:
-    """The same containers with copies of the tensors on the host."""
+    """Copy nested containers, with their tensors on the host."""
     if isinstance(tree, torch.Tensor):
         return tree.detach().to("cpu", copy=True).contiguous()
     if isinstance(tree, dict):

@@ -1,16 +1,10 @@
-"""One learner's books over all its fragments: what to contribute, what to apply, what to discard. Pure.
+"""A learner's sync state machine: decides what to contribute, apply and discard. Pure.
 
-    facts in (handle)                                orders out
-    StepTaken, Boundary                              TakeAccount: copy U, encode it, offer it under this id
-    Cued, PaceTold, VersionArrived                   ApplyVersion, Reset: change the live parameters
-    PayloadEncoded, PayloadFailed                    AskVersion, ForgetPayload
-    Expired, Merged, Rejected, Fenced                Await: deterministic runs wait here
-    Welcomed, DrainRequested                         Log, Stop
+`handle` takes the events of `isles.workers.sync.events` and returns its instructions.
 
-Parameters change only in answer to StepTaken and Boundary, between two inner steps: first every newly received version
-is applied, then what is due is contributed. A fragment has at most one open contribution, whose fate is not known yet.
-Its tokens, steps and seconds obey the same rules as its parameters (`isles.workers.sync.delta`): they are subtracted when
-a version that contains it is applied.
+Parameters change only in response to StepTaken and Boundary, between inner steps. New versions are applied first, then
+due fragments are contributed. A fragment has at most one open contribution, whose outcome is unknown. Its tokens, steps
+and seconds are subtracted when a version that contains it is applied, just like its values (see `delta`).
 """
 
 from __future__ import annotations
@@ -35,13 +29,13 @@ from isles.workers.sync.events import (
     DrainRequested,
     Event,
     ForgetPayload,
-    FragmentSpoiled,
+    FragmentNonFinite,
     Instruction,
-    PaceTold,
     PayloadEncoded,
     PayloadFailed,
     Reset,
     StepTaken,
+    StepTimesReported,
     TakeAccount,
     VersionArrived,
     Welcomed,
@@ -54,11 +48,11 @@ from isles.workers.sync.events import (
 from isles.workers.sync.fragment_state import (
     FragmentBooks,
     OpenContribution,
-    PendingFacts,
+    PendingEvents,
     Uncounted,
     changes_nothing,
     compare_at_restart,
-    fresh_books,
+    initial_states,
     is_merged,
     is_pending,
     is_settled,
@@ -66,13 +60,14 @@ from isles.workers.sync.fragment_state import (
 )
 
 NOT_FINITE: Final = "not finite"
-"""A reason with these words says that NaN or infinity was found: the inner optimizer's state is then suspect too."""
+"""Marks a reason as NaN or infinity, in which case the inner optimizer's state is discarded too."""
 
 
 class Session:
-    """The state machine. What is `restored`, and `anchor_versions`, `cursor` and `num_steps`, come from a checkpoint.
+    """The sync state of all fragments. Change it only through its methods.
 
-    With `has_buffers` there is one fragment more, the last; it may never change and has no part in any mean.
+    `restored`, `anchor_versions`, `cursor` and `num_steps` come from a checkpoint. `has_buffers` adds a last fragment,
+    which may never change and is excluded from all means.
     """
 
     def __init__(
@@ -92,31 +87,30 @@ class Session:
         self.incarnation: Final = incarnation
         self._num_steps = num_steps
         self._interval_steps = sync.interval_steps
-        """H of this learner: it moves with its speed if the run has dynamic intervals."""
         self._cursor: dict[int, int] = dict(cursor or {})
         self._is_draining = False
         self._is_stopped = False
         self._is_holding_back = False
-        """Contribute nothing for now: a checkpoint is about to be cut."""
+        """Whether contributions are paused for a checkpoint."""
         self._anchor_versions = anchor_versions
-        """Fragment -> the version in a checkpoint's account: newer than the base if that had not been applied."""
+        """Fragment -> the checkpoint's anchor version. Newer than the base if it was not applied yet."""
         self._is_joined = False
         self._is_exact_drain = False
-        self._num_drawn = 0
+        self._num_contributions = 0
         count = sync.num_fragments + has_buffers
         if restored is None:
-            restored = fresh_books(count, sync.interval_steps)
+            restored = initial_states(count, sync.interval_steps)
         assert [one.fragment for one in restored] == list(range(count)), "one entry per fragment, in order"
-        self._books: tuple[FragmentBooks, ...] = tuple(replace(one) for one in restored)
-        self._pending = tuple(PendingFacts() for _ in self._books)
+        self._states: tuple[FragmentBooks, ...] = tuple(replace(one) for one in restored)
+        self._pending = tuple(PendingEvents() for _ in self._states)
         self._uncounted = Uncounted()
         self._num_quiet = 0
-        """So many further steps need only be counted."""
+        """Number of upcoming steps that need no boundary processing."""
         self._tokens_counted = 0
         self._offsets: tuple[tuple[int, int], ...] = ()
         """Per trained fragment at the last boundary: its version, and its unmerged tokens less `_tokens_counted`."""
 
-    # ------------------------------------------------------------------------------------------------------- questions
+    # ---------------------------------------------------------------------------------------------------------- queries
 
     @property
     def num_steps(self) -> int:
@@ -145,35 +139,35 @@ class Session:
 
     @property
     def books(self) -> tuple[FragmentBooks, ...]:
-        """By fragment; to be read, and asked for anew after every event."""
-        self._uncounted.move_to(self._books, self._pending)
-        return self._books
+        """The state of each fragment. Do not modify it, and read it again after every event."""
+        self._uncounted.move_to(self._states, self._pending)
+        return self._states
 
     @property
     def is_ready(self) -> bool:
         """Whether every fragment holds a version."""
-        return all(books.base is not None for books in self._books)
+        return all(state.base is not None for state in self._states)
 
     @property
     def versions(self) -> dict[int, int]:
         """Fragment -> the version held, for fragments that hold one."""
-        return {books.fragment: books.base for books in self._books if books.base is not None}
+        return {state.fragment: state.base for state in self._states if state.base is not None}
 
     @property
     def tokens_merged(self) -> float:
         """Tokens of all learners in the versions held: mean over fragments, since each fragment counts each token."""
-        return sum(books.tokens_total for books in self._trained) / len(self._trained)
+        return sum(state.tokens_total for state in self._trained) / len(self._trained)
 
     @property
     def tokens_unmerged(self) -> float:
         """Tokens of this learner that are in no version held, its open contributions included: mean over fragments."""
-        return sum(books.tokens + self._uncounted.tokens for books in self._trained) / len(self._trained)
+        return sum(state.tokens + self._uncounted.tokens for state in self._trained) / len(self._trained)
 
     @property
     def tokens_known(self) -> float:
         """`tokens_merged` plus `tokens_unmerged`, without a rounding error that could miss the budget."""
         trained = self._trained
-        return sum(books.tokens_total + books.tokens for books in trained) / len(trained) + self._uncounted.tokens
+        return sum(state.tokens_total + state.tokens for state in trained) / len(trained) + self._uncounted.tokens
 
     @property
     def unmerged(self) -> tuple[tuple[int, int], ...]:
@@ -184,25 +178,25 @@ class Session:
     @property
     def rounds_committed(self) -> int:
         """Outer steps in the versions held."""
-        return sum(books.base or 0 for books in self._trained)
+        return sum(state.base or 0 for state in self._trained)
 
     @property
     def _trained(self) -> Sequence[FragmentBooks]:
-        return self._books[: self.sync.num_fragments]
+        return self._states[: self.sync.num_fragments]
 
     @property
     def is_drained(self) -> bool:
-        """Whether nothing of this learner's work is outside the versions it holds."""
-        return not any(books.open or self._has_work(books) for books in self.books)
+        """Whether the versions held contain all of this learner's work."""
+        return not any(state.open or self._has_work(state) for state in self.books)
 
     def checkpoint_books(self) -> tuple[FragmentBooks, ...]:
-        """A copy of the books, for a checkpoint cut at this boundary."""
-        return tuple(replace(books) for books in self.books)
+        """Copy the fragment states for a checkpoint at this boundary."""
+        return tuple(replace(state) for state in self.books)
 
     # ---------------------------------------------------------------------------------------------------------- events
 
     def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> bool:
-        """Counts an inner step; whether that is sure to be all. If not, the boundary has to be told."""
+        """Count an inner step. If the result is False, the caller must send Boundary."""
         self._num_steps += 1
         self._tokens_counted += tokens
         self._uncounted.note(tokens, seconds)
@@ -225,36 +219,36 @@ class Session:
         self._is_holding_back = is_held
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Takes one fact; returns what to do about it, in order. `now` is in seconds of the shell's clock."""
+        """Handle one event and return the instructions to execute, in order. `now` is in seconds."""
         if self._is_stopped:
             return []
         if isinstance(event, StepTaken):
             return [] if self.count_step(event.tokens, event.seconds, event.cursor) else self._cross_boundary()
-        if not changes_nothing(event, self._books):
+        if not changes_nothing(event, self._states):
             self._num_quiet = 0
         match event:
             case Boundary():
                 return self._cross_boundary()
             case Welcomed():
-                return self._take_welcome(event)
+                return self._handle_welcome(event)
             case DrainRequested():
                 self._is_draining, self._is_exact_drain = True, event.is_exact
                 return []
             case PayloadEncoded():
-                return self._take_encoded(event)
-            case Cued() | PaceTold() | VersionArrived() | PayloadFailed() | FragmentSpoiled():
+                return self._handle_encoded(event)
+            case Cued() | StepTimesReported() | VersionArrived() | PayloadFailed() | FragmentNonFinite():
                 self._note(event)
                 return []
-        return self._take_answer(event)
+        return self._handle_answer(event)
 
-    def _note(self, event: Cued | PaceTold | VersionArrived | PayloadFailed | FragmentSpoiled) -> None:
-        """Keeps a fact for the next boundary. Versions may be skipped, but the row is that of the newest reply."""
+    def _note(self, event: Cued | StepTimesReported | VersionArrived | PayloadFailed | FragmentNonFinite) -> None:
+        """Store an event for the next boundary. A newer version replaces an older one, along with its status."""
         match event:
             case Cued():
                 base = self.books[event.fragment].base
                 if base is None or event.version >= base:
-                    self._pending[event.fragment].cue = event.version
-            case PaceTold(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
+                    self._pending[event.fragment].sync_request = event.version
+            case StepTimesReported(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
                 self._interval_steps = paced_interval(
                     self.sync.interval_steps, typical_seconds=typical, own_seconds=own
                 )
@@ -264,247 +258,247 @@ class Session:
                     pending.arrived = event
             case PayloadFailed() if self._opened(event.id):
                 self._pending[event.id.fragment].failure = event
-            case FragmentSpoiled():
-                self._pending[event.fragment].spoiled = event.reason
+            case FragmentNonFinite():
+                self._pending[event.fragment].non_finite = event.reason
 
-    def _take_answer(self, answer: Answer) -> list[Instruction]:
-        """The contribution stays open when MERGED: until a version that has it is applied."""
+    def _handle_answer(self, answer: Answer) -> list[Instruction]:
+        """Handle the reply to an offer. After MERGED, the contribution stays open until its version is applied."""
         if isinstance(answer, Fenced):
             self._is_stopped = True
             return [stop_before_newer_incarnation(self.learner)]
-        books = self._opened(answer.id)
-        if books is None:
+        state = self._opened(answer.id)
+        if state is None:
             return []
         match answer:
             case Expired():
-                return self._take_expired(books, answer.head)
+                return self._handle_expired(state, answer.head)
             case Rejected():
-                self._pending[books.fragment].rejection = answer.reason
+                self._pending[state.fragment].rejection = answer.reason
             case Merged():
-                return [AskVersion(books.fragment, books.base)]
+                return [AskVersion(state.fragment, state.base)]
         return []
 
-    def _take_encoded(self, event: PayloadEncoded) -> list[Instruction]:
-        books = self._opened(event.id)
-        if books is None or not event.is_zero:
+    def _handle_encoded(self, event: PayloadEncoded) -> list[Instruction]:
+        state = self._opened(event.id)
+        if state is None or not event.is_zero:
             return []
-        self._pending[books.fragment].is_zero = True
-        return self._close(books)
+        self._pending[state.fragment].is_zero = True
+        return self._close(state)
 
-    def _take_expired(self, books: FragmentBooks, head: int) -> list[Instruction]:
-        """The work stays in the account and is offered again from a newer base."""
-        books.hold = head
-        books.clock = max(books.clock, self._interval_steps)
-        return [*self._close(books), AskVersion(books.fragment, books.base)]
+    def _handle_expired(self, state: FragmentBooks, head: int) -> list[Instruction]:
+        """Close an expired contribution. Its work stays in the delta and is offered again from a newer base."""
+        state.hold = head
+        state.clock = max(state.clock, self._interval_steps)
+        return [*self._close(state), AskVersion(state.fragment, state.base)]
 
-    def _take_welcome(self, welcome: Welcomed) -> list[Instruction]:
-        """The comparison at restart; a later welcome, of a broker that was away, changes nothing."""
+    def _handle_welcome(self, welcome: Welcomed) -> list[Instruction]:
+        """Reconcile the restored state with the store. A later WELCOME, after a reconnection, is ignored."""
         if self._is_joined:
             return []
         self._is_joined = True
         rows = {row.id.fragment: row for row in welcome.rows}
         heads = {head.fragment: head.version for head in welcome.heads}
         instructions: list[Instruction] = []
-        for books in self.books:
-            head = heads.get(books.fragment, 0)
-            newest = max(books.base or 0, self._anchor_versions.get(books.fragment, 0))
+        for state in self.books:
+            head = heads.get(state.fragment, 0)
+            newest = max(state.base or 0, self._anchor_versions.get(state.fragment, 0))
             if newest > head:
                 self._is_stopped = True
-                return [stop_before_older_store(self.learner, books.fragment, newest, head)]
-            instructions += self._restart(books, rows.get(books.fragment))
+                return [stop_before_older_store(self.learner, state.fragment, newest, head)]
+            instructions += self._restart(state, rows.get(state.fragment))
         for shard, position in ((shard, row.cursor[shard]) for row in welcome.rows for shard in row.cursor):
             self._cursor[shard] = max(position, self._cursor.get(shard, 0))
         return instructions
 
-    def _restart(self, books: FragmentBooks, row: Row | None) -> list[Instruction]:
-        verdict = compare_at_restart(books, row)
-        instructions = [] if verdict == "go on" else self._close(books)
+    def _restart(self, state: FragmentBooks, row: Row | None) -> list[Instruction]:
+        verdict = compare_at_restart(state, row)
+        instructions = [] if verdict == "go on" else self._close(state)
         if verdict == "start over":
-            if books.base is not None:
+            if state.base is not None:
                 reason = "the store is ahead of the checkpoint"
-                instructions.append(log_reset(self.learner, books.fragment, books.tokens, reason))
-            books.start_over()
-        return [*instructions, AskVersion(books.fragment, books.base)]
+                instructions.append(log_reset(self.learner, state.fragment, state.tokens, reason))
+            state.start_over()
+        return [*instructions, AskVersion(state.fragment, state.base)]
 
     # -------------------------------------------------------------------------------------------------------- boundary
 
     def _cross_boundary(self) -> list[Instruction]:
         instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
         counted = self._tokens_counted
-        self._offsets = tuple((books.base or 0, books.tokens - counted) for books in self._trained)
+        self._offsets = tuple((state.base or 0, state.tokens - counted) for state in self._trained)
         return instructions
 
     def _cross_freely(self) -> list[Instruction]:
         instructions: list[Instruction] = []
-        for books, pending in zip(self.books, self._pending, strict=True):
+        for state, pending in zip(self.books, self._pending, strict=True):
             if pending.has_some:
-                instructions += self._settle(books)
+                instructions += self._process_pending(state)
         instructions += self._contribute()
         self._num_quiet = self._count_quiet()
         return instructions
 
     def _count_quiet(self) -> int:
-        """How many inner steps make nothing due if nothing else happens: the clocks are all that is left."""
+        """Return the number of inner steps for which no fragment becomes due unless an event arrives."""
         longest = -1
-        for books, pending in zip(self._books, self._pending, strict=True):
-            if pending.has_some or (books.can_contribute and self._is_urgent(books)):
+        for state, pending in zip(self._states, self._pending, strict=True):
+            if pending.has_some or (state.can_contribute and self._is_urgent(state)):
                 return 0
-            if books.can_contribute:
-                longest = max(longest, books.clock)
+            if state.can_contribute:
+                longest = max(longest, state.clock)
         return 0 if self._is_draining else max(0, self._interval_steps - 1 - longest)
 
-    def _settle(self, books: FragmentBooks) -> list[Instruction]:
-        """Does what the facts about one fragment ask for, now that the live parameters may be changed."""
-        pending = self._pending[books.fragment]
+    def _process_pending(self, state: FragmentBooks) -> list[Instruction]:
+        """Process a fragment's pending events at a boundary."""
+        pending = self._pending[state.fragment]
         if (failure := pending.failure) is not None:
-            return self._fail(books, failure.reason, failure.is_not_finite, is_stored=False)
-        if pending.rejection is not None and books.open is not None:
-            return self._fail(books, pending.rejection, NOT_FINITE in pending.rejection)
-        if pending.spoiled is not None:
-            return self._reset(books, pending.spoiled, is_not_finite=True)
+            return self._fail(state, failure.reason, failure.is_not_finite, is_stored=False)
+        if pending.rejection is not None and state.open is not None:
+            return self._fail(state, pending.rejection, NOT_FINITE in pending.rejection)
+        if pending.non_finite is not None:
+            return self._reset(state, pending.non_finite, is_not_finite=True)
         arrival = pending.arrived
-        if self._must_wait(books):
-            return [Await(books.fragment)]
-        if arrival is None or self._is_early(books):
+        if self._must_wait(state):
+            return [Await(state.fragment)]
+        if arrival is None or self._is_early(state):
             return []
-        if books.base is None:
-            return self._take_head(books, arrival)
+        if state.base is None:
+            return self._adopt_head(state, arrival)
         instructions: list[Instruction] = []
-        if (reason := reason_of_rejection(arrival.row, books.open)) is not None:
-            instructions += self._fail(books, reason, NOT_FINITE in reason)
-        if arrival.version > books.base:
-            instructions += self._apply(books, arrival)
-        elif books.open and not books.open.has_payload and is_merged(arrival.row, books.open, books.base):
-            books.last = books.open.id  # the version held contains it, and there was nothing to subtract
-            instructions += self._close(books)
+        if (reason := reason_of_rejection(arrival.row, state.open)) is not None:
+            instructions += self._fail(state, reason, NOT_FINITE in reason)
+        if arrival.version > state.base:
+            instructions += self._apply(state, arrival)
+        elif state.open and not state.open.has_payload and is_merged(arrival.row, state.open, state.base):
+            state.last = state.open.id  # the version held contains it, and there was nothing to subtract
+            instructions += self._close(state)
         pending.arrived = None
         return instructions
 
-    def _apply(self, books: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
-        """Applying version w: subtracts the own contribution if the row says that w contains it."""
-        closed = books.open if is_merged(arrival.row, books.open, arrival.version) else None
+    def _apply(self, state: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
+        """Apply a version, and subtract the open contribution if the version contains it."""
+        closed = state.open if is_merged(arrival.row, state.open, arrival.version) else None
         subtract = closed.id if closed is not None and closed.has_payload else None
-        base = books.base
-        instructions: list[Instruction] = [ApplyVersion(books.fragment, arrival.version, subtract)]
+        base = state.base
+        instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
-            books.subtract(closed)
-            instructions += self._close(books)
+            state.subtract(closed)
+            instructions += self._close(state)
             instructions.append(log_merged(closed.id, arrival.version))
         if self.sync.apply_rule == "overwrite" and self.sync.books == "published":
-            books.forget_work()  # as in the papers
-        self._hold(books, arrival)
-        return [*instructions, log_applied(self.learner, books.fragment, arrival.version, base)]
+            state.forget_work()  # as in the papers
+        self._hold(state, arrival)
+        return [*instructions, log_applied(self.learner, state.fragment, arrival.version, base)]
 
-    def _take_head(self, books: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
-        """Begins with the head. A pending contribution of an earlier incarnation is open, with nothing to subtract."""
+    def _adopt_head(self, state: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
+        """Adopt the head. An earlier incarnation's pending contribution becomes open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
-            books.open = OpenContribution(row.id, has_payload=False, taken_at=self._num_steps)
+            state.open = OpenContribution(row.id, has_payload=False, taken_at=self._num_steps)
         else:
-            books.last = None if row is None else row.id
-        self._pending[books.fragment].arrived = None
-        self._hold(books, arrival)
-        return [Reset(books.fragment, arrival.version)]
+            state.last = None if row is None else row.id
+        self._pending[state.fragment].arrived = None
+        self._hold(state, arrival)
+        return [Reset(state.fragment, arrival.version)]
 
     def _fail(
-        self, books: FragmentBooks, reason: str, is_not_finite: bool, *, is_stored: bool = True
+        self, state: FragmentBooks, reason: str, is_not_finite: bool, *, is_stored: bool = True
     ) -> list[Instruction]:
-        """The open contribution is in no version and never will be: discards the work, unless that was done already."""
-        assert books.open is not None
-        has_payload = books.open.has_payload
-        if is_stored:  # there is a row of it
-            books.last = books.open.id
-        instructions = self._close(books)
-        return [*self._reset(books, reason, is_not_finite), *instructions] if has_payload else instructions
+        """Close a contribution that will never be merged, and discard its work unless a reset already did."""
+        assert state.open is not None
+        has_payload = state.open.has_payload
+        if is_stored:  # the broker has recorded its status
+            state.last = state.open.id
+        instructions = self._close(state)
+        return [*self._reset(state, reason, is_not_finite), *instructions] if has_payload else instructions
 
-    def _reset(self, books: FragmentBooks, reason: str, is_not_finite: bool) -> list[Instruction]:
-        """Discards the unmerged work: the parameters become the anchor, which is the newest version that is here.
+    def _reset(self, state: FragmentBooks, reason: str, is_not_finite: bool) -> list[Instruction]:
+        """Discard the unmerged work and set the parameters to the anchor, the newest received version.
 
-        A contribution that is still open may yet be merged; then there is nothing to subtract from the account.
+        An open contribution may still be merged, but then has nothing to subtract from the delta.
         """
-        pending = self._pending[books.fragment]
-        pending.spoiled = None
-        log = log_reset(self.learner, books.fragment, books.tokens, reason)
-        if books.open is not None:
-            books.open = replace(books.open, tokens=0, steps=0, seconds=0.0, has_payload=False)
-        books.forget_work()
+        pending = self._pending[state.fragment]
+        pending.non_finite = None
+        log = log_reset(self.learner, state.fragment, state.tokens, reason)
+        if state.open is not None:
+            state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False)
+        state.forget_work()
         arrival, version = pending.arrived, None
-        if arrival is not None and (books.base is None or arrival.version > books.base):
+        if arrival is not None and (state.base is None or arrival.version > state.base):
             version = arrival.version
-            self._hold(books, arrival)
-        return [Reset(books.fragment, version, is_not_finite), log]
+            self._hold(state, arrival)
+        return [Reset(state.fragment, version, is_not_finite), log]
 
-    def _hold(self, books: FragmentBooks, arrival: VersionArrived) -> None:
-        """This version is the base from now on."""
-        books.base, books.tokens_total = arrival.version, arrival.tokens_total
-        pending = self._pending[books.fragment]
+    def _hold(self, state: FragmentBooks, arrival: VersionArrived) -> None:
+        """Make the arrived version the base."""
+        state.base, state.tokens_total = arrival.version, arrival.tokens_total
+        pending = self._pending[state.fragment]
         pending.is_zero = False
-        if pending.cue is not None and pending.cue < arrival.version:
-            pending.cue = None  # that round is over
+        if pending.sync_request is not None and pending.sync_request < arrival.version:
+            pending.sync_request = None  # that round is over
 
     # ---------------------------------------------------------------------------------------------------- contributing
 
     def _contribute(self) -> list[Instruction]:
-        """Cued and drained fragments all at once; by the own clock as few at a time as keeps up with it."""
-        # What is open at the first WELCOME and not in a row is an earlier incarnation's, and never accepted.
+        """Submit all requested or draining fragments, and just enough due ones to keep up with the interval."""
+        # Wait for the first WELCOME: it drops open contributions that the broker has not recorded.
         if not self._is_joined or (self._is_holding_back and not self._is_draining):
             return []
         urgent: list[FragmentBooks] = []
         due: list[FragmentBooks] = []
-        for books in self._books:
-            is_urgent = self._is_urgent(books)
-            if (is_urgent or books.clock >= self._interval_steps) and self._is_able(books):
-                (urgent if is_urgent else due).append(books)
-        due.sort(key=lambda books: (-books.clock, books.fragment))
-        due = due[: ceil(len(self._books) / self._interval_steps)]
-        return [self._take_account(books) for books in (*urgent, *due)]
+        for state in self._states:
+            is_urgent = self._is_urgent(state)
+            if (is_urgent or state.clock >= self._interval_steps) and self._is_able(state):
+                (urgent if is_urgent else due).append(state)
+        due.sort(key=lambda state: (-state.clock, state.fragment))
+        due = due[: ceil(len(self._states) / self._interval_steps)]
+        return [self._submit_delta(state) for state in (*urgent, *due)]
 
-    def _is_able(self, books: FragmentBooks) -> bool:
-        return books.can_contribute and self._has_work(books)
+    def _is_able(self, state: FragmentBooks) -> bool:
+        return state.can_contribute and self._has_work(state)
 
-    def _has_work(self, books: FragmentBooks) -> bool:
-        has_some = books.tokens > 0 or (self._is_draining and self._is_exact_drain)
-        return has_some and not self._pending[books.fragment].is_zero
+    def _has_work(self, state: FragmentBooks) -> bool:
+        has_some = state.tokens > 0 or (self._is_draining and self._is_exact_drain)
+        return has_some and not self._pending[state.fragment].is_zero
 
-    def _is_urgent(self, books: FragmentBooks) -> bool:
-        has_cue = self._pending[books.fragment].cue is not None and self.sync.has_cues
-        return self._is_draining or (has_cue and not self.sync.is_deterministic)
+    def _is_urgent(self, state: FragmentBooks) -> bool:
+        is_requested = self._pending[state.fragment].sync_request is not None and self.sync.has_cues
+        return self._is_draining or (is_requested and not self.sync.is_deterministic)
 
-    def _take_account(self, books: FragmentBooks) -> TakeAccount:
-        self._num_drawn += 1
-        drawn = ContributionId(self.learner, books.fragment, self.incarnation, self._num_drawn)
-        self._pending[books.fragment].cue = None
-        return books.take_account(drawn, taken_at=self._num_steps, cursor=dict(self._cursor))
+    def _submit_delta(self, state: FragmentBooks) -> TakeAccount:
+        self._num_contributions += 1
+        new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
+        self._pending[state.fragment].sync_request = None
+        return state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
 
     def _opened(self, named: ContributionId) -> FragmentBooks | None:
-        """The books in which this contribution is open; anything about another one is old news."""
-        return next((books for books in self.books if books.open is not None and books.open.id == named), None)
+        """Return the fragment state in which this contribution is open, or None if the ID is stale."""
+        return next((state for state in self.books if state.open is not None and state.open.id == named), None)
 
-    def _close(self, books: FragmentBooks) -> list[Instruction]:
-        closed, books.open = books.open, None
-        pending = self._pending[books.fragment]
+    def _close(self, state: FragmentBooks) -> list[Instruction]:
+        closed, state.open = state.open, None
+        pending = self._pending[state.fragment]
         pending.rejection = pending.failure = None
         return [] if closed is None else [ForgetPayload(closed.id)]
 
     # -------------------------------------------------------------------------------------------------- deterministic
 
     def _cross_in_order(self) -> list[Instruction]:
-        """Each version is applied at its own step, which waits for it."""
-        instructions = [one for books in self.books for one in self._settle(books)]
+        """Process a boundary deterministically: each version is applied at a fixed step, which waits for it."""
+        instructions = [one for state in self.books for one in self._process_pending(state)]
         if not any(isinstance(one, Await) for one in instructions):
             instructions += self._contribute()
             if self.sync.overlap_steps == 0:
-                instructions += [Await(books.fragment) for books in self._books if self._must_wait(books)]
+                instructions += [Await(state.fragment) for state in self._states if self._must_wait(state)]
         return instructions
 
-    def _waits(self, books: FragmentBooks) -> bool:
-        return self.sync.is_deterministic and not self._is_draining and books.open is not None
+    def _waits(self, state: FragmentBooks) -> bool:
+        return self.sync.is_deterministic and not self._is_draining and state.open is not None
 
-    def _is_early(self, books: FragmentBooks) -> bool:
-        """Whether a version that arrived must lie until tau steps after the contribution."""
-        return self._waits(books) and self._num_steps < books.due_step(self.sync.overlap_steps)
+    def _is_early(self, state: FragmentBooks) -> bool:
+        """Return whether fewer than `overlap_steps` have passed since the contribution."""
+        return self._waits(state) and self._num_steps < state.due_step(self.sync.overlap_steps)
 
-    def _must_wait(self, books: FragmentBooks) -> bool:
-        """Whether tau steps have passed and nothing has settled the contribution yet."""
-        is_due = self._waits(books) and not self._is_early(books)
-        return is_due and not is_settled(books.open, self._pending[books.fragment].arrived)
+    def _must_wait(self, state: FragmentBooks) -> bool:
+        """Return whether `overlap_steps` have passed and the contribution is still unresolved."""
+        is_due = self._waits(state) and not self._is_early(state)
+        return is_due and not is_settled(state.open, self._pending[state.fragment].arrived)

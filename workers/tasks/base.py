@@ -1,6 +1,7 @@
-"""What a run trains: model, inner optimizer, data, loss. `gpt` and `hf` are built in; `module:function` is custom.
+"""The `Task` protocol: a run's model, inner optimizer, data and loss.
 
-This file needs no tensor library, so the command line can explain every setting at once; a task imports its own.
+`gpt` and `hf` are built in; `module:function` names a custom task. This module imports no tensor library, which keeps
+the command line fast.
 """
 
 from __future__ import annotations
@@ -34,22 +35,43 @@ class Batches(Protocol):
         """Shard -> items taken from it since the run began, of all shards held now."""
 
     def next_batch(self) -> Any:
-        """The next batch, in whatever form the task's own `loss` takes."""
+        """Return the next batch, in the form that the task's `loss` takes."""
 
     def replace(self, leased: Mapping[int, int]) -> None:
-        """Hold exactly these shards from now on, each from the larger of this cursor and its own."""
+        """Hold exactly the given shards.
+
+        Args:
+            leased: Shard -> cursor. A shard that is already held continues from the larger of the two cursors.
+        """
 
     def finished_shards(self) -> dict[int, int]:
-        """Those read to their end since they were leased, with their cursors."""
+        """Return shard -> cursor for shards that were read to the end since they were leased."""
 
 
 class Task(Protocol):
-    """Everything that a worker, an evaluator or `isles sample` asks about the model and its data.
+    """The model, data and loss that workers, evaluators and `isles sample` use.
 
-    Two processes of a run that make the task from the same settings must get the same models, data and losses.
+    Equal settings must give the same model, data and losses in every process.
 
     A custom task must define only `build_model`, `loss`, and either a map-style `dataset` or `batches`. `load_task`
     adds defaults for the rest. docs/guides/custom-task.md lists them, and further optional members.
+
+    Example:
+        In `regression.py`, for `--task regression:make_task`:
+
+            class Regression:
+                dataset = [(x, 2 * x) for x in torch.linspace(-1, 1, 1000).unsqueeze(1)]
+
+                def build_model(self, seed):
+                    torch.manual_seed(seed)
+                    return nn.Sequential(nn.Linear(1, 16), nn.Tanh(), nn.Linear(16, 1))
+
+                def loss(self, model, batch):
+                    inputs, targets = batch
+                    return nn.functional.mse_loss(model(inputs), targets)
+
+            def make_task(settings):
+                return Regression()
     """
 
     @property
@@ -58,7 +80,7 @@ class Task(Protocol):
 
     @property
     def corpus_digest(self) -> str:
-        """Hexadecimal digest of the data, or an empty text when equal data cannot be checked."""
+        """Hexadecimal digest of the data, or an empty string to skip the comparison between workers."""
 
     @property
     def tokens_per_batch(self) -> int:
@@ -66,44 +88,76 @@ class Task(Protocol):
 
     @property
     def gradient_norm_max(self) -> float:
-        """L2 norm to which gradients are clipped before each inner step; 0 = not at all."""
+        """L2 norm to which gradients are clipped before each inner step; 0 disables clipping."""
 
     @property
     def schedule(self) -> LearningRateSchedule:
         """The inner learning rate as a function of the run's progress."""
 
     def build_model(self, seed: int) -> nn.Module:
-        """A fresh model on the CPU; equal seeds give equal parameters."""
+        """Build a new model on the CPU.
+
+        Args:
+            seed: The run's seed. Equal seeds must give equal parameters.
+        """
 
     def make_optimizer(self, model: nn.Module) -> Optimizer:
-        """The inner optimizer; the trainer sets its learning rate from `schedule` before each step.
+        """Create the inner optimizer. The trainer sets its learning rate from `schedule` before each step.
 
-        Of several groups the one with the highest rate gets that of the schedule, the others keep their share of it.
+        The parameter group with the highest rate gets the scheduled rate, and the others keep their ratio to it.
+
+        Args:
+            model: The result of `build_model`, on its training device.
         """
 
     def batches(self, shards: Mapping[int, int], seed: int) -> Batches:
-        """A stream out of these shards (shard -> cursor); `seed` is the run's."""
+        """Create the stream of training batches.
+
+        Args:
+            shards: Shard -> cursor of the shards held at first; may be empty.
+            seed: Seed of the data order.
+        """
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """The scalar to minimise, on the model's device."""
+        """Return the scalar to minimise, on the model's device.
+
+        Args:
+            model: The model being trained.
+            batch: One batch of the stream from `batches`.
+        """
 
     def validation_loss(self, model: nn.Module) -> float:
-        """The loss on held-out data, always the same; in the unit of `loss`."""
+        """Return the loss on a fixed held-out set, in the unit of `loss`.
+
+        Args:
+            model: A model that holds the global parameters.
+        """
 
     def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> Iterable[str]:
-        """A continuation of `prompt`, without it: one text, or the pieces of one as they are made."""
+        """Generate a continuation of a prompt.
+
+        Args:
+            model: The trained model.
+            prompt: The text to continue.
+            num_tokens: Maximum number of tokens to generate.
+            temperature: Sampling temperature; 0 is greedy.
+            seed: Seed for sampling.
+
+        Returns:
+            The continuation without the prompt, as one string or as a stream of pieces.
+        """
 
 
 REQUIRED: Final = tuple(sorted(name for name in vars(Task) if not name.startswith("_")))
 
 
 def defines(task: object, name: str) -> bool:
-    """Whether a task has this member, other than the empty one that it inherits from `Task`."""
+    """Return whether a task has this member, other than the empty one that it inherits from `Task`."""
     if (member := inspect.getattr_static(task, name, None)) is not None:
         return member is not vars(Task).get(name)
     return hasattr(task, name)
 
 
 def is_task_name(name: str) -> bool:
-    """Whether `name` can name a task: `gpt`, or `module:function`."""
+    """Return whether `name` is a built-in task or has the form `module:function`."""
     return name in BUILT_IN_TASKS or re.match(TASK_PATTERN, name) is not None

@@ -50,7 +50,7 @@ class _Defaults(ConfiguredTask):
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
-        """Also the settings that only the defaults read, which the user's `settings` need not list."""
+        """The user's `settings`, plus those that only the defaults read."""
         read_here = {name: value for name, value in self.settings.items() if name in TRAINING_SETTINGS}
         if "batch_size" in self._given:
             read_here[DEFAULT_BATCH_SIZE] = self._given["batch_size"]
@@ -58,7 +58,7 @@ class _Defaults(ConfiguredTask):
 
     @cached_property
     def schedule(self) -> LearningRateSchedule:
-        """Peaks at the rate of the user's own optimizer, unless `--learning-rate` is given."""
+        """A schedule that peaks at the rate of the user's optimizer, unless `--learning-rate` is given."""
         settings = self._settings
         peak = settings.learning_rate
         if defines(self._own, "make_optimizer") and "learning_rate" not in self._given:

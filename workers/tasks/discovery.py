@@ -1,4 +1,4 @@
-"""Whether a task of one's own can be found, told before anything is started: nothing is imported, nothing is run."""
+"""Find and load tasks by name. `check_task` validates a name without running the task's code."""
 
 from __future__ import annotations
 
@@ -17,21 +17,24 @@ from isles.workers.tasks.settings import parse_settings
 
 
 def check_task(name: str) -> None:
-    """Looks for the module and the function that a task's name names.
+    """Check that a task's module and function exist, without importing the module.
 
-    What only running the module would show, such as names that it makes as it is imported, is taken to be right.
-    Raises ConfigError for a name that names no task, UsageError for a module or a function that is not there.
+    Names that the module may create dynamically are assumed to exist.
+
+    Raises:
+        ConfigError: If the name is malformed.
+        UsageError: If the module or function is missing.
     """
     if not is_task_name(name):
-        raise ConfigError(f"task = {name!r} names no task: write `{BUILT_IN}` or `module:function`")
+        raise ConfigError(f"task = {name!r} is not a valid task name. Use `{BUILT_IN}` or `module:function`.")
     if name in BUILT_IN_TASKS:
         return
     module, _, function = name.partition(":")
     spec = _find(module)
     if spec is None:
         raise UsageError(
-            f"task {name}: there is no module {module}; looked in {Path.cwd()} and on Python's path: correct the name, "
-            "or start where the file is"
+            f"task {name}: there is no module {module}; looked in {Path.cwd()} and on Python's path. Correct the name, "
+            "or run from the module's folder."
         )
     if spec.origin is None or not spec.origin.endswith(".py"):
         return
@@ -44,7 +47,7 @@ def check_task(name: str) -> None:
 
 
 def _find(module: str) -> ModuleSpec | None:
-    """The place of a module as an import would find it, with the current folder last."""
+    """Locate a module as an import would, searching the current folder last."""
     parts = module.split(".")
     spec = _find_in(parts[0], None) or PathFinder.find_spec(parts[0], [str(Path.cwd())])
     for number in range(1, len(parts)):
@@ -55,7 +58,7 @@ def _find(module: str) -> ModuleSpec | None:
 
 
 def _find_in(name: str, locations: list[str] | None) -> ModuleSpec | None:
-    """The answer of the first finder that has one; it takes no import of what stands above the module."""
+    """Return the first finder's match, without importing parent packages."""
     for finder in sys.meta_path:
         if (spec := finder.find_spec(name, locations)) is not None:
             return spec
@@ -63,7 +66,7 @@ def _find_in(name: str, locations: list[str] | None) -> ModuleSpec | None:
 
 
 def _may_bind(tree: ast.Module, wanted: str) -> bool:
-    """Whether a module may have this name after it was run; False only if nothing in it looks like it."""
+    """Return False only if no statement in the module could define `wanted`."""
     for node in ast.walk(tree):
         match node:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
@@ -83,14 +86,14 @@ def _may_bind(tree: ast.Module, wanted: str) -> bool:
 
 
 def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
-    """Make the task that a person named on the command line; never call it with a name from the wire.
+    """Load the task named on the command line; never call it with a name from the wire.
 
     `gpt` and `hf` take the fields of `TaskSettings`. `module:function` imports a module, also from the current
     folder, and calls `function(settings)`, which returns a `Task`.
 
     Raises:
         ConfigError: the name or a setting is wrong.
-        UsageError: the person's module cannot be imported, or its function does not return a task.
+        UsageError: the user's module cannot be imported, or its function does not return a task.
     """
     if name == BUILT_IN:
         from isles.workers.tasks.gpt import make_gpt_task
@@ -101,14 +104,14 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
 
         return make_pretrained_task(settings or {})
     if not is_task_name(name):
-        raise ConfigError(f"task = {name!r} names no task: write `{BUILT_IN}` or `module:function`")
+        raise ConfigError(f"task = {name!r} is not a valid task name. Use `{BUILT_IN}` or `module:function`.")
     task = _call(name, settings or {})
     if all(defines(task, member) for member in REQUIRED):
         return task
     data = "dataset" if defines(task, "dataset") else "batches"
     if missing := [member for member in (data, "build_model", "loss") if not defines(task, member)]:
         raise UsageError(
-            f"task {name} returned an object of type {type(task).__name__} that is no task: it has no "
+            f"task {name} returned an object of type {type(task).__name__} that is not a task: it has no "
             f"{', '.join(missing)}. Define build_model(seed), loss(model, batch), and dataset or batches(shards, seed)."
         )
     from isles.workers.tasks.custom import CustomTask
@@ -117,11 +120,11 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
 
 
 def _call(name: str, settings: Mapping[str, Scalar]) -> Task:
-    """Import the person's module and call the function."""
+    """Import the user's module and call the function."""
     module_name, _, function_name = name.partition(":")
     folder = str(Path.cwd())
     if folder not in sys.path:
-        # Appended, not put first: a person's folder must not replace an installed package of the same name.
+        # Appended, not put first: the user's folder must not replace an installed package of the same name.
         sys.path.append(folder)
     try:
         module = importlib.import_module(module_name)
@@ -132,7 +135,7 @@ def _call(name: str, settings: Mapping[str, Scalar]) -> Task:
         ) from error
     function = getattr(module, function_name, None)
     if not callable(function):
-        what = "is no function" if hasattr(module, function_name) else "does not exist"
+        what = "is not a function" if hasattr(module, function_name) else "does not exist"
         where = getattr(module, "__file__", None) or module_name
         raise UsageError(f"task {name}: {function_name} {what} in {where}; correct the name or the file")
     try:

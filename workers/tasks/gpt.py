@@ -101,7 +101,7 @@ class GPTTask(_GPTModel):
         return ShardReader(text, plan, self._settings.batch_size, shards)
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
-        """Nats per byte; `batch` is inputs and targets, both int64 (B, T) on any device."""
+        """Return nats per byte; `batch` is inputs and targets, both int64 (B, T) on any device."""
         model = _checked(model)
         device = model.embedding.weight.device
         inputs, targets = batch
@@ -109,7 +109,7 @@ class GPTTask(_GPTModel):
 
     @torch.no_grad()
     def validation_loss(self, model: nn.Module) -> float:
-        """Mean over `validation_windows` fixed rows of held-out text, in nats per byte."""
+        """Return the mean over `validation_windows` fixed rows of held-out text, in nats per byte."""
         settings = self._settings
         inputs, targets = validation_windows(self._corpus.validation, settings.validation_windows, settings.context)
         total = 0.0
@@ -128,6 +128,6 @@ class GPTTask(_GPTModel):
 def _checked(model: nn.Module) -> GPT:
     if not isinstance(model, GPT):
         raise UsageError(
-            f"the task gpt trains a GPT, not a {type(model).__name__}: build it with the task's build_model"
+            f"Task gpt trains a GPT, not a {type(model).__name__}. Build the model with the task's build_model."
         )
     return model

@@ -23,7 +23,7 @@ class _TrainingSettings(BaseModel):
     )
     layers: Annotated[int, Field(ge=1, le=256)] = Field(default=4, description="layers of the built-in GPT")
     width: Annotated[int, Field(ge=2, le=65_536)] = Field(
-        default=128, description="values per token inside the model; a multiple of twice the heads"
+        default=128, description="hidden size of the built-in GPT; a multiple of twice the heads"
     )
     heads: Annotated[int, Field(ge=1, le=1024)] = Field(default=2, description="attention heads per layer")
     context: Annotated[int, Field(ge=1, le=65_536)] = Field(
@@ -35,9 +35,9 @@ class _TrainingSettings(BaseModel):
         description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch",
     )
     warmup_fraction: Annotated[float, Field(ge=0, lt=1)] = Field(
-        default=0.05, description="share of the run in which the learning rate rises to its peak"
+        default=0.05, description="fraction of the run spent on learning-rate warm-up"
     )
-    floor_fraction: Share = Field(default=0.1, description="last learning rate as a share of the peak")
+    floor_fraction: Share = Field(default=0.1, description="final learning rate as a fraction of the peak")
     weight_decay: NotNegative = Field(
         default=0.1, description="weight decay of AdamW; the default for fine-tuning is 0"
     )
@@ -47,7 +47,7 @@ class _TrainingSettings(BaseModel):
     )
     gradient_norm_max: NotNegative = Field(default=1.0, description="clip gradients to this L2 norm; 0 = never")
     validation_windows: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
-        default=256, description="most held-out examples in one validation"
+        default=256, description="maximum number of held-out examples per validation"
     )
 
     @model_validator(mode="after")
@@ -100,11 +100,11 @@ def parse_settings(settings: Mapping[str, Scalar]) -> TaskSettings:
     try:
         return TaskSettings.model_validate(dict(settings))
     except ValidationError as error:
-        faults = "; ".join(_sentence(fault["loc"], fault["msg"]) for fault in error.errors(include_url=False))
-        raise ConfigError(f"the task's settings are wrong: {faults}") from error
+        faults = "; ".join(_error_message(fault["loc"], fault["msg"]) for fault in error.errors(include_url=False))
+        raise ConfigError(f"Invalid task settings: {faults}") from error
 
 
-def _sentence(location: tuple[int | str, ...], message: str) -> str:
+def _error_message(location: tuple[int | str, ...], message: str) -> str:
     if not location:
         return message.removeprefix("Value error, ")
     if message.startswith("Extra inputs"):

@@ -1,0 +1,1 @@
+"""Access to model tensors: inspection, flat vectors, snapshots and device selection."""

@@ -1,13 +1,12 @@
-"""A model's fragments as flat float32 vectors, and how values go from one to the other.
+"""Convert between a model's tensors and flat float32 vectors, one per fragment.
 
-A tensor narrower than float32, or a counter, cannot hold what a version says of it. So it has a `lag`, in float32:
+A low-precision or integer tensor cannot hold a version's values exactly, so it has a float32 rounding residual:
 
-    exact = float32(live) + lag
+    exact = float32(live) + rounding_residual
 
-Vectors are gathered from exact values, and versions change exact values; the model computes with the live tensor, which
-is its exact value rounded to its type. Thus no update is ever lost to rounding. What the inner optimizer loses when it
-adds a small step to a narrow tensor is its own affair, as in any training in that type. A float64 tensor holds more
-than a vector does and needs no lag.
+Synchronisation reads and writes exact values, while the model computes with the rounded live tensor. No outer update is
+therefore lost to rounding. Rounding within the inner optimizer is not compensated, as in any training in that dtype. A
+float64 tensor needs no residual.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ from isles.proto.manifest import Manifest, TensorSlice
 from isles.workers.tensors.inspection import BufferSlot, ModelTensors
 
 EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
-"""Types that lose nothing of a float32 value."""
+"""Dtypes that represent every float32 value."""
 COUNTER_MAX: Final = 1 << 53
-"""Largest count that is written into a buffer; no training takes as many steps, and it survives every conversion."""
+"""Largest value written to an integer buffer: above any step count, and exact in every conversion."""
 
 
-PIECE_VALUES: Final = 1 << 21
-"""Values from which on a piece of a fragment is long enough: 8 MiB, on an accelerator one copy and some kernels."""
+BUCKET_VALUES: Final = 1 << 21
+"""Target bucket size: 8 MiB, which takes one transfer and a few kernels on an accelerator."""
 
 
 def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Float32 `values` in another type: to the nearest value there is, which at the ends is the largest one."""
+    """Convert float32 `values` to `dtype`, rounding to nearest and saturating."""
     if dtype in EXACT_DTYPES or dtype.is_complex:
         return values.to(dtype)
     if dtype.is_floating_point:
@@ -47,67 +46,67 @@ def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 @dataclass(slots=True)
-class _Cell:
+class _TensorSlot:
     """A tensor of the model, with its place in the vector of its fragment."""
 
     place: TensorSlice
     source: nn.Parameter | BufferSlot
     dtype: torch.dtype
-    lag: torch.Tensor | None = None
+    rounding_residual: torch.Tensor | None = None
     """Float32, on the tensor's device; None = zeros."""
 
     @property
     def live(self) -> torch.Tensor:
-        """The tensor that the model computes with. Raises ManifestError if it is no longer what was described."""
+        """The tensor that the model computes with. Raises ManifestError if its shape or dtype has changed."""
         if not isinstance(self.source, BufferSlot):
             return self.source
         tensor = self.source.tensor
         if (tensor.dtype, tensor.shape) != (self.dtype, self.place.shape):
             raise ManifestError(
-                f"buffer {self.place.name!r} was {self.dtype} of shape {self.place.shape} and has become "
-                f"{tensor.dtype} of shape {tuple(tensor.shape)}: a buffer that changes its form cannot be merged; "
-                "register it with persistent=False"
+                f"Buffer {self.place.name!r} was {self.dtype} of shape {self.place.shape} and has become "
+                f"{tensor.dtype} of shape {tuple(tensor.shape)}, so it cannot be merged. Register it with "
+                "persistent=False."
             )
         return tensor
 
     def read(self, out: torch.Tensor) -> None:
-        """Puts the exact values into `out`, float32 of any shape and on any device."""
+        """Copy the exact values into `out`, float32 of any shape and on any device."""
         out = out.view(self.place.shape)
         out.copy_(self.live)
-        if self.lag is not None:
-            out.add_(self.lag.to(out.device))
+        if self.rounding_residual is not None:
+            out.add_(self.rounding_residual.to(out.device))
 
     def write(self, values: torch.Tensor) -> None:
-        """The exact values become `values`, float32 on any device."""
+        """Set the exact values from `values`, float32 on any device."""
         live = self.live
         values = values.to(live.device)
         live.copy_(fit(values, live.dtype))
         if self.dtype not in EXACT_DTYPES:
-            self.lag = torch.sub(values, live, out=self.lag)
+            self.rounding_residual = torch.sub(values, live, out=self.rounding_residual)
 
-    def subtract(self, lead: torch.Tensor) -> None:
-        """Subtracts `lead`, float32 on any device, from the exact values."""
+    def subtract(self, correction: torch.Tensor) -> None:
+        """Subtract `correction`, float32 on any device, from the exact values."""
         live = self.live
-        lead = lead.to(live.device)
+        correction = correction.to(live.device)
         if self.dtype in EXACT_DTYPES:
-            live.sub_(lead)
+            live.sub_(correction)
         else:
             values = torch.empty(live.shape, dtype=torch.float32, device=live.device)
             self.read(values)
-            self.write(values.sub_(lead))
+            self.write(values.sub_(correction))
 
 
-class Piece(NamedTuple):
-    """Some neighbouring tensors of a fragment."""
+class Bucket(NamedTuple):
+    """Consecutive tensors of a fragment."""
 
     fragment: int
-    cells: slice
-    """Which of the fragment's."""
+    slots: slice
+    """Their range among the fragment's tensors."""
     values: slice
-    """Their place in its vector."""
+    """Their range in the fragment's vector."""
 
 
-class Parted(NamedTuple):
+class FlatViews(NamedTuple):
     """A fragment's vector, and its views by tensor."""
 
     values: torch.Tensor
@@ -127,149 +126,151 @@ class FlatModel:
         self.fragments = manifest.fragments
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
         types = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
-        self._cells = tuple(
-            tuple(_Cell(one, sources[one.name], types[one.name]) for one in manifest.slices(fragment.fragment_id))
+        self._slots = tuple(
+            tuple(_TensorSlot(one, sources[one.name], types[one.name]) for one in manifest.slices(fragment.fragment_id))
             for fragment in manifest.fragments
         )
-        self.device = self._cells[0][0].live.device
+        self.device = self._slots[0][0].live.device
 
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
-        """The parameters of a fragment, in manifest order; none if it is the one of buffers."""
-        return tuple(cell.source for cell in self._cells[fragment] if isinstance(cell.source, nn.Parameter))
+        """Return a fragment's parameters in manifest order; empty for the buffer fragment."""
+        return tuple(slot.source for slot in self._slots[fragment] if isinstance(slot.source, nn.Parameter))
 
-    def pieces(self, fragment: int) -> list[Piece]:
-        """The whole fragment in order, in pieces of little more than PIECE_VALUES unless a tensor is larger."""
+    def buckets(self, fragment: int) -> list[Bucket]:
+        """Split a fragment, at tensor boundaries, into buckets of about BUCKET_VALUES."""
         found, begin = [], 0
-        cells = self._cells[fragment]
-        for number, cell in enumerate(cells):
-            start = cells[begin].place.start
-            if cell.place.stop - start >= PIECE_VALUES or number == len(cells) - 1:
-                found.append(Piece(fragment, slice(begin, number + 1), slice(start, cell.place.stop)))
+        slots = self._slots[fragment]
+        for number, slot in enumerate(slots):
+            start = slots[begin].place.start
+            if slot.place.stop - start >= BUCKET_VALUES or number == len(slots) - 1:
+                found.append(Bucket(fragment, slice(begin, number + 1), slice(start, slot.place.stop)))
                 begin = number + 1
         return found
 
     def gather(self, fragment: int, out: torch.Tensor | None = None) -> torch.Tensor:
-        """The exact values of a fragment, [num_values] float32 on the host, in `out` if it is given."""
+        """Return the exact values of a fragment, [num_values] float32 on the host, in `out` if it is given."""
         if self.device == HOST:
-            return self.gather_piece(self._whole(fragment), out)
+            return self.gather_bucket(self._whole(fragment), out)
         if out is None:
             out = torch.empty(self.num_values[fragment], dtype=torch.float32, device=HOST)
-        for piece in self.pieces(fragment):  # each takes as much again on the device
-            self.gather_piece(piece, out[piece.values])
+        for bucket in self.buckets(fragment):  # bounds the temporary device memory
+            self.gather_bucket(bucket, out[bucket.values])
         return out
 
     @torch.no_grad()
-    def gather_piece(self, piece: Piece, out: torch.Tensor | None = None) -> torch.Tensor:
-        """The exact values of a piece, float32 on the host, in `out` if it is given."""
-        start = piece.values.start
+    def gather_bucket(self, bucket: Bucket, out: torch.Tensor | None = None) -> torch.Tensor:
+        """Return the exact values of a bucket, float32 on the host, in `out` if it is given."""
+        start = bucket.values.start
         if out is None:
-            out = torch.empty(piece.values.stop - start, dtype=torch.float32, device=HOST)
-        cells = self._cells[piece.fragment][piece.cells]
-        if all(cell.dtype == torch.float32 for cell in cells):
-            flat = [cell.live.detach().reshape(-1) for cell in cells]
+            out = torch.empty(bucket.values.stop - start, dtype=torch.float32, device=HOST)
+        slots = self._slots[bucket.fragment][bucket.slots]
+        if all(slot.dtype == torch.float32 for slot in slots):
+            flat = [slot.live.detach().reshape(-1) for slot in slots]
             if all(one.is_cpu for one in flat):
                 return torch.cat(flat, out=out)
             return out.copy_(torch.cat([one.to(self.device) for one in flat]))
         whole = out if self.device == HOST else torch.empty(out.shape, dtype=torch.float32, device=self.device)
-        for cell in cells:
-            cell.read(whole[cell.place.start - start : cell.place.stop - start])
+        for slot in slots:
+            slot.read(whole[slot.place.start - start : slot.place.stop - start])
         return out if whole is out else out.copy_(whole)
 
-    def parted(self, fragment: int, vector: torch.Tensor) -> Parted:
-        """The beginning of `vector`, float32 on the host, as a vector of this fragment. For any thread."""
-        values, cells = vector[: self.num_values[fragment]], self._cells[fragment]
-        split = torch.split(values, [cell.place.stop - cell.place.start for cell in cells])
-        return Parted(values, tuple(part.view(cell.place.shape) for part, cell in zip(split, cells, strict=True)))
+    def views(self, fragment: int, vector: torch.Tensor) -> FlatViews:
+        """Split the start of `vector`, float32 on the host, into the fragment's tensor shapes. Thread-safe."""
+        values, slots = vector[: self.num_values[fragment]], self._slots[fragment]
+        split = torch.split(values, [slot.place.stop - slot.place.start for slot in slots])
+        return FlatViews(values, tuple(part.view(slot.place.shape) for part, slot in zip(split, slots, strict=True)))
 
     def held(self, fragment: int) -> list[torch.Tensor] | None:
-        """The live tensors of a fragment for another thread to read; None if that needs more than reading them.
+        """Return a fragment's live tensors for another thread to read, or None if a plain read is not enough.
 
-        They keep their memory, also if a parameter is given another tensor's meanwhile.
+        They keep their storage even if a parameter's data is reassigned meanwhile.
         """
-        lives = self._exact_on_host(fragment)
-        return None if lives is None else [live.detach() for live in lives]
+        native_params = self._exact_on_host(fragment)
+        return None if native_params is None else [live.detach() for live in native_params]
 
     def scatter(self, fragment: int, values: torch.Tensor) -> None:
-        """The exact values of a fragment become `values` [num_values] float32."""
-        for piece in self.pieces(fragment):
-            self.scatter_piece(piece, values[piece.values])
+        """Set a fragment's exact values from `values`, [num_values] float32."""
+        for bucket in self.buckets(fragment):
+            self.scatter_bucket(bucket, values[bucket.values])
 
     @torch.no_grad()
-    def scatter_piece(self, piece: Piece, values: torch.Tensor) -> None:
-        """The exact values of a piece become `values`, float32."""
-        for cell, part in self._parts(piece, values):
-            cell.write(part)
+    def scatter_bucket(self, bucket: Bucket, values: torch.Tensor) -> None:
+        """Set a bucket's exact values from float32 `values`."""
+        for slot, part in self._parts(bucket, values):
+            slot.write(part)
 
     @torch.no_grad()
-    def subtract(self, fragment: int, lead: Parted) -> None:
-        """Subtracts `lead` from the exact values of a fragment: in one pass that needs no memory, where that can be."""
-        if (lives := self._exact_on_host(fragment)) is not None:
-            torch._foreach_sub_(lives, lead.parts)
+    def subtract(self, fragment: int, correction: FlatViews) -> None:
+        """Subtract `correction` from a fragment's exact values, in one allocation-free pass where possible."""
+        if (native_params := self._exact_on_host(fragment)) is not None:
+            torch._foreach_sub_(native_params, correction.parts)
             return
-        for piece in self.pieces(fragment):
-            for cell, part in self._parts(piece, lead.values[piece.values]):
-                cell.subtract(part)
+        for bucket in self.buckets(fragment):
+            for slot, part in self._parts(bucket, correction.values[bucket.values]):
+                slot.subtract(part)
 
     @torch.no_grad()
     def is_finite(self, fragment: int) -> bool:
-        """Whether no value of a fragment is NaN or infinite."""
         return all(
             bool(torch.isfinite(one).all())
-            for cell in self._cells[fragment]
-            for one in (cell.live, cell.lag)
+            for slot in self._slots[fragment]
+            for one in (slot.live, slot.rounding_residual)
             if one is not None
         )
 
     @torch.no_grad()
     def rounded(self, fragment: int) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
-        """What a gathered vector does not tell of a fragment: live tensors that are not float32, and lags.
+        """Return a fragment's non-float32 live tensors and its rounding residuals.
 
-        Both by name, as copies on the host, in their own shapes; together with the vector they restore the fragment to
-        the last bit.
+        Both are host copies by name, in their own shapes. With the gathered vector they restore it bit for bit.
         """
-        cells = [cell for cell in self._cells[fragment] if cell.dtype != torch.float32]
-        lives = {cell.place.name: _copied(cell.live) for cell in cells}
-        return lives, {cell.place.name: _copied(cell.lag) for cell in cells if cell.lag is not None}
+        slots = [slot for slot in self._slots[fragment] if slot.dtype != torch.float32]
+        native_params = {slot.place.name: _copied(slot.live) for slot in slots}
+        return native_params, {
+            slot.place.name: _copied(slot.rounding_residual) for slot in slots if slot.rounding_residual is not None
+        }
 
     @torch.no_grad()
     def restore(
         self,
         fragment: int,
         values: torch.Tensor,
-        lives: Mapping[str, torch.Tensor],
-        lags: Mapping[str, torch.Tensor],
+        native_params: Mapping[str, torch.Tensor],
+        residuals: Mapping[str, torch.Tensor],
     ) -> None:
-        """Makes a fragment again from what `gather` and `rounded` said of it; names of other fragments do no harm."""
+        """Restore a fragment from the results of `gather` and `rounded`. Other fragments' names are ignored."""
         self.scatter(fragment, values)
-        for cell in self._cells[fragment]:
-            if cell.dtype != torch.float32 and cell.place.name in lives:
-                live, lag = cell.live, lags.get(cell.place.name)
-                live.copy_(lives[cell.place.name])
-                cell.lag = None if lag is None else lag.to(live.device, copy=True)
+        for slot in self._slots[fragment]:
+            if slot.dtype != torch.float32 and slot.place.name in native_params:
+                live, rounding_residual = slot.live, residuals.get(slot.place.name)
+                live.copy_(native_params[slot.place.name])
+                slot.rounding_residual = (
+                    None if rounding_residual is None else rounding_residual.to(live.device, copy=True)
+                )
 
     def _exact_on_host(self, fragment: int) -> list[torch.Tensor] | None:
-        """The live tensors of a fragment; None unless all are on the host and are their own exact values."""
-        lives = []
-        for cell in self._cells[fragment]:
-            live = cell.live
-            if not (live.is_cpu and cell.dtype in EXACT_DTYPES):
+        """Return a fragment's live tensors, or None unless all are on the host and have an exact dtype."""
+        native_params = []
+        for slot in self._slots[fragment]:
+            live = slot.live
+            if not (live.is_cpu and slot.dtype in EXACT_DTYPES):
                 return None
-            lives.append(live)
-        return lives
+            native_params.append(live)
+        return native_params
 
-    def _whole(self, fragment: int) -> Piece:
-        return Piece(fragment, slice(0, len(self._cells[fragment])), slice(0, self.num_values[fragment]))
+    def _whole(self, fragment: int) -> Bucket:
+        return Bucket(fragment, slice(0, len(self._slots[fragment])), slice(0, self.num_values[fragment]))
 
-    def _parts(self, piece: Piece, values: torch.Tensor) -> Iterable[tuple[_Cell, torch.Tensor]]:
-        moved, start = values.to(self.device), piece.values.start
-        for cell in self._cells[piece.fragment][piece.cells]:
-            yield cell, moved[cell.place.start - start : cell.place.stop - start].view(cell.place.shape)
+    def _parts(self, bucket: Bucket, values: torch.Tensor) -> Iterable[tuple[_TensorSlot, torch.Tensor]]:
+        moved, start = values.to(self.device), bucket.values.start
+        for slot in self._slots[bucket.fragment][bucket.slots]:
+            yield slot, moved[slot.place.start - start : slot.place.stop - start].view(slot.place.shape)
 
 
 @torch.no_grad()
-def copy_parts(out: Parted, lives: list[torch.Tensor]) -> None:
-    """Values of live tensors into a vector, by one call of torch, during which other threads go on."""
-    torch._foreach_copy_(out.parts, lives)
+def copy_parts(out: FlatViews, native_params: list[torch.Tensor]) -> None:
+    """Copy live tensors into a vector in one torch call, which releases the GIL."""
+    torch._foreach_copy_(out.parts, native_params)
 
 
 def _copied(tensor: torch.Tensor) -> torch.Tensor:

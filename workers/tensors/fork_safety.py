@@ -1,7 +1,7 @@
-"""What becomes of a learner in a copy (a fork) of its process, where no other thread is.
+"""Keep a forked child from waiting for the learner's threads, which do not exist there.
 
-A lock that one of them had is taken for ever there, and what it should have done is never done. So whoever waits for a
-thread has an `abandon`, and asks for it with `abandon_in_copies` when it is made.
+Their locks stay held and their work never completes. Every object that waits for a thread therefore implements
+`abandon` and registers with `abandon_after_fork`.
 """
 
 from __future__ import annotations
@@ -11,24 +11,24 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 
-class Abandoned(Protocol):
-    """Something that waits for a thread."""
+class ForkAware(Protocol):
+    """An object that waits for a thread."""
 
     def abandon(self) -> None:
-        """Runs in the copy before anything else does: waits for nothing from now on."""
+        """Stop waiting for threads. Runs first in the forked child."""
 
 
-_HERE: Final = WeakSet[Abandoned]()
-"""All of this process, since a hook of its own could never be taken back from something that is gone."""
+_REGISTERED: Final = WeakSet[ForkAware]()
+"""The registered objects. They share one fork hook, because hooks cannot be unregistered."""
 
 
-def abandon_in_copies(one: Abandoned) -> None:
-    """Has it abandoned in every copy of this process, for as long as it is there."""
-    _HERE.add(one)
+def abandon_after_fork(one: ForkAware) -> None:
+    """Call `one.abandon` in every forked child, for as long as `one` is alive."""
+    _REGISTERED.add(one)
 
 
 def _abandon_all() -> None:
-    for one in _HERE:
+    for one in _REGISTERED:
         one.abandon()
 
 

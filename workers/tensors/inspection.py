@@ -1,14 +1,14 @@
-"""What a model is made of, and what is done with each of its tensors: decided here, and nowhere else.
+"""Inspect a model and assign each tensor its synchronisation role.
 
     trainable parameter                  synchronised; by plain mean (role `embedding`) if an nn.Embedding holds it
     frozen parameter                     never sent; its values must be equal everywhere, which a digest proves
     second name of the same values       an alias of the first: sent once, changed once
     persistent buffer, floating          averaged, unless it holds NaN or infinity now (a mask with -inf, say)
     persistent buffer, a scalar integer  a counter: the largest advance counts
-    any other buffer                     each learner's own
+    any other buffer                     local to each learner
 
-A buffer that is not persistent is no part of a model's state and of its manifest. What cannot be synchronised is
-refused by name, with what to do about it.
+Non-persistent buffers are not in the manifest. A tensor that cannot be synchronised raises an error with
+its name and a remedy.
 """
 
 from __future__ import annotations
@@ -36,29 +36,31 @@ from isles.proto.manifest import (
 )
 
 HASH_THREADS: Final = 8
-"""Hash frozen values at a time: each thread takes 0.5 to 2 GB a second, and a frozen model may have tens of GB."""
+"""Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
 _Place = tuple[str, int, int, tuple[int, ...], tuple[int, ...]]
-"""Device, address, bytes of a value, shape, strides."""
+"""Device, address, element size, shape, strides."""
 
 
 @dataclass(frozen=True, slots=True)
 class BufferSlot:
-    """Where a module keeps a buffer: it may put another tensor there at any step."""
+    """A reference to a buffer by module and key, since the module may replace the tensor at any step."""
 
     module: nn.Module
     key: str
 
     @property
     def tensor(self) -> torch.Tensor:
-        """What is there now."""
+        """The current tensor."""
         found = getattr(self.module, self.key)
         if not isinstance(found, torch.Tensor):
-            raise ManifestError(f"buffer {self.key!r} of a {type(self.module).__name__} is gone: keep it in the run")
+            raise ManifestError(
+                f"Buffer {self.key!r} of a {type(self.module).__name__} was removed. Keep it for the whole run."
+            )
         return found
 
     @torch.no_grad()
     def saved(self) -> torch.Tensor | None:
-        """A copy on the host that a file can hold, complex numbers as pairs; None if a file cannot hold it."""
+        """Return a serialisable host copy, with complex numbers as pairs, or None if that is impossible."""
         tensor = self.tensor
         if not _has_memory(tensor):
             return None
@@ -67,7 +69,7 @@ class BufferSlot:
 
     @torch.no_grad()
     def put(self, values: torch.Tensor) -> None:
-        """The buffer gets values that `saved` gave, in place if they fit."""
+        """Restore the result of `saved`, in place if shape and dtype match."""
         old = self.tensor
         if old.is_complex():
             values = torch.view_as_complex(values)
@@ -79,7 +81,7 @@ class BufferSlot:
 
 @dataclass(frozen=True)
 class ModelTensors:
-    """What a manifest is made from, and the tensors behind the names."""
+    """The inputs of a manifest, and the tensors that they describe."""
 
     specs: tuple[TensorSpec, ...]
     aliases: Mapping[str, str]
@@ -91,10 +93,10 @@ class ModelTensors:
 
 
 def describe(model: nn.Module) -> ModelTensors:
-    """All tensors of a model's state, each storage once.
+    """Describe all tensors of a model's state, counting tied ones once.
 
-    Hashes the frozen ones, so it takes about a second for each 1 to 4 GB of them. Raises ManifestError, which names the
-    tensor, for what cannot be synchronised or compared.
+    Hashing the frozen tensors takes about a second per 1 to 4 GB. Raises ManifestError, naming the tensor, if one
+    cannot be synchronised or compared.
     """
     owners: dict[_Place, TensorSpec] = {}
     aliases: dict[str, str] = {}
@@ -108,9 +110,9 @@ def describe(model: nn.Module) -> ModelTensors:
 
 
 def check_frozen(model: nn.Module, manifest: Manifest) -> None:
-    """Refuses a model whose frozen values are not those of a run: no version has them, so nothing else would tell.
+    """Compare the frozen tensors' digests with the run's. Versions omit them, so nothing else detects a mismatch.
 
-    Hashes them, as `describe`. Raises ManifestMismatchError, which names the tensor.
+    Raises ManifestMismatchError, naming the tensor.
     """
     frozen = {spec.name: spec.values_digest for spec in manifest.tensors if spec.role == "frozen"}
     own = {name: one for name, one in model.named_parameters(remove_duplicate=False) if name in frozen}
@@ -118,29 +120,29 @@ def check_frozen(model: nn.Module, manifest: Manifest) -> None:
     for name, digest in frozen.items():
         if digests.get(name) != digest:
             raise ManifestMismatchError(
-                f"the frozen tensor {name!r} has other values in the model here than in the run: frozen values are "
-                "never sent, so every process must load or build the same ones"
+                f"The frozen tensor {name!r} has different values than in the run. Frozen values are never sent, so "
+                "every process must load or build the same ones."
             )
 
 
 def check_optimizer(model: nn.Module, optimizer: Optimizer) -> None:
-    """Refuses an optimizer that trains what no version would ever contain. Raises ManifestError."""
+    """Raise ManifestError if the optimizer trains a parameter outside the model."""
     for parameter in _trained_beside(optimizer, {id(parameter) for parameter in model.parameters()}):
         raise ManifestError(
-            f"the optimizer trains a parameter of shape {tuple(parameter.shape)} that is not in the model, so no other "
-            "learner would get its work: put it into the model, or make the optimizer after the last change of the "
-            "model (such as .to(...) of a new copy, or a parametrisation)"
+            f"The optimizer trains a parameter of shape {tuple(parameter.shape)} that is not in the model and cannot "
+            "be synchronised. Add it to the model, or create the optimizer after the last change to the model (such "
+            "as .to(...) of a new copy, or a parametrisation)."
         )
 
 
 def _trained_beside(optimizer: Optimizer, known: Container[int]) -> Iterator[nn.Parameter]:
-    """What an optimizer trains whose `id` is not `known`."""
+    """Yield the optimizer's trainable parameters whose `id` is not in `known`."""
     for group in optimizer.param_groups:
         yield from (one for one in group["params"] if one.requires_grad and id(one) not in known)
 
 
 class ModelWatch:
-    """What a learner and its run take to be so from its start on, and whether it still is."""
+    """Detects changes to frozen values and to the set of trained parameters after the learner has started."""
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, described: ModelTensors) -> None:
         named = dict(model.named_parameters(remove_duplicate=False))
@@ -151,26 +153,26 @@ class ModelWatch:
         self._changes = {name: _num_changes(one) for name, one in self._frozen.items()}
 
     def check(self) -> None:
-        """Raises ManifestError if work would be done that no version contains. Cheap, and for any thread."""
+        """Raise ManifestError for a change that would not be synchronised. Cheap and thread-safe."""
         for name, parameter in self._frozen.items():
             if self._changes[name] == (num_changes := _num_changes(parameter)):
                 continue
             self._changes[name] = num_changes
             if not parameter.requires_grad and _digest(parameter) != self._digests[name]:
                 raise ManifestError(
-                    f"parameter {name!r} is frozen and was changed all the same, so each learner has another one: make "
-                    "it a buffer (register_buffer), which is merged and kept in checkpoints"
+                    f"Parameter {name!r} is frozen and was changed, so it differs between learners. Make it a buffer "
+                    "(register_buffer), which is merged and checkpointed."
                 )
         for parameter in _trained_beside(self._optimizer, self._trained):
             raise ManifestError(
-                f"the optimizer trains a parameter of shape {tuple(parameter.shape)} that was frozen or not there when "
-                "the learner started, so no other learner gets its work: unfreeze and replace layers before, in all "
-                "learners alike"
+                f"The optimizer trains a parameter of shape {tuple(parameter.shape)} that was frozen or absent when "
+                "the learner started, so it is not synchronised. Unfreeze or replace layers before starting, "
+                "identically in all learners."
             )
 
 
 def _num_changes(parameter: nn.Parameter) -> int:
-    """How often it was changed in place, but for changes through `.data`."""
+    """Return the number of in-place modifications, excluding those through `.data`."""
     return parameter._version  # noqa: SLF001 - torch has no other name for it
 
 
@@ -180,7 +182,7 @@ def _num_changes(parameter: nn.Parameter) -> int:
 def _describe_parameters(
     model: nn.Module, owners: dict[_Place, TensorSpec], aliases: dict[str, str]
 ) -> dict[str, nn.Parameter]:
-    """Fills `owners` and `aliases`; returns those that are synchronised."""
+    """Fill `owners` and `aliases`, and return the synchronised parameters."""
     found: dict[str, nn.Parameter] = {}
     named = sorted(model.named_parameters(remove_duplicate=False))
     for name, parameter in named:
@@ -206,41 +208,41 @@ def _describe_parameters(
 
 def _check_parameter(name: str, parameter: nn.Parameter) -> None:
     if isinstance(parameter, UninitializedParameter) or parameter.device.type == "meta":
-        raise ManifestError(f"parameter {name!r} has no values yet: materialise the model before it is synchronised")
+        raise ManifestError(f"Parameter {name!r} has no values yet. Materialise the model before starting the learner.")
     if parameter.layout != torch.strided:
         raise ManifestError(
-            f"parameter {name!r} is sparse ({parameter.layout}): keep it dense; sparse gradients, as of "
-            "nn.Embedding(sparse=True), are no obstacle"
+            f"Parameter {name!r} is sparse ({parameter.layout}). Make it dense; sparse gradients, as from "
+            "nn.Embedding(sparse=True), are supported."
         )
     if parameter.is_quantized:
         raise ManifestError(
-            f"parameter {name!r} is a quantised tensor: dequantise it, or keep its codes and scales as frozen "
-            "parameters of plain types"
+            f"Parameter {name!r} is a quantised tensor. Dequantise it, or store its codes and scales as frozen "
+            "parameters of plain dtypes."
         )
     if not _has_memory(parameter):
         raise ManifestError(
-            f"parameter {name!r} is a {type(parameter.data).__name__} without memory of its own: give the learner a "
-            "model whose parameters are plain tensors"
+            f"Parameter {name!r} has unsupported type {type(parameter.data).__name__}. Wrapper tensors such as DTensor "
+            "(FSDP2, tensor parallelism) are not supported. Pass a model with plain tensors."
         )
     if not parameter.requires_grad:
         return
     if _type(parameter) not in FLOAT_DTYPES:
         hint = "keep real and imaginary parts as floats (torch.view_as_real)" if parameter.is_complex() else "freeze it"
         raise ManifestError(
-            f"parameter {name!r} is {_type(parameter)}, only {', '.join(sorted(FLOAT_DTYPES))} can be merged: {hint}"
+            f"Parameter {name!r} is {_type(parameter)}, only {', '.join(sorted(FLOAT_DTYPES))} can be merged: {hint}"
         )
     if _covers_itself(parameter):
         raise ManifestError(
-            f"parameter {name!r} shows the same memory at several places (an expanded view): make it a parameter of "
-            "its true shape and expand it in forward()"
+            f"Parameter {name!r} overlaps itself in memory (an expanded view). Store it in its unexpanded shape and "
+            "expand it in forward()."
         )
 
 
 def _check_tie(name: str, parameter: nn.Parameter, owner: TensorSpec) -> None:
     if parameter.requires_grad != (owner.role in PARAMETER_ROLES):
         raise ManifestError(
-            f"parameters {name!r} and {owner.name!r} share their values, but only one of them is trainable: freeze "
-            "both, or give each its own storage"
+            f"Parameters {name!r} and {owner.name!r} share their values, but only one of them is trainable. Freeze "
+            "both, or give each its own storage."
         )
 
 
@@ -250,12 +252,14 @@ def _check_tie(name: str, parameter: nn.Parameter, owner: TensorSpec) -> None:
 def _describe_buffers(
     model: nn.Module, owners: dict[_Place, TensorSpec], aliases: dict[str, str]
 ) -> dict[str, BufferSlot]:
-    """Fills `owners` and `aliases`; returns the buffers that own their values."""
+    """Fill `owners` and `aliases`, and return the buffers that are not aliases."""
     found: dict[str, BufferSlot] = {}
     for name, slot in sorted(_slots(model), key=lambda pair: pair[0]):
         tensor = slot.tensor
         if isinstance(tensor, UninitializedBuffer) or tensor.device.type == "meta":
-            raise ManifestError(f"buffer {name!r} has no values yet: materialise the model before it is synchronised")
+            raise ManifestError(
+                f"Buffer {name!r} has no values yet. Materialise the model before starting the learner."
+            )
         place = _place(name, tensor)
         if place in owners:
             aliases[name] = owners[place].name
@@ -266,7 +270,7 @@ def _describe_buffers(
 
 
 def _slots(model: nn.Module) -> Iterator[tuple[str, BufferSlot]]:
-    """The persistent buffers, under each of their names."""
+    """Yield the persistent buffers, under each of their names."""
     kept = model.state_dict(keep_vars=True).keys()
     for path, module in model.named_modules(remove_duplicate=False):
         for key, _ in module.named_buffers(recurse=False):
@@ -295,7 +299,7 @@ def _spec(name: str, tensor: torch.Tensor, role: Role) -> TensorSpec:
 
 
 def _has_memory(tensor: torch.Tensor) -> bool:
-    """Whether it is dense values at an address; wrappers around other tensors are not."""
+    """Return whether the tensor has dense storage. Wrapper tensors do not."""
     if tensor.layout != torch.strided or tensor.is_quantized:
         return False
     try:
@@ -305,21 +309,21 @@ def _has_memory(tensor: torch.Tensor) -> bool:
 
 
 def _place(name: str, tensor: torch.Tensor) -> _Place:
-    """Equal for two tensors that are the same values in the same order; without values each is only itself."""
+    """Return a key that is equal for identical views of one storage. A tensor without data gets a unique key."""
     if not _has_memory(tensor) or not tensor.numel():
         return (name, 0, 0, (), ())
     return (str(tensor.device), tensor.data_ptr(), tensor.element_size(), tuple(tensor.shape), tensor.stride())
 
 
 def _covers_itself(tensor: torch.Tensor) -> bool:
-    """Whether some values lie on top of each other: more of them than the memory between the first and the last."""
+    """Return whether the tensor has more elements than its memory span can hold."""
     if not tensor.numel():
         return False
     return tensor.numel() > 1 + sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
 
 
 def _check_overlaps(owners: Mapping[_Place, TensorSpec]) -> None:
-    """Two owners in one stretch of memory would be changed twice, and a frozen one would not stay what it is."""
+    """Reject partly overlapping tensors: an update would apply twice, or would modify a frozen tensor."""
     spans = []
     for (device, start, item_bytes, shape, strides), spec in owners.items():
         if item_bytes and spec.role != "buffer_skip":
@@ -331,14 +335,14 @@ def _check_overlaps(owners: Mapping[_Place, TensorSpec]) -> None:
             other_stop, other = furthest.get((device, other_changed), (-1, ""))
             if start <= other_stop and (is_changed or other_changed):
                 raise ManifestError(
-                    f"{other!r} and {name!r} overlap in memory without being the same tensor: a version would be "
-                    "applied to both; give each its own storage, or tie them as one nn.Parameter"
+                    f"{other!r} and {name!r} overlap in memory without being the same tensor, so updates would apply "
+                    "twice. Give each its own storage, or tie them as one nn.Parameter."
                 )
         furthest[device, is_changed] = max(furthest.get((device, is_changed), (-1, "")), (stop, name))
 
 
 def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
-    """Name -> digest of the values as they lie in memory, row by row; hashing gives other threads room to work."""
+    """Return name -> digest of the row-major bytes. Hashing releases the GIL, so it runs in parallel."""
     with ThreadPoolExecutor(HASH_THREADS, "digest") as threads:
         return dict(zip(tensors, threads.map(_digest, tensors.values()), strict=True))
 

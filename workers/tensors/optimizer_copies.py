@@ -1,14 +1,13 @@
-"""Copies of the parameters that an inner optimizer keeps for itself, and how they follow what a version changes.
+"""Keep parameter copies in the inner optimizer's state in step with outer updates.
 
-Schedule-free methods compute the next step from such a copy, Lookahead goes back to one, dual averaging starts from
-one, mixed precision keeps one in float32. If a version changed the parameter alone, the next steps would take back what
-others have learned, in part or wholly, and nothing would tell. So what is added to a parameter is added to its shadows
-as well. To all these methods that is as if the training had begun so much farther on.
+Schedule-free methods, Lookahead, dual averaging and fp32 master weights all keep such copies. If a version changed only
+the parameter, the next steps would silently undo other learners' work. Every change is therefore added to the copies
+too, which for these methods is equivalent to shifting the starting point.
 
-A shadow is known by its values, since every optimizer has another name for it. After the first step it is all but equal
-to the parameters: among more than a hundred optimizers from the package index, shadows then had a concordance above
-0.99 with them, and averages of gradients one below 0.2, with a weight decay of 0.1 too. Later shadows drift away, and
-such averages may become like parameters that have no gradient. So what was found is kept in checkpoints.
+Copies are detected by value, since their names vary. Across more than a hundred optimizers from PyPI, their concordance
+with the parameters after the first step was above 0.99, and that of gradient averages below 0.2, even with a weight
+decay of 0.1. Later the copies drift, and averages can come to resemble parameters that have no gradient, so the
+classification is checkpointed.
 """
 
 from __future__ import annotations
@@ -25,96 +24,100 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.codec.torch_codec import HOST
 
 CONCORDANCE_MIN: Final = 0.9
-"""Of the parameters and their shadows: 1 if they are equal, 0 if they have nothing to do with each other."""
+"""Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
 SAMPLE_VALUES: Final = 1024
-"""Of each tensor, at most twice as many are compared."""
+"""Target sample size per tensor. At most twice as many values are compared."""
 PLAIN: Final = "torch.optim"
-"""The package of optimizers that keep no shadows to compute with; a wrapper of one is another class."""
-_NO_SHADOWS: Final = nullcontext()
+"""Optimizers of this package compute with no parameter copies. Wrappers around them are still inspected."""
+_NO_COPIES: Final = nullcontext()
 
 
-class Shadows:
-    """Those of one optimizer and of the ones that it wraps. Belongs to the training thread."""
+class OptimizerParamCopies:
+    """The parameter copies of an optimizer and those that it wraps. Use it only on the training thread."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self._is_plain = type(optimizer).__module__.startswith(PLAIN)
         self._hook: RemovableHandle | None = None
-        self._has_looked = False
-        self.verdicts: dict[str, bool] = {}
-        """Key of the optimizer's state -> whether there are shadows under it."""
+        self._has_inspected = False
+        self.is_copy_by_key: dict[str, bool] = {}
+        """Optimizer state key -> whether it holds parameter copies."""
 
     def start(self) -> None:
-        """From now on the end of the optimizer's first step is not missed."""
+        """Install a hook that inspects the state after the optimizer's first step."""
         if self._is_plain:
             return
-        for one, _ in _nested(self._optimizer):  # a mere wrapper may have no hooks, what is in it has
+        for one, _ in _nested(self._optimizer):  # a wrapper may lack hooks that its inner optimizer has
             if hasattr(one, "_optimizer_step_post_hooks"):
                 self._hook = one.register_step_post_hook(self._after_step)
                 return
 
     def close(self) -> None:
-        """Leaves the optimizer alone; idempotent."""
+        """Remove the hook. Idempotent."""
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
 
     def following(self, parameters: Iterable[nn.Parameter]) -> AbstractContextManager[None]:
-        """What is added to these parameters inside the block is added to their shadows at its end.
+        """Return a context that, on exit, adds the parameters' changes to their copies.
 
-        Shadows of what was not finite become equal to what the parameter is now.
+        If a change is not finite, the copies are set to the parameter's new value.
         """
-        return _NO_SHADOWS if self._is_plain else self._following(parameters)
+        return _NO_COPIES if self._is_plain else self._following(parameters)
 
     @contextmanager
     def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-        self._look()
-        if self._has_looked:
-            self.close()  # not in the hook itself: torch is going through all of them then
-        followed = [(one, one.detach().clone(), shadows) for one, shadows in self._find(parameters).items()]
+        self._inspect()
+        if self._has_inspected:
+            self.close()  # not from within the hook, while torch iterates over the hooks
+        followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
         yield
         with torch.no_grad():
-            for parameter, before, shadows in followed:
+            for parameter, before, copies in followed:
                 change = torch.sub(parameter, before, out=before)
                 is_finite = bool(torch.isfinite(change).all())
-                for shadow in shadows:
+                for copy in copies:
                     if is_finite:
-                        shadow.add_(change.reshape(shadow.shape).to(shadow.device))
+                        copy.add_(change.reshape(copy.shape).to(copy.device))
                     else:
-                        shadow.copy_(parameter.reshape(shadow.shape))
+                        copy.copy_(parameter.reshape(copy.shape))
 
     def forget(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Empties the optimizer's state of these parameters; what a wrapper has of its own it cannot make again."""
+        """Clear the optimizer state of these parameters. A wrapper's state is kept, since it cannot be rebuilt."""
         states = [one.state for one, is_wrapper in _nested(self._optimizer) if not is_wrapper]
         for parameter in parameters:
             for state in states:
                 state.pop(parameter, None)
 
     def _after_step(self, *_: Any) -> None:
-        if self._has_looked or torch.compiler.is_compiling():
+        if self._has_inspected or torch.compiler.is_compiling():
             return
-        self._has_looked = True
-        self._look()
+        self._has_inspected = True
+        self._inspect()
 
-    def _look(self) -> None:
-        """Judges what is new in the state."""
+    def _inspect(self) -> None:
+        """Classify the state keys that are not classified yet."""
         found: dict[str, list[tuple[nn.Parameter, Any]]] = {}
         for parameter, key, value in self._entries():
-            if key not in self.verdicts:
+            if key not in self.is_copy_by_key:
                 found.setdefault(key, []).append((parameter, value))
         for key, pairs in found.items():
-            if (verdict := _judge(pairs)) is not None:
-                self.verdicts[key] = verdict
+            if (verdict := _classify(pairs)) is not None:
+                self.is_copy_by_key[key] = verdict
 
     def _find(self, parameters: Iterable[nn.Parameter]) -> dict[nn.Parameter, list[Tensor]]:
-        """Of those that have some; each shadow once, whatever it is called, and never the parameter's own memory."""
-        if not any(self.verdicts.values()):
+        """Return parameter -> its distinct copies, excluding tensors that share the parameter's memory."""
+        if not any(self.is_copy_by_key.values()):
             return {}
         found: dict[nn.Parameter, dict[int, Tensor]] = {}
         for parameter, key, value in self._entries(parameters):
-            if self.verdicts.get(key) and _is_alike(parameter, value) and value.data_ptr() != parameter.data_ptr():
+            if (
+                self.is_copy_by_key.get(key)
+                and _is_alike(parameter, value)
+                and value.data_ptr() != parameter.data_ptr()
+            ):
                 found.setdefault(parameter, {})[value.data_ptr()] = value
-        return {parameter: list(shadows.values()) for parameter, shadows in found.items()}
+        return {parameter: list(copies.values()) for parameter, copies in found.items()}
 
     def _entries(self, parameters: Iterable[nn.Parameter] | None = None) -> Iterator[tuple[nn.Parameter, str, Any]]:
         if parameters is None:
@@ -128,7 +131,7 @@ class Shadows:
 
 
 def _nested(optimizer: Any) -> Iterator[tuple[Any, bool]]:
-    """An optimizer and those inside it, each with whether it is a wrapper of others."""
+    """Yield an optimizer and those nested in it, each with whether it wraps others."""
     waiting, seen = [optimizer], set[int]()
     while waiting:
         if id(one := waiting.pop(0)) in seen:
@@ -142,13 +145,13 @@ def _nested(optimizer: Any) -> Iterator[tuple[Any, bool]]:
 
 
 def _tables(optimizer: Any) -> list[dict[Any, Any]]:
-    """The state of an optimizer and of those inside it, each once."""
+    """Return the distinct state dicts of an optimizer and those nested in it."""
     states = [getattr(one, "state", None) for one, _ in _nested(optimizer)]
     return list({id(state): state for state in states if isinstance(state, dict)}.values())
 
 
 def _is_alike(parameter: nn.Parameter, value: Any) -> bool:
-    """Whether it could be a copy, flattened perhaps."""
+    """Return whether `value` could be a copy of the parameter, possibly flattened."""
     return (
         type(value) in (Tensor, nn.Parameter)
         and value.is_floating_point()
@@ -158,11 +161,8 @@ def _is_alike(parameter: nn.Parameter, value: Any) -> bool:
     )
 
 
-def _judge(pairs: list[tuple[nn.Parameter, Any]]) -> bool | None:
-    """Whether all these values are copies of their parameters; None if they do not tell.
-
-    So it is if they are all the same number, or not there yet.
-    """
+def _classify(pairs: list[tuple[nn.Parameter, Any]]) -> bool | None:
+    """Return whether all values are copies of their parameters, or None if they are constant or still missing."""
     pairs = [(one, value) for one, value in pairs if value is not None and not _is_count(one, value)]
     if not all(_is_alike(one, value) for one, value in pairs):
         return False
@@ -180,12 +180,12 @@ def _judge(pairs: list[tuple[nn.Parameter, Any]]) -> bool | None:
 
 
 def _is_count(parameter: nn.Parameter, value: Any) -> bool:
-    """A number of steps, a rate, or a copy that was not worth a tensor."""
+    """Return whether `value` is a scalar, such as a step count, a rate or a placeholder for a copy."""
     return isinstance(value, Tensor) and value.dim() == 0 and parameter.dim() > 0
 
 
 def _sample(tensors: Sequence[Tensor]) -> Tensor:
-    """Some values of each, in order; an accelerator is waited for only once."""
+    """Return a strided sample of the tensors, with a single device synchronisation."""
     flat = [one.detach().reshape(-1) for one in tensors]
     some = torch.cat([one[:: max(1, one.numel() // SAMPLE_VALUES)].to(flat[0].device) for one in flat])
-    return some.to(HOST).double()  # in this order: not every device has such numbers
+    return some.to(HOST).double()  # move first: not every device supports float64

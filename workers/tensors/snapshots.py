@@ -1,16 +1,15 @@
-"""Copies of live parameters that another thread takes while training goes on.
+"""Copy live parameters in a background thread while training continues.
 
-    learner.step              forward, backward            optimizer.step
-    orders the copy     ->    a thread takes it      ->    a hook before it waits for what is not there yet
+    learner.step              forward, backward          optimizer.step
+    requests a snapshot  ->   a thread copies it    ->   a pre-hook waits for unfinished copies
 
-Parameters do not change between two steps of the inner optimizer, so a copy that is there before the next one is as
-good as one taken at the boundary, and the training thread has nothing to do with it. If nobody has begun it by then,
-the training thread takes it itself: it never waits for more than a copy that is under way.
+Parameters do not change between optimizer steps, so a snapshot completed before the next step equals one taken at the
+boundary. If it has not started by then, the training thread takes it itself, and so waits only for a running copy.
 
-Somebody else may change the parameters in between, say to evaluate averaged ones. A copy may then hold values from
-before and from after. No work is lost or counted twice by that: the contribution is made from what was copied, and what
-it decodes to is what is subtracted from the account when it is merged. But the run trains with such values until the
-next contribution makes up for them, so whoever does it calls `Learner.finish_copies` first.
+Code that changes parameters in between, for example to evaluate averaged weights, must first call
+`Learner.wait_for_snapshot`. Otherwise the snapshot may mix old and new values, and the run trains with them until the
+next contribution corrects them. Even then no work is lost or counted twice, because exactly the decoded payload is
+subtracted from the pending delta on merge.
 """
 
 from __future__ import annotations
@@ -29,90 +28,92 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
 from isles.proto.runtime.clock import Clock
 from isles.workers.tensors.flat import FlatModel, copy_parts
-from isles.workers.tensors.fork_safety import abandon_in_copies
+from isles.workers.tensors.fork_safety import abandon_after_fork
 
 COPY_SECONDS: Final = 60.0
-"""Longest wait for a copy that is under way: one of 10 GB takes a few seconds, even on a crowded machine."""
+"""Longest wait for a running copy. 10 GB take a few seconds, even on a busy machine."""
 MAPPED_BYTES_MIN: Final = 32 << 20
-"""From here on memory always goes back to the system when it is freed, which takes half as long as to fill it."""
+"""From this size, freed memory always returns to the system, which takes half as long as filling it."""
 _END: Final = object()
-"""Handed over last."""
+"""Queue sentinel that stops the thread."""
 
 
-class Copy:
+class SnapshotJob:
     """One copy, to be taken by whichever thread begins it first."""
 
-    __slots__ = ("_ended", "_taker", "error", "is_over", "take")
+    __slots__ = ("_ended", "_owner", "error", "is_over", "take")
 
     def __init__(self, take: Callable[[], None]) -> None:
         self.take = take
-        """To be called by whom `begin` told to."""
-        self._taker: dict[str, int] = {}
-        """Which thread took it on; the first entry stays, whoever adds one at the same time."""
+        """Performs the copy. Call it only if `begin` returned True."""
+        self._owner: dict[str, int] = {}
+        """The owning thread. `setdefault` is atomic, so the first caller wins."""
         self._ended = Lock()
         self._ended.acquire()
         self.is_over = False
         self.error: BaseException | None = None
-        """What another thread met when it took it."""
+        """The error raised in the background thread, if any."""
 
     def begin(self) -> bool:
-        """Whether it is for the calling thread to take or drop: that is the first one which asks.
+        """Claim the copy, and return whether the calling thread owns it.
 
-        It may ask again, as after an interrupt or an error.
+        The owner may call again, for example after an interrupt or an error.
         """
-        return self._taker.setdefault("thread", get_ident()) == get_ident()
+        return self._owner.setdefault("thread", get_ident()) == get_ident()
 
     def end(self) -> None:
-        """Says that it is over to who waits for it."""
+        """Mark the copy as finished and wake the waiting thread."""
         self.is_over = True
         self._ended.release()
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Whether what somebody has begun is over within that time."""
+        """Wait for a started copy. Return False on timeout."""
         return self.is_over or self._ended.acquire(timeout=timeout_seconds)
 
 
-class CopyThread:
-    """A thread that takes one copy after the other, until it is told to end or the process ends.
+class SnapshotThread:
+    """A daemon thread that runs copies in order.
 
-    To hand something to a pool takes half as long again of a training thread whose caches hold other things by now.
+    Submitting to a thread pool would cost the training thread 50% more time with cold CPU caches.
     """
 
     def __init__(self) -> None:
-        self._handed: SimpleQueue[object] = SimpleQueue()
+        self._queue: SimpleQueue[object] = SimpleQueue()
         self._thread: Thread | None = None
         self._is_ending = False
 
     def hand(self, one: object) -> None:
-        """Takes it later, if it is a copy, and then lets go of it, whatever it is. Does nothing after `end`."""
+        """Queue a copy to run, or any other object to free. Does nothing after `end`."""
         if self._is_ending:
             return
         if self._thread is None:
             self._thread = Thread(target=self._run, name="copies", daemon=True)
             self._thread.start()
-        self._handed.put(one)
+        self._queue.put(one)
 
     def end(self) -> None:
-        """Ends the thread after what it was handed; waits for nothing."""
+        """Stop the thread after the queued items, without waiting."""
         self._is_ending = True
-        self._handed.put(_END)
+        self._queue.put(_END)
 
     def _run(self) -> None:
-        while (one := self._handed.get()) is not _END:
-            if isinstance(one, Copy) and one.begin():
+        while (one := self._queue.get()) is not _END:
+            if isinstance(one, SnapshotJob) and one.begin():
                 try:
                     one.take()
-                except BaseException as error:  # noqa: BLE001 - it is raised by who waits for the copy
+                except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread
                     one.error = error
                 one.end()
-            del one  # which may hold a fragment, and the next one may be long in coming
+            del one  # free the fragment now; the next item may be far off
 
 
 class Copies:
-    """Those of one learner. Belongs to the training thread."""
+    """Takes a learner's parameter snapshots. Use it only on the training thread."""
 
-    def __init__(self, flat: FlatModel, optimizer: Optimizer, clock: Clock, thread: CopyThread | None = None) -> None:
-        """`thread` takes copies; without it there is one of its own, from the first copy on."""
+    def __init__(
+        self, flat: FlatModel, optimizer: Optimizer, clock: Clock, thread: SnapshotThread | None = None
+    ) -> None:
+        """Set up snapshots. By default a thread is started at the first background copy."""
         self._flat = flat
         self._optimizer = optimizer
         self._clock = clock
@@ -123,25 +124,25 @@ class Copies:
             if not fragment.is_buffers and all(id(one) in trained for one in flat.parameters(fragment.fragment_id))
         )
         """Fragments that nothing but this optimizer changes: buffers change in the forward pass."""
-        self._thread = thread or CopyThread()
-        self._ordered: deque[Copy] = deque()
+        self._thread = thread or SnapshotThread()
+        self._ordered: deque[SnapshotJob] = deque()
         self._hook: RemovableHandle | None = None
         self._has_waited = False
         """Whether a step of the optimizer has run the hook since the last copy."""
         self.seconds_waited = 0.0
         """Time that steps of the optimizer had to wait."""
-        abandon_in_copies(self)
+        abandon_after_fork(self)
 
     def start(self) -> None:
-        """From now on the optimizer's steps wait, if it can be made to: a mere wrapper of one may have no hooks."""
+        """Install the hook that makes optimizer steps wait. An optimizer wrapper may not support hooks."""
         if hasattr(self._optimizer, "_optimizer_step_pre_hooks"):
             self._hook = self._optimizer.register_step_pre_hook(self._before_step)
 
     def take(self, fragment: int, then: Callable[[torch.Tensor], None]) -> None:
-        """Calls `then` with a copy of a fragment's exact values, [num_values] float32 on the host, in fresh memory.
+        """Call `then` with a new copy of a fragment's exact values, [num_values] float32 on the host.
 
-        That happens later and on another thread if nothing but the optimizer changes them and its last step was seen to
-        wait: compiled ones run no hooks. Else, and if they are on another device, it is done when this returns.
+        This runs in the background if the values are on the host, only the optimizer changes them, and its last step
+        ran the hook (compiled steps do not). Otherwise it completes before returning.
         """
         lives = self._flat.held(fragment) if self._has_waited and fragment in self._guarded else None
         self._has_waited = False
@@ -152,26 +153,26 @@ class Copies:
             if lives is None:
                 self._flat.gather(fragment, memory)
             else:
-                copy_parts(self._flat.parted(fragment, memory), lives)
+                copy_parts(self._flat.views(fragment, memory), lives)
             then(memory)
 
         if lives is None:
             take()
         else:
-            copy = Copy(take)
+            copy = SnapshotJob(take)
             self._ordered.append(copy)
             self._thread.hand(copy)
 
-    def let_go(self, fragment: int, held: object) -> None:
-        """Has the other thread drop what holds values of a fragment and is not needed any more, if that takes long."""
+    def free_in_background(self, fragment: int, held: object) -> None:
+        """Free a fragment's buffer in the background, if it is large enough for that to be slow."""
         if 4 * self._flat.num_values[fragment] >= MAPPED_BYTES_MIN:
             self._thread.hand(held)
 
     def finish(self) -> None:
-        """Returns when the parameters may be changed.
+        """Block until the parameters may be changed.
 
-        Raises UnreachableError if a copy under way does not end in time, and what the other thread met when it took
-        one, each time anew: its fragment would never be contributed again.
+        Raises UnreachableError if a running copy times out. A background error is raised on every call, because its
+        fragment would never be contributed again.
         """
         while self._ordered:
             copy = self._ordered[0]
@@ -182,17 +183,17 @@ class Copies:
             self._ordered.popleft()
 
     @staticmethod
-    def _wait_for(copy: Copy) -> None:
+    def _wait_for(copy: SnapshotJob) -> None:
         if not copy.wait(COPY_SECONDS):
             raise UnreachableError(
-                f"a thread of this worker that copies parameters did not end within {COPY_SECONDS:g} s, so they "
-                "cannot be changed: is the machine out of memory?"
+                f"A parameter snapshot did not finish within {COPY_SECONDS:g} s. Check whether the machine is out of "
+                "memory."
             )
         if copy.error is not None:
             raise copy.error
 
     def close(self) -> None:
-        """Drops what nobody has begun, and leaves the optimizer alone; idempotent. Copies are taken at once then."""
+        """Drop unstarted copies and remove the hook. Idempotent; later snapshots are synchronous."""
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
@@ -204,7 +205,7 @@ class Copies:
         self._thread.end()
 
     def abandon(self) -> None:
-        """Forgets the copies in a copy of the process, whose optimizer is for nobody else there."""
+        """Drop all copies in a forked child, where no other thread reads the parameters."""
         self._ordered.clear()
         self.close()
 

@@ -1,8 +1,7 @@
-"""The evaluator: validates the global parameters while they change. What `isles evaluate` runs.
+"""The `isles evaluate` process: validates the global parameters during a run.
 
-It is a subscriber like any other and no learner: it fetches the newest versions once every fragment has advanced,
-computes the task's validation loss on them, and reports the figure to the broker, where everybody can read it. The
-first figure is that of version 0, the last one that of the versions that are newest when it is told to stop.
+The evaluator is not a learner. Once every fragment has advanced, it fetches the newest versions, computes the task's
+validation loss and reports it to the broker. It evaluates version 0 first, and the newest versions again on shutdown.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
-from isles.workers.comm.run_record import connect, make_task, own_task_settings, say_hello, statements, task_name
+from isles.workers.comm.run_record import connect, explicit_settings, make_task, own_task_settings, say_hello, task_name
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import PRETRAINED, Task
 from isles.workers.tensors.device import choose_device, log_device
@@ -36,29 +35,29 @@ from isles.workers.tensors.inspection import check_frozen
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.saving import save_folder, save_tensors
 
-FIGURE: Final = "validation_loss"
-"""Name of the figure in reports: the task's validation loss."""
+LOSS_METRIC: Final = "validation_loss"
+"""Name of the validation loss in reports."""
 
 SAVE_PREFIX: Final = "tokens-"
 """Intermediate models are named after their merged tokens."""
 
-LOOK_SECONDS: Final = 1.0
-"""Time between two looks at the heads: small against a cycle, and one short message."""
+POLL_SECONDS: Final = 1.0
+"""Interval between polls of the heads. A poll is one small message, and a cycle takes much longer."""
 
 RECORD_SECONDS: Final = 5.0
-"""Time between two questions whether some worker has started the run, should the hint about it be lost."""
+"""Poll interval while waiting for a run to start, in case the notification is lost."""
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait for the answer to LEAVE, on which nothing depends."""
 
 
-class Agenda:
-    """When another evaluation is due. Pure: a function of versions and of the time, in seconds."""
+class EvalSchedule:
+    """Decides when an evaluation is due, from versions and times in seconds. Pure."""
 
     def __init__(
         self, *, every_cycles: int, every_seconds_min: float, quiet_seconds: float, num_fragments: int = FRAGMENTS_MAX
     ) -> None:
-        """`num_fragments` are those of parameters: one of buffers comes after them and may never change."""
+        """Set up the schedule. `num_fragments` excludes the buffer fragment, which may never change."""
         self._num_fragments = num_fragments
         self._every_cycles = every_cycles
         self._every_seconds_min = every_seconds_min
@@ -69,23 +68,23 @@ class Agenda:
         self._changed_at = -math.inf
 
     def see(self, heads: Mapping[FragmentId, Version], now: float) -> None:
-        """Takes note of the newest versions."""
+        """Record the newest versions."""
         if heads != self._heads:
             self._heads = dict(heads)
             self._changed_at = now
 
     def note_evaluated(self, versions: Mapping[FragmentId, Version], begun_at: float) -> None:
-        """These versions have their figure; getting it began at `begun_at`."""
+        """Record an evaluation of `versions` that started at `begun_at`."""
         self._evaluated = dict(versions)
         self._begun_at = begun_at
 
     @property
     def is_behind(self) -> bool:
-        """Whether there is a version that no figure contains."""
+        """Whether any head is newer than the last evaluation."""
         return any(version > self._evaluated.get(fragment, -1) for fragment, version in self._heads.items())
 
     def is_due(self, now: float, *, is_finished: bool) -> bool:
-        """Whether to evaluate now: a cycle is complete, or the run is finished and nothing follows any more."""
+        """Return whether to evaluate now: a cycle is complete, or the run is finished and idle."""
         if not self.is_behind or now - self._begun_at < self._every_seconds_min:
             return False
         if is_finished and now - self._changed_at >= self._quiet_seconds:
@@ -98,7 +97,7 @@ class Agenda:
 
 
 class Evaluator:
-    """The loop of one evaluator, over a connection that has been welcomed."""
+    """The evaluation loop, over an established connection."""
 
     def __init__(
         self,
@@ -112,7 +111,7 @@ class Evaluator:
         clock: Clock,
         should_stop: Callable[[], bool],
     ) -> None:
-        """Raises ManifestMismatchError if the frozen values of the model are not the run's."""
+        """Set up the loop. Raises ManifestMismatchError if the model's frozen values differ from the run's."""
         check_frozen(model, Manifest.from_text(record.manifest))
         self._connection = connection
         self._record = record
@@ -122,7 +121,7 @@ class Evaluator:
         self._logger = logger
         self._clock = clock
         self._should_stop = should_stop
-        self._agenda = Agenda(
+        self._schedule = EvalSchedule(
             every_cycles=settings.every_cycles,
             every_seconds_min=settings.every_seconds_min,
             quiet_seconds=settings.quiet_seconds,
@@ -137,26 +136,26 @@ class Evaluator:
         model.eval()
 
     def run(self) -> None:
-        """Evaluates whenever it is due until a stop is requested, then the newest versions once more, and leaves.
+        """Evaluate on schedule until a stop is requested, then evaluate the newest versions and leave.
 
-        A broker that is away is waited for. Raises RefusedError or FencedError if it refuses this process.
+        Waits through broker outages. Raises RefusedError or FencedError if the broker refuses this process.
         """
         while not self._should_stop():
-            self.look()
-            for news in self._connection.poll(LOOK_SECONDS):
-                raise_if_refused(news, self._settings.address)
+            self.poll()
+            for event in self._connection.poll(POLL_SECONDS):
+                raise_if_refused(event, self._settings.address)
         self.finish()
 
-    def look(self) -> None:
-        """Looks at the heads, and evaluates if that is due. Raises as `run`."""
-        self._attempt(self._look)
+    def poll(self) -> None:
+        """Poll the heads and evaluate if due. Raises the same errors as `run`."""
+        self._attempt(self._poll)
 
     def finish(self) -> None:
-        """Gets and reports the last figure, as long as there is time for it, and leaves. Raises as `run`."""
+        """Report the final metrics if time allows, and leave. Raises the same errors as `run`."""
         self._attempt(self._finish)
 
     def _attempt(self, action: Callable[[], None]) -> None:
-        """Does something that needs the broker; whatever fails because of it is tried again later."""
+        """Run an action that needs the broker. Transient failures are logged and left for the next poll."""
         now = self._clock.now()
         try:
             action()
@@ -172,12 +171,12 @@ class Evaluator:
         if dropped := self._connection.take_dropped():
             self._logger.info("messages.dropped", **dropped)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._report()
         if not self._has_first:
             self._begin(self._settings.fetch_timeout_seconds, self._should_stop)
         progress = self._see_heads(ASK_SECONDS)
-        if self._agenda.is_due(self._clock.now(), is_finished=progress >= 1.0):
+        if self._schedule.is_due(self._clock.now(), is_finished=progress >= 1.0):
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
         elif self._is_save_due(self._tokens_merged):
             fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
@@ -185,20 +184,20 @@ class Evaluator:
             self._load(self._parameters)
 
     def _begin(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
-        """Goes on from the figures that are there; without one of version 0 that is the first to get."""
+        """Resume from the reported metrics, or evaluate version 0 if it has none."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
-        earlier = [report for report in status.reports if report.name == FIGURE and report.versions]
+        earlier = [report for report in status.reports if report.name == LOSS_METRIC and report.versions]
         if not any(_is_first(report) for report in earlier):
             self._evaluate(self._fetcher(timeout_seconds, should_stop).first(), self._clock.now())
         elif earlier:
             self._tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
-            self._agenda.note_evaluated(earlier[-1].versions, -math.inf)
+            self._schedule.note_evaluated(earlier[-1].versions, -math.inf)
         self._has_first = True
 
     def _see_heads(self, timeout_seconds: float) -> float:
-        """Takes note of the newest versions; returns the run's progress by them."""
+        """Record the newest versions and return the run's merged progress."""
         reply = ask(self._connection, AskHeads(), Heads, timeout_seconds, address=self._settings.address)
-        self._agenda.see({head.fragment: head.version for head in reply.heads}, self._clock.now())
+        self._schedule.see({head.fragment: head.version for head in reply.heads}, self._clock.now())
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
         self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))
         return self._record.budget.progress(
@@ -212,7 +211,7 @@ class Evaluator:
         deadline = self._clock.now() + self._settings.final_timeout_seconds
         self._report()
         self._see_heads(self._settings.final_timeout_seconds)
-        if self._agenda.is_behind:
+        if self._schedule.is_behind:
             self._evaluate_newest(max(1.0, deadline - self._clock.now()), lambda: False)
         ask(self._connection, Leave(), Done, LEAVE_SECONDS, address=self._settings.address)
 
@@ -227,7 +226,7 @@ class Evaluator:
         self._load(parameters)
         validate = getattr(self._task, "validation_metrics", lambda model: {"loss": self._task.validation_loss(model)})
         metrics = dict(validate(self._model))
-        self._agenda.note_evaluated(parameters.versions, begun_at)
+        self._schedule.note_evaluated(parameters.versions, begun_at)
         if (loss := metrics.pop("loss", None)) is None:
             return
         say = self._logger.info if math.isfinite(loss) else self._logger.error
@@ -291,17 +290,21 @@ def _is_first(report: ReportInfo) -> bool:
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
-    """Runs one evaluator until `should_stop` is set, then evaluates the newest versions, and returns 0.
+    """Run an evaluator until `should_stop` is set, evaluate the newest versions, and return 0.
 
-    `config` has the sections evaluator, run and task; the last two give way to the run record but for what was stated
-    on purpose. Raises ConfigError or UsageError for what a person can mend, RefusedError or FencedError if the broker
-    will not have it, UnreachableError if nobody answers, or nobody starts the run, in time.
+    `config` has the sections evaluator, run and task. The run record replaces the last two, except for explicit
+    settings.
+
+    Raises:
+        UsageError: If the input or a setting (ConfigError) is invalid.
+        RefusedError: If the broker refuses or fences (FencedError) this evaluator.
+        UnreachableError: If the broker does not answer, or no run starts, in time.
     """
     settings = config.section("evaluator", EvaluatorSettings)
     device = choose_device(settings.device)
     if settings.threads:
         torch.set_num_threads(settings.threads)
-    connection = connect(settings.route, "evaluator", settings.id, stated=statements(config))
+    connection = connect(settings.route, "evaluator", settings.id, stated=explicit_settings(config))
     try:
         record = _await_record(connection, settings, should_stop.is_set)
         check_times(times_of("evaluator", settings) | times_told(connection.client.limits), logger)
@@ -332,7 +335,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
 
 
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:
-    """The run record, waiting for the worker that starts the run. Raises UnreachableError after the timeout."""
+    """Wait for a worker to start the run, and return its record. Raises UnreachableError on timeout."""
     clock = SystemClock()
     deadline = clock.now() + (settings.record_timeout_seconds or math.inf)
     while clock.now() < deadline and not should_stop():
@@ -346,16 +349,16 @@ def _await_record(connection: Connection, settings: EvaluatorSettings, should_st
     if welcome.run_record is not None:
         return welcome.run_record
     raise UnreachableError(
-        f"no worker has started a run at {settings.address} within {settings.record_timeout_seconds:g} s: start one, "
-        "then the evaluator again"
+        f"No worker has started a run at {settings.address} within {settings.record_timeout_seconds:g} s. Start a "
+        "worker, then restart the evaluator."
     )
 
 
 def _await_start(connection: Connection, address: str, clock: Clock, should_stop: Callable[[], bool]) -> None:
-    """Returns when some worker has started the run, or it is time to ask whether the hint about that was lost."""
+    """Wait for the notification that a run has started, or until the next poll is due."""
     until = clock.now() + RECORD_SECONDS
     while (left := until - clock.now()) > 0 and not should_stop():
-        for news in connection.poll(left):
-            raise_if_refused(news, address)
-            if isinstance(news, Hinted) and news.hint.kind == "initialised":
+        for event in connection.poll(left):
+            raise_if_refused(event, address)
+            if isinstance(event, Hinted) and event.hint.kind == "initialised":
                 return

@@ -1,13 +1,11 @@
-"""The name under which a worker trains, and the lock that keeps a second process from training under it.
+"""Choose a learner ID and lock it against other processes.
 
-A learner's name is what its rows in the store and its checkpoint belong to: the same after every restart, and never
-held by two processes, since the later one would fence the earlier. Without a given name the first free one of
-`host`, `host-2`, `host-3` and so on is taken, so workers started by hand on one machine find theirs again.
+The ID keys the learner's checkpoint and its records in the store. It must survive restarts and belong to one process,
+since a second would fence the first. The default is the first unlocked one of `host`, `host-2`, `host-3` and so on.
 
-A worker that has a key and no name is given one by its broker. It keeps it, with the token that takes it again, in the
-first free slot of its checkpoint folder: workers that share a folder and a key find one identity each. Before it asks,
-it keeps there as whom it asks, and it confirms an answer only when that is kept. So wherever it is killed, its next
-start asks as the same one and is given the same name.
+A worker with a key and no ID gets one from the broker, and saves it with its rejoin token in the first unlocked slot of
+the checkpoint folder. It saves its incarnation before asking, and confirms the reply only after saving that too. After
+a crash at any point it therefore gets the same ID.
 """
 
 from __future__ import annotations
@@ -29,45 +27,45 @@ from isles.proto.ids import Name, Token, is_name
 from isles.proto.runtime.atomic_files import write_whole
 
 HOST_CHARACTERS_MAX: Final = 48
-"""Leaves room for what makes the name unique."""
+"""Leaves space for a unique suffix."""
 
-CLAIMS_MAX: Final = 1024
-"""Most workers that share one checkpoint folder without names of their own."""
+SLOTS_MAX: Final = 1024
+"""Limit of unnamed workers per checkpoint folder."""
 
 LOCK_NAME: Final = "worker.lock"
 
 SLOT_PREFIX: Final = "_given-"
-"""Of the folders that hold what a broker gave; no name of a learner begins like this."""
+"""Prefix of the folders for broker-assigned IDs. No valid learner ID starts with it."""
 
 IDENTITY_NAME: Final = "identity.json"
 IDENTITY_BYTES_MAX: Final = 1024
 """A name and a token take under 200."""
 
 INCARNATION_BYTES: Final = 8
-"""Random bytes of an incarnation: two starts of one process never draw the same."""
+"""Random bytes per incarnation; enough to rule out collisions."""
 
 NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP})
-"""A shared folder without locks: better a worker without this protection than none."""
+"""Errors of file systems without locks, on which the worker runs unprotected instead of failing."""
 
 
 def new_incarnation() -> str:
-    """Names one start of one process."""
+    """Return a random ID for one start of a process."""
     return secrets.token_hex(INCARNATION_BYTES)
 
 
 class Claim:
-    """A name that is held, with the folder of its checkpoint, until it is closed or the process ends."""
+    """A learner ID and its checkpoint folder, held until `close` or process exit."""
 
     def __init__(
         self, name: str, folder: Path | None = None, descriptor: int | None = None, *, rejoin: str = ""
     ) -> None:
         self.name = name
         self.rejoin = rejoin
-        """The token without which the broker does not give this name again; empty = the broker did not give it."""
+        """Token required to reuse a broker-assigned ID; empty for other IDs."""
         self.folder = folder
-        """Where this learner's checkpoint belongs; None = it writes none."""
+        """The learner's checkpoint folder, or None if it writes no checkpoints."""
         self._descriptor = descriptor
-        if descriptor is not None:  # a process that loads data may outlive this one, and must not hold the name
+        if descriptor is not None:  # a forked data loader may outlive this process and must not keep the lock
             os.register_at_fork(after_in_child=self.close)
 
     def __enter__(self) -> Self:
@@ -77,28 +75,28 @@ class Claim:
         self.close()
 
     def close(self) -> None:
-        """Lets others have the name; idempotent."""
+        """Release the lock. Idempotent."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
 
 
-def claim_learner(name: str, checkpoint_dir: Path | None, *, host: str) -> Claim:
-    """Holds the name of a learner: `name`, or one made from `host` if it is empty.
+def lock_learner_id(name: str, checkpoint_dir: Path | None, *, host: str) -> Claim:
+    """Lock the learner ID `name`, or one derived from `host` if `name` is empty.
 
-    Raises UsageError if another process holds the name, or the folder cannot be written.
+    Raises UsageError if another process holds the ID or the folder is not writable.
     """
     base = name or host_name(host)
     if checkpoint_dir is None:
         return Claim(name or f"{base}-{secrets.token_hex(3)}")
-    for number in range(1, 2 if name else CLAIMS_MAX):
+    for number in range(1, 2 if name else SLOTS_MAX):
         candidate = base if number == 1 else f"{base}-{number}"
-        claim = _try_claim(candidate, checkpoint_dir / candidate)
-        if claim is not None:
-            return claim
+        lock = _try_lock(candidate, checkpoint_dir / candidate)
+        if lock is not None:
+            return lock
     raise UsageError(
-        f"another process on this machine runs learner {base} with the checkpoint folder {checkpoint_dir}: give this "
-        "worker a name of its own with --id, or another --checkpoint-dir"
+        f"Another process on this machine runs learner {base} with the checkpoint folder {checkpoint_dir}. Pass a "
+        "different --id or --checkpoint-dir."
     )
 
 
@@ -107,46 +105,46 @@ class _Part(BaseModel):
 
 
 class Identity(_Part):
-    """What a broker gave to a worker without a name."""
+    """A broker-assigned learner ID."""
 
     id: Name
     rejoin: Token
-    """Without it the broker gives the id to nobody."""
+    """Token required to reuse the ID."""
 
 
 class Asked(_Part):
-    """A worker that has asked for an identity, and perhaps was given one that it did not keep."""
+    """An ID request whose reply is not saved yet."""
 
     asked: Token
-    """As which incarnation: whoever asks as it again is given the same."""
+    """The requesting incarnation. Repeating the request with it returns the same ID."""
 
 
 Ask = Callable[[str], AbstractContextManager[Identity]]
-"""Asks a broker as an incarnation; the identity that was given is confirmed when the context is left."""
+"""Requests an ID for an incarnation. Leaving the context confirms the ID."""
 _Kept = TypeVar("_Kept", Identity, Asked)
 
 
 def claim_given(checkpoint_dir: Path | None, ask: Ask) -> Claim:
-    """Holds what a broker gave: out of the first free slot of the folder, or, if there is none in it, by asking.
+    """Lock the first free slot of the folder and return its broker-assigned ID, requesting one if needed.
 
-    Raises UsageError if the folder or what is in the slot cannot be used, and what `ask` raises.
+    Raises UsageError if the folder or slot is unusable, and any error of `ask`.
     """
     if checkpoint_dir is None:
         with ask(new_incarnation()) as identity:
             return Claim(identity.id, rejoin=identity.rejoin)
-    for number in range(1, CLAIMS_MAX):
-        claim = _try_claim("", checkpoint_dir / f"{SLOT_PREFIX}{number}")
-        if claim is None:
+    for number in range(1, SLOTS_MAX):
+        lock = _try_lock("", checkpoint_dir / f"{SLOT_PREFIX}{number}")
+        if lock is None:
             continue
         try:
-            assert claim.folder is not None
-            identity = _take_identity(claim.folder, ask)
+            assert lock.folder is not None
+            identity = _take_identity(lock.folder, ask)
         except BaseException:
-            claim.close()
+            lock.close()
             raise
-        claim.name, claim.rejoin = identity.id, identity.rejoin
-        return claim
-    raise UsageError(f"{CLAIMS_MAX - 1} workers share the checkpoint folder {checkpoint_dir}: give this one another")
+        lock.name, lock.rejoin = identity.id, identity.rejoin
+        return lock
+    raise UsageError(f"{SLOTS_MAX - 1} workers share the checkpoint folder {checkpoint_dir}. Use another folder.")
 
 
 def _take_identity(folder: Path, ask: Ask) -> Identity:
@@ -167,37 +165,37 @@ def _read(folder: Path) -> Identity | Asked | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UsageError(f"{path} cannot be read ({error.strerror}): check its owner and the disk") from error
+        raise UsageError(f"{path} cannot be read ({error.strerror}). Check its owner and the disk.") from error
     except ValidationError:
         raise UsageError(
-            f"{path} does not hold the id of a learner: it is damaged; delete the folder {folder} to begin as a new "
-            "learner there"
+            f"{path} is damaged and holds no valid learner ID. Delete the folder {folder} to start as a new learner."
         ) from None
 
 
 def _keep(part: _Kept, folder: Path) -> _Kept:
-    """Writes it durably, whole or not at all, for its owner alone."""
+    """Write `part` atomically and durably, readable only by the owner."""
     path = folder / IDENTITY_NAME
     try:
         write_whole(path, part.model_dump_json(), mode=0o600)
     except OSError as error:
-        raise UsageError(f"{path} cannot be written ({error.strerror}): check the folder and the disk") from error
+        raise UsageError(f"{path} cannot be written ({error.strerror}). Check the folder and the disk.") from error
     return part
 
 
 def host_name(host: str) -> str:
-    """A legal name from a machine's; for the machine without a usable one it is `worker`."""
+    """Convert a host name to a valid learner ID, falling back to `worker`."""
     name = re.sub(r"[^a-z0-9._-]+", "-", host.lower())[:HOST_CHARACTERS_MAX].strip("._-")
     return name if is_name(name) else "worker"
 
 
-def _try_claim(name: str, folder: Path) -> Claim | None:
+def _try_lock(name: str, folder: Path) -> Claim | None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise UsageError(
-            f"the checkpoint folder {folder} cannot be written ({error.strerror}): name another with --checkpoint-dir"
+            f"The checkpoint folder {folder} cannot be written ({error.strerror}). Choose another with "
+            "--checkpoint-dir."
         ) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,7 @@
-"""Starting a run from given weights: a safetensors file becomes version 0. Nothing in such a file can run code.
+"""Start a run with a safetensors file as version 0. Loading it never executes code.
 
-Every tensor that the run synchronises must be in the file, in the model's own shape and type, and the file must have
-nothing that the model has not: weights of another model are refused by name before anything is sent.
+The file must contain every synchronised tensor in the model's shape and dtype, and no unknown ones. A mismatch is
+reported by name before anything is sent.
 """
 
 from __future__ import annotations
@@ -26,27 +26,31 @@ from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.training.run_plan import plan_budget, plan_sync
 
 WELCOME_SECONDS: Final = 30.0
-"""Longest wait for the answer to HELLO: however long a broker may take for a model, it is not slow here."""
+"""Longest wait for WELCOME, which does not depend on the model's size."""
 
 TYPES: Final[Mapping[str, torch.dtype]] = {
     "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
     "F16": torch.float16, "BF16": torch.bfloat16, "F32": torch.float32, "F64": torch.float64,
 }  # fmt: skip
-"""Types that a file may have, by the format's own names."""
+"""Supported dtypes, by their safetensors names."""
 
 
 def start_run(
     config: Config, weights: Path, connection: Connection, *, address: str, timeout_seconds: float
 ) -> Manifest:
-    """Starts a run at a broker that has none; its version 0 are the weights of a file.
+    """Start a run with the weights of a file as version 0, and return the model's manifest.
 
-    `config` has the sections run, sync and task. Returns the model's manifest. Raises UsageError or ConfigError for
-    what a person can mend, ManifestMismatchError for weights of another model, RefusedError if the broker has a run,
-    UnreachableError if it does not answer in time.
+    `config` has the sections run, sync and task.
+
+    Raises:
+        UsageError: If the file or a setting (ConfigError) is invalid.
+        ManifestMismatchError: If the weights belong to another model.
+        RefusedError: If the broker already has a run.
+        UnreachableError: If the broker does not answer in time.
     """
     welcome_seconds = min(WELCOME_SECONDS, timeout_seconds)
     if connection.wait_for_welcome(welcome_seconds, address=address).welcome.run_record is not None:
-        raise RefusedError(f"the broker at {address} has a run already: a run is started once, give it an empty store")
+        raise RefusedError(f"The broker at {address} has a run already. Use a broker with an empty store.")
     run = config.section("run", RunSettings)
     task = make_task(None, run.task, own_task_settings(config))
     budget = plan_budget(config, task)
@@ -68,22 +72,24 @@ def start_run(
 
     fault = offer_first_version(tensors, new_run, ask)
     if fault:
-        raise RefusedError(f"the broker at {address} took no INIT: {fault}")
+        raise RefusedError(f"The broker at {address} rejected INIT: {fault}")
     manifest = Manifest.build(tensors.specs, tensors.aliases, new_run.sync.num_fragments)
     connection.start()
     if connection.wait_for_welcome(timeout_seconds, address=address).welcome.run_record != new_run.record(manifest):
-        raise RefusedError(f"somebody else has just started another run at {address}: nothing of this one is there")
+        raise RefusedError(f"Another process has just started another run at {address}. These weights were not used.")
     return manifest
 
 
 @torch.no_grad()
 def load_weights(model: nn.Module, path: Path) -> None:
-    """Copies the tensors of a safetensors file into a model, one at a time, by name.
+    """Copy the tensors of a safetensors file into a model by name, one at a time.
 
-    A tied tensor may stand under any of its names. Frozen parameters may be left out; those that are given must be what
-    the model has, since every worker builds them itself. Raises UsageError for a file that cannot be read or whose
-    values are not finite, and ManifestMismatchError, which names the first tensor, for one of another model; the model
-    may then be half loaded.
+    A tied tensor may appear under any of its names. Frozen parameters are optional, but must equal the model's, since
+    every worker builds them itself. After an error the model may be partly loaded.
+
+    Raises:
+        UsageError: If the file is unreadable or has non-finite values.
+        ManifestMismatchError: If a tensor does not match the model. The first one is named.
     """
     tensors = describe(model)
     own: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
@@ -103,7 +109,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
 
 def _missing(tensors: ModelTensors, given: set[str]) -> Iterator[str]:
-    """Names of synchronised tensors and merged buffers that stand under none of their names."""
+    """Yield the synchronised tensors and merged buffers that the file lacks under every alias."""
     owners = {tensors.aliases.get(name, name) for name in given}
     for spec in sorted(tensors.specs, key=lambda spec: spec.name):
         if (spec.is_synchronised or spec.is_merged_buffer) and spec.name not in owners:
@@ -125,7 +131,7 @@ def _check_form(path: Path, name: str, given: Any, own: torch.Tensor) -> None:
 
 def _load(path: Path, name: str, given: torch.Tensor, own: torch.Tensor, role: str, *, is_second: bool) -> None:
     if role != "buffer_skip" and given.is_floating_point() and not bool(torch.isfinite(given).all()):
-        raise UsageError(f"{path} has no weights to start from: tensor {name!r} holds NaN or infinity")
+        raise UsageError(f"Cannot start from {path}: tensor {name!r} holds NaN or infinity.")
     if role == "frozen" and not torch.equal(given, own.cpu()):
         raise _mismatch(
             path, name, "is frozen in the model and has other values there; every worker builds frozen values itself"
@@ -151,5 +157,5 @@ def _open(path: Path) -> Iterator[Any]:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from error
     except SafetensorError as error:
         raise UsageError(
-            f"{path} is no safetensors file ({error}): convert the weights to that format first"
+            f"{path} is not a safetensors file ({error}). Convert the weights to that format first."
         ) from error

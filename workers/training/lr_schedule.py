@@ -17,29 +17,25 @@ class LearningRateSchedule:
     peak: float
     """Highest rate, reached at the end of the warm-up."""
     warmup_fraction: float = 0.05
-    """Share of the run that the warm-up takes, in [0, 1)."""
+    """Fraction of the run that the warm-up takes, in [0, 1)."""
     floor_fraction: float = 0.1
-    """The last rate as a share of the peak, in [0, 1]."""
+    """The last rate as a fraction of the peak, in [0, 1]."""
     start_fraction: float = 0.1
-    """The first rate as a share of the peak, in (0, 1]: a rate of zero would waste the first steps."""
+    """The first rate as a fraction of the peak, in (0, 1]: a rate of zero would waste the first steps."""
 
     def __post_init__(self) -> None:
-        """Refuse numbers that are no schedule.
-
-        Raises:
-            ValueError: a field is outside its range.
-        """
+        """Raise ValueError if a field is out of range."""
         if not (self.peak > 0 and math.isfinite(self.peak)):
-            raise ValueError(f"peak = {self.peak}: a learning rate is finite and above 0")
+            raise ValueError(f"peak = {self.peak} must be finite and above 0")
         if not 0 <= self.warmup_fraction < 1:
-            raise ValueError(f"warmup_fraction = {self.warmup_fraction}: it is at least 0 and below 1")
+            raise ValueError(f"warmup_fraction = {self.warmup_fraction} must be at least 0 and below 1")
         if not 0 <= self.floor_fraction <= 1:
-            raise ValueError(f"floor_fraction = {self.floor_fraction}: it is in [0, 1]")
+            raise ValueError(f"floor_fraction = {self.floor_fraction} must be in [0, 1]")
         if not 0 < self.start_fraction <= 1:
-            raise ValueError(f"start_fraction = {self.start_fraction}: it is above 0 and at most 1")
+            raise ValueError(f"start_fraction = {self.start_fraction} must be above 0 and at most 1")
 
     def at(self, progress: float) -> float:
-        """The rate at `progress` in [0, 1]; what lies outside is taken for the nearer end."""
+        """Return the learning rate at `progress`, which is clamped to [0, 1]."""
         progress = min(1.0, max(0.0, progress))
         if progress < self.warmup_fraction:
             risen = progress / self.warmup_fraction

@@ -81,7 +81,7 @@ def _unwritable(output: Path, error: Exception) -> UsageError:
 
 
 def _sort_metadata(path: Path) -> None:
-    """Makes equal parameters equal bytes: the library writes metadata in an order that it draws anew each time."""
+    """Sort the metadata so that equal parameters give equal files. safetensors writes it in random order."""
     with path.open("r+b") as file:
         length = int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(length))
@@ -93,14 +93,14 @@ def _sort_metadata(path: Path) -> None:
 
 
 def _umask() -> int:
-    """What this process leaves out when it makes a file; can only be read by setting it."""
+    """Return the process's umask, which can be read only by setting it."""
     mask = os.umask(0o077)
     os.umask(mask)
     return mask
 
 
 def describe(parameters: GlobalParameters) -> dict[str, object]:
-    """What a reader of the file wants to know; task and settings are enough to build the model again."""
+    """Return the export's metadata. The task and its settings suffice to rebuild the model."""
     record = parameters.record
     return {
         "run": record.run,

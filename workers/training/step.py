@@ -99,7 +99,7 @@ class InnerStep:
         """Clip the gradient to the task's largest norm, and return the norm before clipping."""
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.is_sparse:
-                parameter.grad = parameter.grad.coalesce()  # a row that was used twice is in it twice
+                parameter.grad = parameter.grad.coalesce()  # a sparse gradient may list a row twice
         gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
         norm = torch.nn.utils.get_total_norm([one.values() if one.is_sparse else one for one in gradients])
         if self._task.gradient_norm_max > 0:

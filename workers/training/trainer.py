@@ -1,8 +1,8 @@
-"""The built-in trainer: what `isles worker` runs. It is only a client of `Learner`, and an example for one's own loop.
+"""The training loop of `isles worker`. It uses only the public API of `Learner`, as a custom loop would.
 
     learning rate from the run's progress -> batch -> loss -> backward -> clip -> inner step -> learner.step -> pace
 
-The loop waits only when it has no unread data, or when the learners' unmerged work fills the budget. It then hands in
+The loop waits only when it has no unread data, or when the learners' unmerged work fills the budget. It then submits
 its own work, and trains again if work that it counted on is lost.
 """
 
@@ -28,13 +28,13 @@ from isles.workers.training.leases import ASK_SHARDS_SECONDS, ShardLeases
 from isles.workers.training.step import InnerStep
 
 SKIPPED_MAX: Final = 100
-"""Inner steps in a row with a loss that is not finite before the worker gives up: a burst of bad data is shorter."""
+"""Consecutive non-finite steps before the worker fails; more than a burst of bad data causes."""
 
 SLICE_SECONDS: Final = 0.05
-"""Longest single sleep: a request to stop is seen within it."""
+"""Longest sleep between checks for a stop request."""
 
 POLL_SECONDS: Final = 0.005
-"""Time between two looks for an answer about data."""
+"""Poll interval while waiting for shard leases."""
 
 STALL_SECONDS: Final = 300.0
 """Time without progress by any learner after which a waiting worker does the remaining work itself. A peer whose
@@ -78,7 +78,7 @@ class Trainer:
             clock: Source of time.
             sleep: Waits for the given seconds.
             is_deterministic: Exchange shards at repeatable steps.
-            rate_shares: Each parameter group's share of the scheduled learning rate.
+            rate_shares: Each parameter group's fraction of the scheduled learning rate.
             epochs: The token budget divided by the training set's tokens. An `ExampleSampler` reads further passes
                 only to replace lost work. None sets no limit.
             is_private: Read all of this worker's own data, without leases or cursors at the broker.
@@ -97,7 +97,7 @@ class Trainer:
         self._clock = clock
         self._sleep = sleep
         self._is_deterministic = is_deterministic
-        self._rate_shares = rate_shares
+        self._rate_fractions = rate_shares
         self._leases: ShardLeases | None = None
         if isinstance(batches, ExampleSampler) and not is_private:
             self._leases = ShardLeases(
@@ -170,12 +170,12 @@ class Trainer:
 
     def _set_learning_rate(self) -> float:
         rate = self._task.schedule.at(self._learner.progress)
-        for group, share in zip(self._optimizer.param_groups, self._rate_shares, strict=True):
+        for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
             group["lr"] = rate * share
         return rate
 
     def _take_inner_step(self) -> int:
-        """Learns from one batch; returns the tokens it learned from: 0 if their gradient would have done harm."""
+        """Take one optimizer step and return its tokens, or 0 if it was skipped as non-finite."""
         result = self._inner_step.run(self._batches)
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
@@ -190,9 +190,9 @@ class Trainer:
         self._logger.warning("step.skipped", learner=self._name, steps=self._learner.num_steps, loss=loss, norm=norm)
         if self._skipped_in_a_row >= SKIPPED_MAX:
             raise NonFiniteError(
-                f"learner {self._name} computed a loss or gradient that is not finite {SKIPPED_MAX} times in a row, "
-                f"last loss {loss} with gradient norm {norm}; nothing of it was sent: lower the learning rate, or look "
-                "at the data and the model"
+                f"Learner {self._name} computed a loss or gradient that is not finite {SKIPPED_MAX} times in a row "
+                f"(last loss {loss}, gradient norm {norm}). These steps were not sent. Lower the learning rate, or "
+                "check the data and the model."
             )
 
     # -------------------------------------------------------------------------------------------------------- the data
@@ -214,7 +214,7 @@ class Trainer:
         return self._has_data
 
     def _await_shards(self) -> bool:
-        """The one wait for data: a learner that has some goes on with it whatever happens to its broker."""
+        """Wait for the first shards. After that, training continues on them even without a broker."""
         self._ask_shards({})
         self._wait_for_data(lambda: len(self._learner.shards) >= self._num_shards_min)
         leased = self._learner.shards
@@ -222,7 +222,7 @@ class Trainer:
         return bool(leased)
 
     def _exchange_shards(self) -> None:
-        """Takes over what the broker has leased since, and gives finished shards back for others."""
+        """Adopt newly leased shards, and exchange finished ones."""
         leased = self._learner.shards
         if leased and leased.keys() != self._batches.cursors.keys():
             self._batches.replace(leased)
@@ -240,7 +240,7 @@ class Trainer:
 
     @property
     def _num_shards_min(self) -> int:
-        """With fewer shards the next inner step is not taken."""
+        """The number of shards required to take a step."""
         return self._settings.num_shards if self._is_deterministic else 1
 
     def _wait_for_data(self, is_there: Callable[[], bool]) -> None:
@@ -248,8 +248,9 @@ class Trainer:
         while not is_there() and not self._should_stop() and not self._learner.budget_reached:
             if self._clock.now() >= deadline:
                 raise UnreachableError(
-                    f"learner {self._name} got no data shard within {self._settings.join_timeout_seconds:g} s: the "
-                    "broker is away, or other learners hold all of them; start fewer, or lower worker.num_shards"
+                    f"Learner {self._name} got no data shard within {self._settings.join_timeout_seconds:g} s. The "
+                    "broker is unreachable, or other learners hold all shards. Start fewer learners, or lower "
+                    "worker.num_shards."
                 )
             self._sleep(POLL_SECONDS)
             self._ask_shards({})
@@ -282,7 +283,7 @@ class Trainer:
         )
 
     def _pace(self, started: float) -> None:
-        """Makes the step last as long as it should: a crowded machine stands in for many."""
+        """Sleep until the step has lasted `step_seconds`, so that one machine can emulate many."""
         end = started + self._settings.step_seconds
         while (left := end - self._clock.now()) > 0 and not self._should_stop():
             self._sleep(min(left, SLICE_SECONDS))

@@ -22,11 +22,11 @@ from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.run_record import (
     asking_for_id,
     data_messages,
+    explicit_settings,
     make_task,
     own_task_settings,
     read_run_record,
     shared_task_settings,
-    statements,
     task_name,
 )
 from isles.workers.data.sampler import ExampleSampler
@@ -34,7 +34,7 @@ from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, log_device
-from isles.workers.training.identity import Claim, Identity, claim_given, claim_learner
+from isles.workers.training.identity import Claim, Identity, claim_given, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.run_plan import plan_budget, plan_sync
 from isles.workers.training.step import choose_precision
@@ -42,32 +42,34 @@ from isles.workers.training.trainer import Trainer
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
-    """Runs one worker until the run is finished or `should_stop` is set; drains and leaves before; returns 0.
+    """Run a worker until the run is finished or `should_stop` is set, then drain, leave and return 0.
 
-    `config` has the sections worker, run, sync and task. A run that exists already replaces the last three by its
-    record, all but what was stated on purpose, which must agree with it. A run that does not exist yet is started
-    with them.
+    `config` has the sections worker, run, sync and task. The last three configure a new run. An existing run's record
+    replaces them, and explicit settings must agree with it.
 
-    Raises ConfigError or UsageError for what a person can mend, RefusedError or FencedError if the broker will not
-    have this worker, UnreachableError if nobody answers in time, NonFiniteError if training diverged.
+    Raises:
+        UsageError: If the input or a setting (ConfigError) is invalid.
+        RefusedError: If the broker refuses or fences (FencedError) this worker.
+        UnreachableError: If the broker does not answer in time.
+        NonFiniteError: If training diverges.
     """
     settings = config.section("worker", WorkerSettings)
     device = choose_device(settings.device)
     if settings.threads:
         torch.set_num_threads(settings.threads)
     try:
-        with _claim(settings, should_stop) as claim, explain_out_of_memory(device):
-            _Worker(config, settings, logger, should_stop, claim, device).work()
+        with _lock_identity(settings, should_stop) as identity, explain_out_of_memory(device):
+            _Worker(config, settings, logger, should_stop, identity, device).work()
     except UnreachableError:
         if not should_stop.is_set():
             raise
     return 0
 
 
-def _claim(settings: WorkerSettings, should_stop: Event) -> Claim:
-    """The name of this learner: its own, or with a key one from the broker, or one made from the machine's."""
+def _lock_identity(settings: WorkerSettings, should_stop: Event) -> Claim:
+    """Lock the learner ID: the configured one, a broker-assigned one (with a key), or one from the host name."""
     if settings.id or settings.key is None:
-        return claim_learner(settings.id, settings.checkpoint_dir, host=socket.gethostname())
+        return lock_learner_id(settings.id, settings.checkpoint_dir, host=socket.gethostname())
 
     def ask(incarnation: str) -> AbstractContextManager[Identity]:
         return asking_for_id(
@@ -92,11 +94,11 @@ class _Worker:
     settings: WorkerSettings
     logger: Logger
     should_stop: Event
-    claim: Claim
+    identity: Claim
     device: torch.device
 
     def work(self) -> None:
-        """Joins the run, or starts it, and trains to the end; anew if work that it had counted on was rejected."""
+        """Join or start the run and train to its end. Rejoin if rejected work leaves the budget unmet."""
         while self._join_and_train() == "unfinished":
             pass
 
@@ -110,19 +112,19 @@ class _Worker:
             raise
         except (RefusedError, ManifestMismatchError):
             outcome = "another run"
-        # Between our look at the record and our joining another worker started the run: its settings count.
+        # Another worker started the run after the record was read, so its settings apply.
         return self._train(self._read_record()) if outcome == "another run" else outcome
 
     def _read_record(self) -> RunRecord | None:
         return read_run_record(
             self.settings.route,
             self.settings.join_timeout_seconds,
-            stated=statements(self.config),
+            stated=explicit_settings(self.config),
             should_stop=self.should_stop.is_set,
         )
 
     def _train(self, record: RunRecord | None) -> _Outcome:
-        """What came of it; another run is one that has another record than the one that we would write."""
+        """Train once. Return "another run" if a different worker's run record must be adopted first."""
         run = self.config.section("run", RunSettings)
         sync = self.config.section("sync", SyncSettings) if record is None else record.sync
         seed = run.seed if record is None else record.seed
@@ -134,10 +136,10 @@ class _Worker:
         budget = plan_budget(self.config, task) if record is None else record.budget
         sync = plan_sync(self.config, task, budget) if record is None else sync
         is_private = getattr(task, "private_data", False)
-        batches = task.batches({}, learner_seed(seed, self.claim.name, 0) if is_private else seed)
+        batches = task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed)
         model = task.build_model(seed).to(self.device)
         optimizer = task.make_optimizer(model)
-        shares = rate_shares(optimizer)  # a checkpoint puts other rates into it
+        shares = rate_shares(optimizer)  # before a checkpoint overwrites the rates
         with self._make_learner(record, task, model, optimizer, sync, budget) as learner:
             found = learner.record
             if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
@@ -147,7 +149,7 @@ class _Worker:
                 task.corpus_digest,
             ):
                 return "another run"
-            torch.manual_seed(learner_seed(seed, self.claim.name, learner.num_steps))
+            torch.manual_seed(learner_seed(seed, self.identity.name, learner.num_steps))
             trainer = Trainer(
                 learner,
                 task,
@@ -155,7 +157,7 @@ class _Worker:
                 optimizer,
                 batches,
                 self.settings,
-                name=self.claim.name,
+                name=self.identity.name,
                 logger=self.logger,
                 should_stop=self.should_stop.is_set,
                 clock=SystemClock(),
@@ -166,11 +168,11 @@ class _Worker:
             )
             budget_reached = trainer.train()
             if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and budget_reached:
-                # A supervisor starts us again, and the checkpoint's work is handed in then.
+                # After a supervisor restarts this worker, it submits the checkpoint's work.
                 raise UnreachableError(
-                    f"there is work enough to finish the run, but the last of learner {self.claim.name} was not merged "
-                    f"within {self.settings.drain_timeout_seconds:g} s: start this worker again once broker and outer "
-                    "run"
+                    f"The budget is reached, but the last work of learner {self.identity.name} was not merged within "
+                    f"{self.settings.drain_timeout_seconds:g} s. Restart this worker once the broker and outer are "
+                    "running."
                 )
             return "unfinished" if budget_reached and not learner.is_finished else "done"
 
@@ -204,8 +206,8 @@ class _Worker:
             model,
             optimizer,
             broker=self.settings.route,
-            learner=self.claim.name,
-            rejoin=self.claim.rejoin,
+            learner=self.identity.name,
+            rejoin=self.identity.rejoin,
             region=self.settings.region,
             run=run.id if record is None else record.run,
             sync=sync,
@@ -214,8 +216,8 @@ class _Worker:
             task=task_name(self.config) if record is None else record.task,
             task_settings=shared_task_settings(task),
             corpus_digest=task.corpus_digest,
-            stated=statements(self.config),
-            checkpoint_dir=self.claim.folder,
+            stated=explicit_settings(self.config),
+            checkpoint_dir=self.identity.folder,
             checkpoint_seconds=self.settings.checkpoint_seconds,
             join_timeout_seconds=self.settings.join_timeout_seconds,
             drain_timeout_seconds=self.settings.drain_timeout_seconds,
@@ -231,22 +233,22 @@ def _epochs(task: Task, batches: Batches, budget: Budget) -> float | None:
 
 
 def rate_shares(optimizer: Optimizer) -> list[float]:
-    """The learning rate of each group of parameters as a share of the highest one."""
+    """Return each parameter group's learning rate as a fraction of the highest."""
     rates = [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
     highest = max(rates)
     return [rate / highest if highest else 1.0 for rate in rates]
 
 
 def make_deterministic() -> None:
-    """Makes equal inputs give equal bits: deterministic kernels, and one thread, so that sums have one order."""
+    """Make results bit-reproducible, with deterministic kernels and one thread for a fixed summation order."""
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.use_deterministic_algorithms(True)
     torch.set_num_threads(1)
 
 
 def learner_seed(seed: int, name: str, num_steps: int) -> int:
-    """The seed of a learner's own randomness, such as dropout, from so many inner steps on.
+    """Derive the seed of a learner's local randomness, such as dropout, from step `num_steps` on.
 
-    Learners of one run must not drop the same values, nor one that starts again those that it has dropped before.
+    It differs between learners and between restarts, so that dropout masks are not repeated.
     """
     return int.from_bytes(hashlib.sha256(f"{seed} {name} {num_steps}".encode()).digest()[:8]) >> 1

@@ -1,4 +1,4 @@
-"""A broker that only has versions to read: it answers at once, in memory."""
+"""An in-memory, read-only broker that serves versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A checkpoint comes back as it was, or is reported and treated as absent."""
+"""Checkpoint round trips, ownership checks and corruption handling."""
 
 from __future__ import annotations
 
@@ -278,7 +278,7 @@ def test_two_checkpoints_of_one_step_share_no_file_and_none_of_somebody_else_is_
     (second,) = tmp_path.glob("*.safetensors")
     assert first != second, "a crash between two writes must leave one of them whole"
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    with pytest.raises(ConfigError, match="give it another checkpoint folder"):
+    with pytest.raises(ConfigError, match="Use another checkpoint folder"):
         write_checkpoint(tmp_path, make_checkpoint(**changes))
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 

@@ -1,4 +1,4 @@
-"""What the public door promises before anything is started."""
+"""`Learner` argument checks and behaviour before `start`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_before_the_start_everything_is_refused_with_what_to_do() -> None:
 
 @pytest.mark.parametrize("what", ["learner", "region", "run"])
 def test_a_name_that_is_none_is_refused_with_the_rule(what: str) -> None:
-    with pytest.raises(ConfigError, match=f"{what} = 'US 0' is no name: up to 64"):
+    with pytest.raises(ConfigError, match=rf"{what} = 'US 0' is not a valid name. Use up to 64"):
         make_learner(**{what: "US 0"})
 
 
@@ -60,12 +60,15 @@ def test_numbers_that_cannot_be_right_are_refused_at_once(numbers: Any) -> None:
 
 
 def test_a_wrong_address_is_refused_when_it_is_used() -> None:
-    with pytest.raises(ConfigError, match="is no broker address"):
+    with pytest.raises(ConfigError, match="is not a valid broker address"):
         make_learner(broker="somewhere").start()
 
 
 def test_the_pure_parts_of_the_package_load_no_tensor_library() -> None:
-    program = "import isles.workers.sync.state_machine, isles.workers.sync.delta, sys; print({'torch', 'numpy'} & sys.modules.keys())"
+    program = (
+        "import isles.workers.sync.state_machine, isles.workers.sync.delta, sys; "
+        "print({'torch', 'numpy'} & sys.modules.keys())"
+    )
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)
     assert result.stdout.strip() == "set()"
 

@@ -14,7 +14,7 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.workers.settings import RANK_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tensors.device import choose_device
-from isles.workers.training.identity import claim_learner, host_name
+from isles.workers.training.identity import host_name, lock_learner_id
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
@@ -30,8 +30,8 @@ def test_every_setting_has_a_default_and_says_what_it_is(model: type[WorkerSetti
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"broker": "http://somewhere"}, "write tcp://HOST:PORT"),
-        ({"id": "Not A Name"}, "is no name"),
+        ({"broker": "http://somewhere"}, "Use tcp://HOST:PORT"),
+        ({"id": "Not A Name"}, "is not a valid name"),
         ({"regoin": "us"}, "Extra inputs"),
         ({"step_seconds": -1}, "greater than or equal to 0"),
         ({"step_seconds": float("inf")}, "finite"),
@@ -95,27 +95,27 @@ def test_any_host_name_becomes_a_legal_name(host: str, name: str) -> None:
 
 
 def test_workers_without_names_on_one_machine_are_numbered_and_find_their_numbers_again(tmp_path: Path) -> None:
-    with claim_learner("", tmp_path, host="node7") as first, claim_learner("", tmp_path, host="node7") as second:
+    with lock_learner_id("", tmp_path, host="node7") as first, lock_learner_id("", tmp_path, host="node7") as second:
         assert (first.name, second.name) == ("node7", "node7-2")
         assert first.folder == tmp_path / "node7"
         first.close()
-        with claim_learner("", tmp_path, host="node7") as again:
+        with lock_learner_id("", tmp_path, host="node7") as again:
             assert again.name == "node7"
 
 
 def test_a_name_that_another_process_trains_under_is_refused(tmp_path: Path) -> None:
-    with claim_learner("us-0", tmp_path, host="node7"):
-        with pytest.raises(UsageError, match=r"another process.*--id"):
-            claim_learner("us-0", tmp_path, host="node7")
-        claim_learner("us-0", tmp_path / "elsewhere", host="node7").close()
+    with lock_learner_id("us-0", tmp_path, host="node7"):
+        with pytest.raises(UsageError, match=r"Another process.*--id"):
+            lock_learner_id("us-0", tmp_path, host="node7")
+        lock_learner_id("us-0", tmp_path / "elsewhere", host="node7").close()
 
 
 FORK = """
 import os, sys
 from pathlib import Path
-from isles.workers.training.identity import claim_learner
+from isles.workers.training.identity import lock_learner_id
 
-claim = claim_learner("us-0", Path(sys.argv[1]), host="node7")
+claim = lock_learner_id("us-0", Path(sys.argv[1]), host="node7")
 has_begun, may_end = os.pipe(), os.pipe()
 if os.fork() == 0:
     os.close(may_end[1])
@@ -124,7 +124,7 @@ if os.fork() == 0:
     os._exit(0)
 os.read(has_begun[0], 1)
 claim.close()
-print(claim_learner("us-0", Path(sys.argv[1]), host="node7").name)
+print(lock_learner_id("us-0", Path(sys.argv[1]), host="node7").name)
 """
 
 
@@ -135,16 +135,16 @@ def test_a_process_that_was_forked_to_load_data_does_not_keep_the_name_of_a_work
 
 
 def test_without_a_checkpoint_folder_every_start_is_a_new_learner() -> None:
-    first, second = (claim_learner("", None, host="node7") for _ in range(2))
+    first, second = (lock_learner_id("", None, host="node7") for _ in range(2))
     assert first.name != second.name
     assert first.folder is None
-    assert claim_learner("us-0", None, host="node7").name == "us-0"
+    assert lock_learner_id("us-0", None, host="node7").name == "us-0"
 
 
 def test_a_checkpoint_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(UsageError, match="cannot be written"):
-        claim_learner("us-0", tmp_path / "file", host="node7")
+        lock_learner_id("us-0", tmp_path / "file", host="node7")
 
 
 # -------------------------------------------------------------------------------------------------------------- relays
@@ -176,7 +176,7 @@ def test_whose_relay_is_away_asks_the_home_broker_before_it_gives_up(
     model: type[WorkerSettings | EvaluatorSettings],
 ) -> None:
     hasty = {"join_timeout_seconds": 15.0, "relay_timeout_seconds": 15.0}
-    with pytest.raises(ValidationError, match="would give up before it asks the home broker"):
+    with pytest.raises(ValidationError, match="times out before the fallback to the home broker"):
         model(relay=RELAY, broker="tcp://home:7700", **hasty)
     model(relay=RELAY, **hasty)
     model(broker="tcp://home:7700", **hasty)

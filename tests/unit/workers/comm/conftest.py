@@ -1,4 +1,4 @@
-"""A courier whose thread does not run, and a connection that a test scripts."""
+"""A harness that steps the communication thread's loop against a scripted connection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.global_parameters import parameters_digest
 from isles.workers.comm.thread import Courier
 from isles.workers.sync.delta import Account
-from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import TakeAccount
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
@@ -75,7 +75,7 @@ class FakeConnection:
         self.is_closed = True
 
 
-class Here(Executor):
+class InlineExecutor(Executor):
     """Does everything at once, on the caller's thread."""
 
     def submit(self, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -87,8 +87,8 @@ class Here(Executor):
         return future
 
 
-class Desk:
-    """A courier whose thread does not run: the test takes its turns."""
+class Harness:
+    """A comm thread whose thread does not run: the test takes its turns."""
 
     def __init__(
         self, payloads: dict[ContributionId, bytes] | None = None, connection: Any = None, sync: SyncSettings = SYNC
@@ -99,7 +99,7 @@ class Desk:
         model = nn.Linear(40, 5)
         tensors = describe(model)
         self.flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 2))
-        self.accounts = Accounts(self.flat, sync)
+        self.accounts = DeltaBuffers(self.flat, sync)
         for fragment, count in enumerate(self.flat.num_values):
             self.accounts.open(fragment, torch.zeros(count), version=3, own=ID)
         self.courier = Courier(
@@ -114,12 +114,12 @@ class Desk:
             progress=lambda: Progress(steps=7),
             clock=self.clock,
             log=self.log,
-            worker=Here(),
+            worker=InlineExecutor(),
         )
 
     def submit(self, order: Any) -> None:
         self.courier.submit(order)
-        self.courier._do_orders()
+        self.courier._run_commands()
 
     def answer(self, ask: Message, reply: Message) -> None:
         self.courier._handle(Answered(ask, reply))
@@ -130,7 +130,7 @@ class Desk:
 
     def pass_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
-        self.courier._keep_time()
+        self.courier._run_timers()
 
     def wanted(self) -> list[int]:
         """Fragments whose version was asked for since the last look; each is answered: nothing new."""
@@ -148,11 +148,11 @@ class Desk:
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def harness() -> Harness:
+    return Harness()
 
 
 @pytest.fixture
-def make_desk() -> type[Desk]:
+def make_harness() -> type[Harness]:
     """Makes one with payloads, settings or a connection of its own."""
-    return Desk
+    return Harness

@@ -1,4 +1,4 @@
-"""The global parameters as an onlooker fetches them."""
+"""Fetching the global parameters without joining as a learner."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_updates_that_lead_elsewhere_are_replaced_by_a_snapshot(broker: Any) -> 
 
 def test_parameters_that_are_not_what_their_digest_says_are_refused(broker: Any) -> None:
     broker.versions[1][0] = broker.versions[1][0].model_copy(update={"parameters_digest": "0" * 64})
-    with pytest.raises(PayloadError, match="not those that the outer made"):
+    with pytest.raises(PayloadError, match="do not match the outer's digest"):
         fetcher(broker).newest()
     assert broker.count(AskVersion) < 20
 

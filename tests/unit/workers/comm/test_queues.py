@@ -1,4 +1,4 @@
-"""What the courier leaves for the training thread: nothing of it grows while that one is slow."""
+"""The mailbox stays bounded while the training thread is slow."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_a_mailbox_keeps_one_version_and_one_cue_of_a_fragment_however_many_come
     mailbox = Mailbox()
     for version in range(100):
         mailbox.arrive(VersionArrived(0, version, None))
-        mailbox.cue(Cued(0, version))
+        mailbox.sync_request(Cued(0, version))
     assert mailbox.take() == [Cued(0, 99), VersionArrived(0, 99, None)]
     assert mailbox.take() == []
 
@@ -27,13 +27,13 @@ def test_what_orders_nothing_now_waits_for_what_does() -> None:
     mailbox = Mailbox()
     mailbox.open_fragments.add(0)
     mailbox.post(PayloadEncoded(ID), is_urgent=False)
-    mailbox.cue(Cued(0, 3))
+    mailbox.sync_request(Cued(0, 3))
     assert mailbox.is_quiet
     mailbox.open_fragments.discard(0)  # its contribution was closed meanwhile, so the cue asks for the next one
     assert not mailbox.is_quiet
     assert mailbox.take() == [PayloadEncoded(ID), Cued(0, 3)]
     assert mailbox.is_quiet
-    for bring in (lambda: mailbox.cue(Cued(1, 3)), lambda: mailbox.post(PayloadEncoded(ID)), mailbox.ring):
+    for bring in (lambda: mailbox.sync_request(Cued(1, 3)), lambda: mailbox.post(PayloadEncoded(ID)), mailbox.wake):
         bring()
         assert not mailbox.is_quiet
         mailbox.take()
@@ -58,10 +58,10 @@ from isles.workers.comm.queues import Mailbox
 
 mailbox = Mailbox()
 mailbox.wait(0.0)
-with mailbox._condition:  # as the courier may have it at that moment
+with mailbox._condition:  # as the comm thread may have it at that moment
     child = os.fork()
 if child == 0:
-    os._exit(0 if not mailbox.is_quiet and "start a learner in the process that trains" in str(mailbox.failure) else 1)
+    os._exit(0 if not mailbox.is_quiet and "start the learner in the process that trains" in str(mailbox.failure) else 1)
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), mailbox.is_quiet, mailbox.failure)
 """
 

@@ -1,4 +1,4 @@
-"""The run of a training loop of one's own has no task, so a worker cannot join it."""
+"""A worker cannot join the run of a custom training loop, which has no task."""
 
 from __future__ import annotations
 

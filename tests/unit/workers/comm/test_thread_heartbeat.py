@@ -1,4 +1,4 @@
-"""A courier's heartbeat, while something heavy is under way or the link is full."""
+"""Heartbeats during heavy computation and on a saturated link."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.queues import Want
+from isles.workers.comm.queues import FetchVersion
 from isles.workers.comm.thread import Courier
 from isles.workers.sync.delta import Account
-from isles.workers.sync.delta_buffers import Accounts
+from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import PayloadEncoded, TakeAccount, VersionArrived
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
@@ -93,7 +93,7 @@ class HeldWork(Executor):
 
 
 class World:
-    """A courier whose thread runs, and a broker that the test plays."""
+    """A comm thread whose thread runs, and a broker that the test plays."""
 
     def __init__(self) -> None:
         model = nn.Linear(40, 5)
@@ -117,7 +117,7 @@ class World:
         self.payload = encode("int8", torch.ones(self.count))
         hello = Hello(role="worker", id="us-0", incarnation="aaaaaaaa")
         connection = Connection(hello, self.broker.connect(), SystemClock())
-        self.accounts = Accounts(self.flat, SYNC)
+        self.accounts = DeltaBuffers(self.flat, SYNC)
         self.accounts.open(0, torch.zeros(self.count), version=0, own=ID)
         self.courier = Courier(
             connection,
@@ -204,7 +204,7 @@ def test_a_heartbeat_does_not_wait_for_an_account_to_be_encoded(world: World) ->
 
 
 def test_a_heartbeat_does_not_wait_for_a_version_to_be_built_nor_for_the_own_payload_in_it(world: World) -> None:
-    world.courier.submit(Want(0))
+    world.courier.submit(FetchVersion(0))
     arrivals: list[Any] = []
 
     def has_arrived() -> bool:
@@ -236,7 +236,7 @@ def test_news_that_come_during_heavy_work_are_taken_afterwards_in_their_order(wo
     cued: list[Any] = []
 
     def is_cued() -> bool:
-        cued.extend(fact for fact in world.courier.mailbox.take() if not isinstance(fact, PayloadEncoded))
+        cued.extend(event for event in world.courier.mailbox.take() if not isinstance(event, PayloadEncoded))
         return bool(cued) and cued[-1].version == 3
 
     world.serve(is_cued)

@@ -1,4 +1,4 @@
-"""From VERSION replies to values: the chain of updates, snapshots, and what cannot be trusted."""
+"""Building versions from update chains and snapshots, including invalid replies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from isles.proto.digests import digest_of
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
 from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.version_builder import FETCHES_AHEAD, Built, Held, VersionBuilder
+from isles.workers.comm.version_builder import FETCHES_AHEAD, BuiltVersion, CachedVersion, VersionBuilder
 
 COUNT = 300
 
@@ -67,18 +67,18 @@ def blob_of(payload: bytes) -> BlobRef:
 
 
 def make(
-    held: dict[int, Held] | None = None, count: int = 1, **more: Any
+    held: dict[int, CachedVersion] | None = None, count: int = 1, **more: Any
 ) -> tuple[VersionBuilder, FakeConnection, ListLogger]:
     connection, log = FakeConnection(), ListLogger()
     builder = VersionBuilder(connection, [COUNT] * count, log, held or {}, **more)  # type: ignore[arg-type]
     return builder, connection, log
 
 
-def answer(builder: VersionBuilder, connection: FakeConnection, reply: Message) -> list[Built]:
+def answer(builder: VersionBuilder, connection: FakeConnection, reply: Message) -> list[BuiltVersion]:
     return builder.handle(Answered(connection.asked[-1], reply))
 
 
-def deliver(builder: VersionBuilder, payload: bytes) -> list[Built]:
+def deliver(builder: VersionBuilder, payload: bytes) -> list[BuiltVersion]:
     return builder.handle(Fetched(blob_of(payload), bytearray(payload)))
 
 
@@ -133,7 +133,7 @@ def test_a_model_that_was_made_with_other_values_takes_the_runs(snapshot: int) -
 
 def test_values_that_were_handed_out_are_never_changed() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     before = history.values[0].clone()
     builder.want(0)
     answer(builder, connection, history.reply(2, 0))
@@ -145,7 +145,7 @@ def test_values_that_were_handed_out_are_never_changed() -> None:
 
 def test_a_wish_during_a_build_is_granted_afterwards_once() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     for _ in range(3):
         builder.want(0)
     assert len(connection.asked) == 1
@@ -157,7 +157,7 @@ def test_a_wish_during_a_build_is_granted_afterwards_once() -> None:
 
 def test_nothing_is_fetched_that_is_larger_than_the_fragment_can_be() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
     answer(builder, connection, history.reply(1, 0))
     assert connection.bounds[0] < 4 * COUNT + 1000
@@ -166,7 +166,7 @@ def test_nothing_is_fetched_that_is_larger_than_the_fragment_can_be() -> None:
 @pytest.mark.parametrize("fault", ["gone", "damaged", "another value"])
 def test_what_cannot_be_built_by_updates_is_fetched_whole_the_next_time(fault: str) -> None:
     history = History()
-    builder, connection, log = make({0: Held(0, history.values[0])})
+    builder, connection, log = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
     changes = {"parameters_digest": "0" * 64} if fault == "another value" else {}
     answer(builder, connection, history.reply(1, 0, **changes))
@@ -211,12 +211,12 @@ def test_a_checkpoint_that_is_not_what_was_committed_is_left_at_once() -> None:
     wrong = reply.snapshot.model_copy(update={"parameters_digest": "0" * 64})
     answer(builder, connection, reply.model_copy(update={"snapshot": wrong}))
     assert deliver(builder, encode("fp32", history.values[1])) == []
-    assert "version 1: not the values" in log.records[-1][2]["text"]
+    assert "version 1: the values do not match" in log.records[-1][2]["text"]
 
 
 def test_the_two_ways_to_the_head_are_tried_in_turn() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     for base, payload in ((0, history.updates[1]), (None, encode("fp32", history.values[1]))) * 2:
         builder.want(0)
         assert connection.asked[-1].base_version == base
@@ -235,7 +235,7 @@ def test_an_update_that_comes_twice_in_one_chain_is_added_twice() -> None:
     for _ in range(3):
         values += decode(same, num_values=COUNT)
     history.updates[1:4], history.values[3] = [same] * 3, values
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
     answer(builder, connection, history.reply(3, 0))
     built = deliver(builder, same)
@@ -246,7 +246,7 @@ def test_an_update_that_comes_twice_in_one_chain_is_added_twice() -> None:
 
 def test_a_reply_that_is_no_way_to_the_head_is_not_followed() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(0, history.values[0])})
+    builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
     assert answer(builder, connection, history.reply(3, 1)) == []
     assert connection.fetched == []
@@ -256,7 +256,7 @@ def test_a_reply_that_is_no_way_to_the_head_is_not_followed() -> None:
 
 def test_a_head_that_went_back_is_ignored() -> None:
     history = History()
-    builder, connection, _ = make({0: Held(3, history.values[3])})
+    builder, connection, _ = make({0: CachedVersion(3, history.values[3])})
     builder.want(0)
     assert answer(builder, connection, history.reply(2, 2)) == []
     assert builder.version(0) == 3
@@ -272,7 +272,7 @@ def test_an_error_ends_the_question_and_the_next_one_can_be_asked() -> None:
 
 def test_one_blob_may_serve_two_fragments() -> None:
     histories = [History(seed=1), History(seed=1, fragment=1)]
-    builder, connection, _ = make({f: Held(0, histories[f].values[0]) for f in range(2)}, count=2)
+    builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(2)}, count=2)
     for fragment in range(2):
         builder.want(fragment)
         answer(builder, connection, histories[fragment].reply(1, 0))
@@ -288,7 +288,7 @@ def test_news_about_other_things_is_ignored() -> None:
 def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkeypatch: pytest.MonkeyPatch) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(3)]
     monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 2 * len(histories[0].updates[1]) + 100)
-    builder, connection, _ = make({f: Held(0, histories[f].values[0]) for f in range(3)}, count=3)
+    builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(3)}, count=3)
     for fragment in range(3):
         builder.want(fragment)
         answer(builder, connection, histories[fragment].reply(1, 0))
@@ -300,7 +300,7 @@ def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkey
 def test_a_fragment_over_the_limit_is_fetched_alone_and_a_failure_makes_way(monkeypatch: pytest.MonkeyPatch) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(2)]
     monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 1)
-    builder, connection, _ = make({f: Held(0, histories[f].values[0]) for f in range(2)}, count=2)
+    builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(2)}, count=2)
     for fragment in range(2):
         builder.want(fragment)
         answer(builder, connection, histories[fragment].reply(1, 0))
@@ -314,7 +314,7 @@ def test_whoever_joins_has_a_version_after_one_way_however_fast_the_head_moves_o
     builder, connection, _ = make()
     builder.want(0)
     answer(builder, connection, history.reply(2, None, snapshot=0))
-    found: list[Built] = []
+    found: list[BuiltVersion] = []
     for payload in (encode("fp32", history.values[0]), history.updates[1], history.updates[2]):
         builder.want(0)  # with every blob that arrives there is a newer version
         found += deliver(builder, payload)

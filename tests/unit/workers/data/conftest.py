@@ -1,3 +1,5 @@
+"""Fixtures for the data loading tests."""
+
 import json
 
 import pytest

@@ -1,3 +1,5 @@
+"""Rendering and masking chat examples."""
+
 from itertools import groupby
 
 import pytest

@@ -1,3 +1,5 @@
+"""Loading and splitting a text corpus."""
+
 from __future__ import annotations
 
 import os
@@ -86,19 +88,19 @@ def test_one_large_file_is_split_at_its_last_twentieth(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["missing", "file.txt"])
 def test_a_corpus_that_is_no_folder_is_refused_by_name(tmp_path: Path, name: str) -> None:
     write(tmp_path, "file.txt", "text")
-    with pytest.raises(UsageError, match=f"{name} is no folder"):
+    with pytest.raises(UsageError, match=f"{name} is not a folder"):
         load_corpus(tmp_path / name)
 
 
 def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
     write(tmp_path, "image.bin", b"\0" * 100)
-    with pytest.raises(UsageError, match="no text was found"):
+    with pytest.raises(UsageError, match="No text was found"):
         load_corpus(tmp_path)
 
 
 def test_a_corpus_above_the_limit_is_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(corpus_module, "CORPUS_BYTES_MAX", 5000)
-    with pytest.raises(UsageError, match="name a smaller folder"):
+    with pytest.raises(UsageError, match="Choose a smaller folder"):
         load_corpus(folder)
     monkeypatch.setattr(corpus_module, "CORPUS_FILES_MAX", 100)
     with pytest.raises(UsageError, match="200 files"):

@@ -1,3 +1,5 @@
+"""Preparing and caching datasets."""
+
 import json
 import os
 import subprocess

@@ -1,3 +1,5 @@
+"""Loading image datasets."""
+
 import io
 import shutil
 

@@ -1,3 +1,5 @@
+"""Reading records from data files."""
+
 import bz2
 import gzip
 import json

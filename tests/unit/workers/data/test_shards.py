@@ -1,3 +1,5 @@
+"""Virtual shards of a text corpus and their reader."""
+
 from __future__ import annotations
 
 from collections import Counter
@@ -143,7 +145,7 @@ def test_a_learner_without_shards_is_told_why_it_cannot_read() -> None:
 @pytest.mark.parametrize("leased", [{10: 0}, {-1: 0}, {0: -1}])
 def test_shards_that_the_plan_does_not_have_are_refused_and_nothing_changes(leased: dict[int, int]) -> None:
     subject = reader({1: 0})
-    with pytest.raises(UsageError, match="none of this run's 10 shards"):
+    with pytest.raises(UsageError, match="out of range for this run's 10 shards"):
         subject.replace({5: 0, **leased})
     assert subject.cursors == {1: 0}
 

@@ -1,3 +1,5 @@
+"""Resolving data sources."""
+
 import gzip
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""The account against its own definition, in exact fractions and in float64."""
+"""Pending delta arithmetic, in exact fractions and float64."""
 
 from __future__ import annotations
 

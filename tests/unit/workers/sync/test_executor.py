@@ -1,4 +1,4 @@
-"""A checkpoint that is cut after the courier took a version in, and before the session applied it."""
+"""Checkpoints captured between receiving a version and applying it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoi
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import Mailbox
 from isles.workers.sync.events import Boundary, VersionArrived, Welcomed
-from isles.workers.sync.executor import Performer
+from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.state_machine import Session
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
@@ -29,7 +29,7 @@ INTERVAL_STEPS = 4
 
 
 class OnePayload:
-    """A courier that encodes what it is handed, and says nothing to anybody."""
+    """A comm thread that encodes what it is handed, and says nothing to anybody."""
 
     def __init__(self, payloads: dict[ContributionId, bytes]) -> None:
         self.mailbox = Mailbox()
@@ -37,7 +37,7 @@ class OnePayload:
 
     def submit(self, order: Any, *, is_urgent: bool = True) -> None:
         if isinstance(order, Encode):
-            self.payloads[order.take.id] = encode("int8", order.account.contribution(order.theta))
+            self.payloads[order.take.id] = encode("int8", order.delta.contribution(order.theta))
 
 
 class Life:
@@ -60,7 +60,7 @@ class Life:
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         clock, log = ManualClock(), SilentLogger()
-        self.performer = Performer(
+        self.performer = SyncExecutor(
             self.session, self.flat, optimizer, {}, should_stop=lambda: False, clock=clock, log=log
         )
         courier: Any = OnePayload({} if kept is None else dict(kept.payloads))
@@ -68,12 +68,12 @@ class Life:
         self.payloads = courier.payloads
 
     def welcome(self, version: int, row: Row | None = None) -> None:
-        self.performer.tell(Welcomed([Head(fragment=0, version=version)], [] if row is None else [row]))
+        self.performer.dispatch(Welcomed([Head(fragment=0, version=version)], [] if row is None else [row]))
 
     def hear(self, version: int, row: Row | None = None) -> None:
-        """The session is told of a version that its courier has taken in."""
-        self.performer.tell(VersionArrived(0, version, row, tokens_total=version))
-        self.performer.tell(Boundary())
+        """The session is told of a version that its comm thread has taken in."""
+        self.performer.dispatch(VersionArrived(0, version, row, tokens_total=version))
+        self.performer.dispatch(Boundary())
 
     def step(self) -> None:
         with torch.no_grad():
@@ -91,7 +91,7 @@ class Life:
 def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: ApplyRule, tmp_path: Path) -> None:
     life = Life(rule, "aaaaaaaa")
     first = life.flat.gather(0)
-    life.performer.accounts.take_in(0, 0, first.clone(), None, None)
+    life.performer.accounts.advance(0, 0, first.clone(), None, None)
     life.welcome(0)
     life.hear(0)
     while not life.payloads:
@@ -99,7 +99,7 @@ def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: Appl
     life.step()
     ((own, payload),) = life.payloads.items()
     row = Row(id=own, state="merged", settled_in=1)
-    life.performer.accounts.take_in(0, 1, first + 0.01, own, payload)
+    life.performer.accounts.advance(0, 1, first + 0.01, own, payload)
     assert life.session.versions == {0: 0}
 
     write_checkpoint(tmp_path, life.cut("aaaaaaaa"))
@@ -110,7 +110,7 @@ def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: Appl
     again = Life(rule, "bbbbbbbb", kept)
     again.welcome(1, row)
     again.performer.restore(kept)
-    again.performer.accounts.take_in(0, 1, first + 0.01, own, payload)  # its courier is told once more, for the row
+    again.performer.accounts.advance(0, 1, first + 0.01, own, payload)  # its comm thread is told once more, for the row
 
     for one in (life, again):
         one.hear(1, row)

@@ -1,4 +1,4 @@
-"""A task of one's own is looked for before anything is started, and not run."""
+"""Checking a custom task's name without running its code."""
 
 from __future__ import annotations
 
@@ -54,5 +54,5 @@ def test_a_task_that_cannot_be_there_is_named_with_the_place(name: str, sentence
 
 @pytest.mark.parametrize("name", ["foo", "gpt:", ":fn", "a b:c", "mine:made:twice"])
 def test_a_name_of_another_form_names_no_task(name: str) -> None:
-    with pytest.raises(ConfigError, match="names no task: write `gpt` or `module:function`"):
+    with pytest.raises(ConfigError, match=r"is not a valid task name. Use `gpt` or `module:function`"):
         check_task(name)

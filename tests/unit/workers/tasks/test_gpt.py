@@ -1,3 +1,5 @@
+"""The built-in GPT task, its settings and task loading."""
+
 from __future__ import annotations
 
 import subprocess
@@ -118,7 +120,7 @@ def test_another_model_than_the_tasks_own_is_refused(task: Task) -> None:
 
 def test_a_missing_corpus_is_named(tmp_path: Path) -> None:
     task = load_task(BUILT_IN, {**SMALL, "corpus": str(tmp_path / "nowhere")})
-    with pytest.raises(UsageError, match="nowhere is no folder"):
+    with pytest.raises(UsageError, match="nowhere is not a folder"):
         _ = task.corpus_digest
 
 
@@ -145,7 +147,7 @@ def test_wrong_settings_are_refused_by_name(settings: dict[str, int | float | st
 @pytest.mark.parametrize("name", ["", "gtp", "a.b", "a:b:c", "a:", ":b", "../x:y", "a-b:c", "a:b()"])
 def test_names_that_name_no_task_are_refused(name: str) -> None:
     assert not is_task_name(name)
-    with pytest.raises(ConfigError, match="names no task"):
+    with pytest.raises(ConfigError, match="is not a valid task name"):
         load_task(name)
 
 
@@ -160,9 +162,9 @@ def test_a_task_of_ones_own_is_made_by_its_function(own_module: Path) -> None:
     [
         ("no_such_module_at_all:make", "importing no_such_module_at_all failed with ModuleNotFoundError"),
         ("own_task_of_a_test:absent", r"absent does not exist in .*own_task_of_a_test\.py"),
-        ("own_task_of_a_test:number", r"number is no function in .*own_task_of_a_test\.py"),
+        ("own_task_of_a_test:number", r"number is not a function in .*own_task_of_a_test\.py"),
         ("own_task_of_a_test:broken", "the function failed with ZeroDivisionError: division by zero"),
-        ("own_task_of_a_test:nothing", "returned an object of type NoneType that is no task: it has no batches, "),
+        ("own_task_of_a_test:nothing", "returned an object of type NoneType that is not a task: it has no batches, "),
     ],
 )
 def test_a_fault_in_a_task_of_ones_own_is_named(own_module: Path, name: str, message: str) -> None:

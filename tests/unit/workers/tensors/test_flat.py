@@ -1,4 +1,4 @@
-"""From a model to flat vectors and back, for the models that people have."""
+"""Conversion between model tensors and flat vectors."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_values_are_gathered_into_a_buffer_that_was_given() -> None:
 
 
 def add(flat: FlatModel, fragment: int, values: torch.Tensor) -> None:
-    flat.subtract(fragment, flat.parted(fragment, -values))
+    flat.subtract(fragment, flat.views(fragment, -values))
 
 
 NARROW = [torch.bfloat16, torch.float16]
@@ -186,7 +186,7 @@ def test_a_buffer_that_its_module_replaces_is_the_new_one() -> None:
     flat.scatter(1, torch.tensor([9.0]))
     assert model.count.item() == 9
     model.count = torch.tensor([1, 2])
-    with pytest.raises(ManifestError, match=r"buffer 'count' was torch.int64 of shape \(\) .* persistent=False"):
+    with pytest.raises(ManifestError, match=r"Buffer 'count' was torch.int64 of shape \(\) .* persistent=False"):
         flat.gather(1)
 
 
@@ -243,7 +243,7 @@ def test_no_rule_loses_work_of_a_narrow_model_to_rounding(dtype: torch.dtype, ru
         newer = account.anchor + torch.randn(256, generator=generator) / 4096  # less than a bfloat16 sees
         change = account.apply(turn + 1, newer, decoded, lambda: flat.gather(0))
         if isinstance(change, Subtract):
-            flat.subtract(0, flat.parted(0, change.lead))
+            flat.subtract(0, flat.views(0, change.correction))
         else:
             flat.scatter(0, change.values)
         owed -= 0.0 if decoded is None else decoded.double()

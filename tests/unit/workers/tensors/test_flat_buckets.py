@@ -1,4 +1,4 @@
-"""How a fragment is divided for those who go through it piece by piece."""
+"""Splitting a fragment into buckets."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ def make_flat(model: nn.Module) -> FlatModel:
 
 @pytest.mark.parametrize("piece_values", [1, 8, 30])
 def test_pieces_are_whole_tensors_and_cover_a_fragment_once(piece_values: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.tensors.flat.PIECE_VALUES", piece_values)
+    monkeypatch.setattr("isles.workers.tensors.flat.BUCKET_VALUES", piece_values)
     model = make_model(torch.float32)
     flat, tensors = make_flat(model), describe(model)
     manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
     for fragment, count in enumerate(flat.num_values):
-        pieces = flat.pieces(fragment)
-        ends = [0, *(piece.values.stop for piece in pieces)]
-        assert [piece.values.start for piece in pieces] == ends[:-1]
+        buckets = flat.buckets(fragment)
+        ends = [0, *(bucket.values.stop for bucket in buckets)]
+        assert [bucket.values.start for bucket in buckets] == ends[:-1]
         assert ends[-1] == count
         assert set(ends[1:]) <= {one.stop for one in manifest.slices(fragment)}
-        assert all(piece.values.stop - piece.values.start >= piece_values for piece in pieces[:-1])
-        found = torch.cat([flat.gather_piece(piece) for piece in pieces])
+        assert all(bucket.values.stop - bucket.values.start >= piece_values for bucket in buckets[:-1])
+        found = torch.cat([flat.gather_bucket(bucket) for bucket in buckets])
         assert torch.equal(found, flat.gather(fragment))

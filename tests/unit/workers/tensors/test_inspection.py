@@ -1,4 +1,4 @@
-"""What is done with each kind of tensor, and what is refused, in which words."""
+"""Tensor roles, and the errors for unsupported tensors."""
 
 from __future__ import annotations
 
@@ -146,10 +146,10 @@ def unmaterialised_buffer() -> nn.Module:
 
 
 REFUSED: list[tuple[str, Callable[[], nn.Module], str]] = [
-    ("no values", lambda: nn.Linear(2, 2, device="meta"), "parameter 'bias' has no values yet: materialise"),
+    ("no values", lambda: nn.Linear(2, 2, device="meta"), "Parameter 'bias' has no values yet. Materialise"),
     ("frozen without values", lambda: With(m=nn.Linear(2, 2, device="meta").requires_grad_(False)), "'m.bias' has no"),
     ("lazy", lambda: nn.LazyLinear(2), "'bias' has no values yet"),
-    ("buffer without values", lambda: With(mean=torch.empty(2, device="meta")), "buffer 'mean' has no values yet"),
+    ("buffer without values", lambda: With(mean=torch.empty(2, device="meta")), "Buffer 'mean' has no values yet"),
     ("lazy buffer", unmaterialised_buffer, "has no values yet"),
     ("complex", lambda: With(c=nn.Parameter(torch.ones(2, dtype=torch.complex64))), "'c' is complex64, .*view_as_real"),
     (
@@ -157,12 +157,16 @@ REFUSED: list[tuple[str, Callable[[], nn.Module], str]] = [
         lambda: With(c=nn.Parameter(torch.ones(2).to(torch.float8_e4m3fn))),
         "'c' is float8_e4m3fn, only .*: freeze it",
     ),
-    ("sparse", lambda: With(s=nn.Parameter(torch.ones(2, 2).to_sparse())), "'s' is sparse .*: keep it dense"),
-    ("quantised", quantised, "'q' is a quantised tensor: dequantise it"),
-    ("expanded", lambda: With(e=nn.Parameter(torch.ones(1).expand(3))), "'e' shows the same memory .*: make it a"),
-    ("overlapping", overlapping, r"'a\.weight' and 'b\.weight' overlap in memory .*; give each its own storage"),
+    ("sparse", lambda: With(s=nn.Parameter(torch.ones(2, 2).to_sparse())), "'s' is sparse .* Make it dense"),
+    ("quantised", quantised, "'q' is a quantised tensor. Dequantise it"),
+    (
+        "expanded",
+        lambda: With(e=nn.Parameter(torch.ones(1).expand(3))),
+        "'e' overlaps itself in memory .* Store it in its unexpanded shape",
+    ),
+    ("overlapping", overlapping, r"'a\.weight' and 'b\.weight' overlap in memory .* Give each its own storage"),
     ("overlapping frozen", overlapping_frozen, r"'a\.weight' and 'b\.weight' overlap"),
-    ("half tied", half_tied, r"'b\.weight' and 'a\.weight' share .* only one .*: freeze both"),
+    ("half tied", half_tied, r"'b\.weight' and 'a\.weight' share .* only one .* Freeze both"),
 ]
 
 
@@ -195,7 +199,7 @@ def test_an_optimizer_made_before_a_parametrisation_is_refused() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     parametrizations.weight_norm(model)
     assert parametrize.is_parametrized(model)
-    with pytest.raises(ManifestError, match="after the last change of the model"):
+    with pytest.raises(ManifestError, match="after the last change to the model"):
         check_optimizer(model, optimizer)
 
 
@@ -217,5 +221,5 @@ def test_a_buffer_that_is_gone_is_named() -> None:
     model = With(mean=torch.ones(1))
     slot = BufferSlot(model, "mean")
     model.register_buffer("mean", None)
-    with pytest.raises(ManifestError, match="buffer 'mean' of a With is gone"):
+    with pytest.raises(ManifestError, match="Buffer 'mean' of a With was removed"):
         slot.saved()

@@ -1,4 +1,4 @@
-"""What a version adds to a parameter also reaches the copies that an optimizer computes with, and nothing else."""
+"""Outer updates also reach parameter copies in the optimizer's state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from isles.workers.tensors.optimizer_copies import Shadows
+from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
 
 ADDED = 1.0
 
@@ -116,7 +116,7 @@ def step(optimizer: Optimizer, num_steps: int = 1, scale: float = 1.0) -> None:
         optimizer.step()
 
 
-def add(shadows: Shadows, parameters: list[nn.Parameter], added: float = ADDED) -> None:
+def add(shadows: OptimizerParamCopies, parameters: list[nn.Parameter], added: float = ADDED) -> None:
     with shadows.following(parameters), torch.no_grad():
         for one in parameters:
             one.add_(added)
@@ -139,7 +139,7 @@ def test_what_is_added_to_parameters_is_not_taken_back_by_later_steps(name: str,
     for added in (0.0, ADDED):
         parameters = make_model(dtype)
         optimizer = WITH_SHADOWS[name](parameters)
-        shadows = Shadows(optimizer)
+        shadows = OptimizerParamCopies(optimizer)
         shadows.start()
         step(optimizer, first)
         add(shadows, parameters, added)
@@ -156,7 +156,7 @@ def test_what_is_added_to_parameters_is_not_taken_back_by_later_steps(name: str,
 def test_the_state_of_other_optimizers_is_left_as_it_is(kind: Any, scale: float, num_steps: int) -> None:
     parameters = make_model()
     optimizer: Optimizer = kind(parameters)
-    shadows = Shadows(optimizer)
+    shadows = OptimizerParamCopies(optimizer)
     shadows.start()
     step(optimizer, num_steps, scale)
     before = [(one, value.clone()) for kept in optimizer.state.values() for one, value in kept.items()]
@@ -168,16 +168,16 @@ def test_the_state_of_other_optimizers_is_left_as_it_is(kind: Any, scale: float,
 def test_a_copy_that_has_drifted_away_is_still_known_after_a_restart() -> None:
     parameters = make_model()
     optimizer = ScheduleFree(parameters)
-    shadows = Shadows(optimizer)
+    shadows = OptimizerParamCopies(optimizer)
     shadows.start()
     step(optimizer)
     add(shadows, parameters)
-    assert shadows.verdicts == {"z": True}
+    assert shadows.is_copy_by_key == {"z": True}
     z: Tensor = optimizer.state[parameters[0]]["z"]
     z.copy_(torch.randn(z.shape))
 
-    again = Shadows(optimizer)
-    again.verdicts = dict(shadows.verdicts)
+    again = OptimizerParamCopies(optimizer)
+    again.is_copy_by_key = dict(shadows.is_copy_by_key)
     before = z.clone()
     add(again, parameters)
     assert z - before == pytest.approx(ADDED, abs=1e-6)
@@ -186,7 +186,7 @@ def test_a_copy_that_has_drifted_away_is_still_known_after_a_restart() -> None:
 def test_copies_of_what_was_not_finite_become_what_the_parameter_is_now() -> None:
     parameters = make_model()
     optimizer = Lookahead(AdamW(parameters))
-    shadows = Shadows(optimizer)
+    shadows = OptimizerParamCopies(optimizer)
     step(optimizer)
     spoiled = parameters[0]
     with torch.no_grad():
@@ -202,7 +202,7 @@ def test_copies_of_what_was_not_finite_become_what_the_parameter_is_now() -> Non
 
 def test_an_optimizer_is_left_alone_in_the_end() -> None:
     optimizer = ScheduleFree(make_model())
-    shadows = Shadows(optimizer)
+    shadows = OptimizerParamCopies(optimizer)
     shadows.start()
     assert optimizer._optimizer_step_post_hooks
     shadows.close()

@@ -1,4 +1,4 @@
-"""Copies that another thread takes hold what the parameters were at the boundary, whatever the optimizer is."""
+"""Background snapshots hold the parameters of the step boundary."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from torch.optim import SGD, Optimizer
 from isles.proto.errors import UnreachableError
 from isles.proto.manifest import Manifest
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.tensors import snapshots as copies
+from isles.workers.tensors import snapshots
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.snapshots import Copies, Copy, CopyThread
+from isles.workers.tensors.snapshots import Copies, SnapshotJob, SnapshotThread
 
 WAIT_SECONDS = 60.0
 
 
-class IdleThread(CopyThread):
+class IdleThread(SnapshotThread):
     """One that has not come to its work yet."""
 
     def hand(self, one: object) -> None:
@@ -36,7 +36,7 @@ class IdleThread(CopyThread):
 class Kit:
     """A model of two fragments and one of buffers, with copies of it."""
 
-    def __init__(self, thread: CopyThread | None = None, dtype: torch.dtype = torch.float32, **given: Any) -> None:
+    def __init__(self, thread: SnapshotThread | None = None, dtype: torch.dtype = torch.float32, **given: Any) -> None:
         torch.manual_seed(1)
         self.model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3)).to(dtype)
         self.inputs = torch.randn(4, 3).to(dtype)
@@ -256,7 +256,7 @@ def test_a_copy_that_does_not_end_is_an_error_that_says_so(
     kit.step()
     kit.take(then=hang)
     assert begun.wait(WAIT_SECONDS)
-    with pytest.raises(UnreachableError, match="did not end within 0 s"):
+    with pytest.raises(UnreachableError, match="did not finish within 0 s"):
         kit.step()
     may_end.set()
 
@@ -286,7 +286,7 @@ def test_nobody_waits_for_a_copy_of_their_own_that_a_signal_interrupted(
     """CPython handles signals between any two instructions, also where nothing can be cleaned up."""
     interrupts = [KeyboardInterrupt()]
 
-    class Interrupted(Copy):
+    class Interrupted(SnapshotJob):
         def begin(self) -> bool:
             is_own = super().begin()
             if moment == "taken":
@@ -295,7 +295,7 @@ def test_nobody_waits_for_a_copy_of_their_own_that_a_signal_interrupted(
                 raise interrupts.pop()
             return is_own
 
-    monkeypatch.setattr("isles.workers.tensors.snapshots.Copy", Interrupted)
+    monkeypatch.setattr("isles.workers.tensors.snapshots.SnapshotJob", Interrupted)
     monkeypatch.setattr("isles.workers.tensors.snapshots.COPY_SECONDS", 0.0)
     kit = make(IdleThread())
     kit.step()
@@ -347,7 +347,7 @@ def test_a_fork_of_the_process_waits_for_no_copy() -> None:
 def test_the_end_waits_for_the_copy_under_way_and_drops_the_others(make: Callable[..., Kit]) -> None:
     begun, may_end = Event(), Event()
 
-    class Last(Copy):
+    class Last(SnapshotJob):
         def begin(self) -> bool:
             is_first = super().begin()
             may_end.set()
@@ -361,7 +361,7 @@ def test_the_end_waits_for_the_copy_under_way_and_drops_the_others(make: Callabl
     kit.step()
     copies, _ = kit.take(then=end)
     assert begun.wait(WAIT_SECONDS)
-    dropped = [Copy(copies.clear), Copy(copies.clear), Last(copies.clear)]
+    dropped = [SnapshotJob(copies.clear), SnapshotJob(copies.clear), Last(copies.clear)]
     for copy in dropped:
         kit.copies._ordered.append(copy)
         kit.copies._thread.hand(copy)
@@ -385,31 +385,31 @@ def test_after_the_end_nothing_is_left_at_the_optimizer_and_nothing_is_late(make
 def test_memory_that_takes_long_to_give_back_is_given_back_beside_training(
     make: Callable[..., Kit], monkeypatch: pytest.MonkeyPatch, bytes_min: int, is_closed: bool
 ) -> None:
-    class Held:
+    class CachedVersion:
         """Says which thread drops the last reference to it."""
 
         def __del__(self) -> None:
             droppers.append(get_ident())
             is_gone.set()
 
-    monkeypatch.setattr(copies, "MAPPED_BYTES_MIN", bytes_min)
+    monkeypatch.setattr(snapshots, "MAPPED_BYTES_MIN", bytes_min)
     droppers, is_gone, may_begin, kit = list[int](), Event(), Event(), make()
     if is_closed:
         kit.copies.close()
-    kit.copies._thread.hand(Copy(lambda: may_begin.wait(WAIT_SECONDS)))
-    kit.copies.let_go(0, Held())
+    kit.copies._thread.hand(SnapshotJob(lambda: may_begin.wait(WAIT_SECONDS)))
+    kit.copies.free_in_background(0, CachedVersion())
     may_begin.set()
     assert is_gone.wait(WAIT_SECONDS)
     assert (droppers == [get_ident()]) == (bytes_min > 0 or is_closed)
 
 
 def test_the_thread_takes_what_it_was_handed_before_it_ends() -> None:
-    thread, may_end, takers = CopyThread(), Event(), list[int]()
+    thread, may_end, takers = SnapshotThread(), Event(), list[int]()
 
     def wait() -> None:
         assert may_end.wait(WAIT_SECONDS)
 
-    copies = [Copy(wait), Copy(lambda: takers.append(get_ident())), Copy(lambda: takers.append(0))]
+    copies = [SnapshotJob(wait), SnapshotJob(lambda: takers.append(get_ident())), SnapshotJob(lambda: takers.append(0))]
     assert copies[2].begin()
     thread.hand(None)  # which is nothing to let go of, and no end
     for copy in copies:

@@ -53,10 +53,10 @@ def test_a_model_with_other_frozen_values_than_the_run_is_not_evaluated(broker: 
     manifest = Manifest.build(tensors.specs, tensors.aliases, 2)
     broker.record = broker.record.model_copy(update={"manifest": manifest.to_text()})
     broker.new_model = lambda: model
-    start(broker).look()
+    start(broker).poll()
     assert len(broker.reports) == 1
     model.table.data = torch.zeros(2)
-    with pytest.raises(ManifestMismatchError, match="'table' has other values"):
+    with pytest.raises(ManifestMismatchError, match="'table' has different values"):
         start(broker)
 
 
@@ -68,7 +68,7 @@ def publish_cycle(broker: Any) -> None:
 def test_the_first_figure_is_that_of_version_0_even_if_the_run_has_gone_on(broker: Any) -> None:
     broker.publish(0, torch.zeros(15), tokens=10)
     task = SumTask()
-    start(broker, task).look()
+    start(broker, task).poll()
     assert broker.reports[0].versions == {0: 0, 1: 0}
     assert broker.reports[0].value == task.losses[0]
     assert broker.reports[0].tokens == 0.0
@@ -78,8 +78,8 @@ def test_each_cycle_is_evaluated_with_its_versions_and_tokens(broker: Any) -> No
     logger = ListLogger()
     evaluator = start(broker, logger=logger)
     for _ in range(3):
-        evaluator.look()
-        evaluator.look()
+        evaluator.poll()
+        evaluator.poll()
         publish_cycle(broker)
     assert [report.versions for report in broker.reports] == [{0: 0, 1: 0}, {0: 1, 1: 1}, {0: 2, 1: 2}]
     assert [report.tokens for report in broker.reports] == [0.0, 20.0, 20.0]
@@ -89,9 +89,9 @@ def test_each_cycle_is_evaluated_with_its_versions_and_tokens(broker: Any) -> No
 
 def test_told_to_stop_it_evaluates_the_newest_versions_once_more_and_leaves(broker: Any) -> None:
     evaluator = start(broker)
-    evaluator.look()
+    evaluator.poll()
     broker.publish(0, torch.zeros(15), tokens=10)
-    evaluator.look()
+    evaluator.poll()
     assert len(broker.reports) == 1
     evaluator.finish()
     assert broker.reports[-1].versions == {0: 1, 1: 0}
@@ -100,16 +100,16 @@ def test_told_to_stop_it_evaluates_the_newest_versions_once_more_and_leaves(brok
 
 def test_told_to_stop_with_nothing_new_it_only_leaves(broker: Any) -> None:
     evaluator = start(broker)
-    evaluator.look()
+    evaluator.poll()
     evaluator.finish()
     assert len(broker.reports) == 1
     assert broker.count(Leave) == 1
 
 
 def test_a_restarted_evaluator_goes_on_from_the_figures_that_are_there(broker: Any) -> None:
-    start(broker).look()
+    start(broker).poll()
     again = start(broker)
-    again.look()
+    again.poll()
     again.finish()
     assert [report.versions for report in broker.reports] == [{0: 0, 1: 0}]
 
@@ -117,14 +117,14 @@ def test_a_restarted_evaluator_goes_on_from_the_figures_that_are_there(broker: A
 def test_a_broker_that_is_away_is_waited_for_and_said_once(broker: Any) -> None:
     logger = ListLogger()
     evaluator = start(broker, logger=logger)
-    evaluator.look()
+    evaluator.poll()
     broker.is_silent = True
-    evaluator.look()
-    evaluator.look()
+    evaluator.poll()
+    evaluator.poll()
     assert logger.events().count("broker.lost") == 1
     broker.is_silent = False
     publish_cycle(broker)
-    evaluator.look()
+    evaluator.poll()
     assert broker.reports[-1].versions == {0: 1, 1: 1}
 
 
@@ -137,7 +137,7 @@ def test_an_evaluator_whose_key_is_revoked_ends_with_the_brokers_sentence(broker
             return super().validation_loss(model)
 
     evaluator = start(broker, RevokingTask() if when == "while it evaluates" else None)
-    evaluator.look()
+    evaluator.poll()
     publish_cycle(broker)
     if when == "between two looks":
         broker.denial = "the key of operator evaluator was revoked"
@@ -148,7 +148,7 @@ def test_an_evaluator_whose_key_is_revoked_ends_with_the_brokers_sentence(broker
 
 def test_it_ends_in_time_when_the_broker_is_gone_for_good(broker: Any) -> None:
     evaluator = start(broker, final_timeout_seconds=30.0)
-    evaluator.look()
+    evaluator.poll()
     broker.is_silent = True
     before = broker.clock.now()
     evaluator.finish()
@@ -163,10 +163,10 @@ def test_a_figure_that_the_broker_did_not_hear_is_reported_again(broker: Any) ->
 
     task = SilencingTask()
     evaluator = start(broker, task)
-    evaluator.look()
+    evaluator.poll()
     assert broker.reports == []
     broker.is_silent = False
-    evaluator.look()
+    evaluator.poll()
     assert [report.versions for report in broker.reports] == [{0: 0, 1: 0}]
     assert len(task.losses) == 1
 
@@ -177,6 +177,6 @@ def test_a_loss_that_is_not_finite_is_logged_and_not_reported(broker: Any) -> No
             return math.nan
 
     logger = ListLogger()
-    start(broker, NanTask(), logger).look()
+    start(broker, NanTask(), logger).poll()
     assert broker.reports == []
     assert ("error", "loss.evaluated") in [(level, event) for level, event, _ in logger.records]

@@ -1,4 +1,4 @@
-"""Weights come into a model by name, whole and unchanged, or are refused with the tensor that does not fit."""
+"""Loading initial weights by name, and rejecting mismatches."""
 
 from __future__ import annotations
 
@@ -120,5 +120,5 @@ def test_a_file_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
 def test_a_file_of_another_format_is_refused(data: bytes, tmp_path: Path) -> None:
     path = tmp_path / "weights.pt"
     path.write_bytes(data)
-    with pytest.raises(UsageError, match="is no safetensors file"):
+    with pytest.raises(UsageError, match="is not a safetensors file"):
         load_weights(Model(seed=1), path)

@@ -1,3 +1,5 @@
+"""The inner learning-rate schedule."""
+
 from __future__ import annotations
 
 import pytest

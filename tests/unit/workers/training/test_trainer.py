@@ -1,4 +1,4 @@
-"""The built-in trainer's loop, around a learner that only notes what it is told."""
+"""The built-in training loop, with a fake learner."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from isles.proto.messages import Workload
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.comm.run_record import make_task, shared_task_settings, statements
+from isles.workers.comm.run_record import explicit_settings, make_task, shared_task_settings
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.training.identity import Claim
@@ -275,7 +275,7 @@ def test_a_finite_loss_with_a_gradient_that_is_not_is_skipped_as_well() -> None:
 
 def test_a_loss_that_stays_nan_ends_the_worker_with_a_sentence() -> None:
     bench = Bench(FakeLearner(num_steps_max=10 * SKIPPED_MAX), FakeTask(lambda _: math.nan))
-    with pytest.raises(NonFiniteError, match="lower the learning rate"):
+    with pytest.raises(NonFiniteError, match="Lower the learning rate"):
         bench.trainer.train()
     assert bench.trainer.num_skipped == SKIPPED_MAX
 
@@ -467,7 +467,7 @@ def test_only_what_was_stated_on_purpose_must_agree_with_the_run() -> None:
     models = {"run": RunSettings, "sync": SyncSettings, "task": TaskSettings}
     flags = {"run.id": "night", "run.seed": "8", "run.tokens": "1000", "sync.quorum": "2", "task.layers": "3"}
     stated = [Stated(key, value, "a flag") for key, value in {**flags, "task.corpus": "/here"}.items()]
-    found = statements(resolve(models, flags=stated))
+    found = explicit_settings(resolve(models, flags=stated))
     assert found == {
         "run": "night",
         "seed": 8,

@@ -1,4 +1,4 @@
-"""What the tests of the session share: a session of one learner, driven by hand."""
+"""Helpers that drive one learner's sync state machine."""
 
 from __future__ import annotations
 

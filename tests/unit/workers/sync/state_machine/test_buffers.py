@@ -1,4 +1,4 @@
-"""A session of a model with buffers to merge: one fragment more, which no mean counts."""
+"""The buffer fragment is synchronised but excluded from means."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a learner hands in the last of its work, and how a deterministic one waits."""
+"""Draining, and waiting for versions in deterministic runs."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""A session whose interval follows its learner's speed."""
+"""The sync interval follows the learner's speed."""
 
 from __future__ import annotations
 
 import random
 from typing import Any
 
-from isles.workers.sync.events import PaceTold, PayloadEncoded, TakeAccount
+from isles.workers.sync.events import PayloadEncoded, StepTimesReported, TakeAccount
 from isles.workers.sync.state_machine import Session
 
 
@@ -26,13 +26,13 @@ def steps_between_contributions(kit: Any, session: Session, num_steps: int) -> l
 def test_a_fast_learner_takes_more_steps_and_a_slow_one_fewer(kit: Any) -> None:
     for own, wanted in ((0.5, 8), (1.0, 4), (2.0, 2), (100.0, 1), (1e-9, 32)):
         session = kit.make_started(has_dynamic_interval=True)
-        session.handle(PaceTold(1.0, own), 0.0)
+        session.handle(StepTimesReported(1.0, own), 0.0)
         assert steps_between_contributions(kit, session, 100)[1:3] == [wanted, wanted]
 
 
 def test_without_the_setting_a_pace_changes_nothing(kit: Any) -> None:
     session = kit.make_started()
-    session.handle(PaceTold(1.0, 0.1), 0.0)
+    session.handle(StepTimesReported(1.0, 0.1), 0.0)
     assert steps_between_contributions(kit, session, 20) == [4, 4, 4, 4, 4]
 
 
@@ -40,14 +40,14 @@ def test_a_learner_that_slows_down_is_due_at_once(kit: Any) -> None:
     session = kit.make_started(interval_steps=100, has_dynamic_interval=True)
     for _ in range(60):
         assert not kit.accounts(kit.take_step(session))
-    session.handle(PaceTold(1.0, 2.0), 0.0)
+    session.handle(StepTimesReported(1.0, 2.0), 0.0)
     assert kit.accounts(kit.take_step(session)) == [0]
 
 
 def test_a_pace_that_is_lost_leaves_the_interval_of_the_run(kit: Any) -> None:
     session = kit.make_started(has_dynamic_interval=True)
-    session.handle(PaceTold(1.0, 0.5), 0.0)
-    session.handle(PaceTold(0.0, 0.5), 0.0)
+    session.handle(StepTimesReported(1.0, 0.5), 0.0)
+    session.handle(StepTimesReported(0.0, 0.5), 0.0)
     assert session.interval_steps == 4
 
 
@@ -60,6 +60,6 @@ def test_learners_of_unequal_speed_contribute_at_about_the_same_times(kit: Any) 
     for own in speeds:
         session = kit.make_started(interval_steps=40, has_dynamic_interval=True)
         for _ in range(10):
-            session.handle(PaceTold(typical * chance.uniform(0.98, 1.02), own), 0.0)
+            session.handle(StepTimesReported(typical * chance.uniform(0.98, 1.02), own), 0.0)
         counts.append(len(steps_between_contributions(kit, session, round(2000 / own))))
     assert max(counts) <= 1.1 * min(counts)

@@ -1,4 +1,4 @@
-"""Steps that are sure to ask for nothing are only counted, and nobody can tell the difference."""
+"""Skipping boundary processing on idle steps does not change behaviour."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from isles.workers.sync.events import (
     Boundary,
     Cued,
     DrainRequested,
-    FragmentSpoiled,
+    FragmentNonFinite,
     Instruction,
-    PaceTold,
     PayloadEncoded,
     PayloadFailed,
     StepTaken,
+    StepTimesReported,
     TakeAccount,
     VersionArrived,
 )
@@ -57,8 +57,8 @@ def any_event(chance: random.Random, kit: Any, pair: Pair, opened: dict[int, Con
         return StepTaken(chance.choice((0, 10)), 0.5, {3: chance.randrange(9)})
     fragment = chance.randrange(3)
     version = pair.quiet.versions[fragment] + chance.randrange(2)
-    events: list[Any] = [Boundary(), Cued(fragment, version), PaceTold(1.0, chance.choice((0.5, 1.0, 2.0)))]
-    events.append(FragmentSpoiled(fragment, "not finite"))
+    events: list[Any] = [Boundary(), Cued(fragment, version), StepTimesReported(1.0, chance.choice((0.5, 1.0, 2.0)))]
+    events.append(FragmentNonFinite(fragment, "not finite"))
     if (named := opened.get(fragment)) is not None:
         states = [kit.row_of(named), kit.row_of(named, "merged", version), kit.row_of(named, "rejected", reason="bad")]
         events += [VersionArrived(fragment, version, row, 100 * version) for row in states]

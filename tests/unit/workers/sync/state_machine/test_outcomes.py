@@ -1,4 +1,4 @@
-"""What answers, rows and versions do to a learner's books."""
+"""Handling merged, rejected and expired contributions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from isles.workers.sync.events import (
     Boundary,
     Cued,
     ForgetPayload,
-    FragmentSpoiled,
+    FragmentNonFinite,
     Log,
     PayloadFailed,
     Reset,
@@ -88,7 +88,7 @@ def test_a_local_nan_is_never_offered_and_resets_fragment_and_inner_optimizer(ki
 def test_spoiled_parameters_reset_a_fragment_but_its_open_contribution_may_still_be_merged(kit: Any) -> None:
     session = kit.make_started()
     taken = kit.contribute(session)
-    session.handle(FragmentSpoiled(0, "not finite"), 0.0)
+    session.handle(FragmentNonFinite(0, "not finite"), 0.0)
     assert kit.take_step(session)[0] == Reset(0, None, is_not_finite=True)
     assert [kit.accounts(kit.take_step(session)) for _ in range(8)] == [[]] * 8
     orders = kit.without_logs(kit.arrive(session, 1, kit.row_of(taken.id, "merged", 1)))
@@ -99,7 +99,7 @@ def test_spoiled_parameters_reset_a_fragment_but_its_open_contribution_may_still
 def test_spoiled_parameters_are_reset_to_a_version_that_already_has_the_open_contribution(kit: Any) -> None:
     session = kit.make_started()
     taken = kit.contribute(session)
-    session.handle(FragmentSpoiled(0, "not finite"), 0.0)
+    session.handle(FragmentNonFinite(0, "not finite"), 0.0)
     assert kit.arrive(session, 2, kit.row_of(taken.id, "merged", 2))[0] == Reset(0, 2, is_not_finite=True)
     assert session.handle(Boundary(), 0.0) == [ForgetPayload(taken.id)]
     assert (session.books[0].open, session.books[0].last) == (None, taken.id)
@@ -109,7 +109,7 @@ def test_spoiled_parameters_are_reset_to_a_version_that_already_has_the_open_con
 def test_a_contribution_that_fails_after_its_work_was_discarded_is_just_dropped(kit: Any, is_offered: bool) -> None:
     session = kit.make_started()
     taken = kit.contribute(session)
-    session.handle(FragmentSpoiled(0, "not finite"), 0.0)
+    session.handle(FragmentNonFinite(0, "not finite"), 0.0)
     kit.take_step(session)
     event = Rejected(id=taken.id, reason="norm") if is_offered else PayloadFailed(taken.id, "not finite", True)
     session.handle(event, 0.0)

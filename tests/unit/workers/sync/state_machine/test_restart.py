@@ -1,4 +1,4 @@
-"""A restarted learner compares its checkpoint's books with the store's rows."""
+"""Reconciling a checkpoint's sync state with the broker's ledger."""
 
 from __future__ import annotations
 
