@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
-PYTHON_FOLDERS = (*PACKAGES, "tests", "benchmarks", "examples")
+PYTHON_FOLDERS = (*PACKAGES, "isles", "tests", "benchmarks", "examples")
 TEXT_SUFFIXES = {".cfg", ".ini", ".json", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
 TEXT_NAMES = {"Dockerfile", "Makefile", "run", ".dockerignore", ".gitignore"}
 PRIVATE_FOLDERS = {"build", "checkpoints", "dist", "runs", "store", "wheels"}

@@ -5,8 +5,11 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
+
+import grimp
 
 PURE_MODULES = (
     "brokers.core.membership",
@@ -77,3 +80,9 @@ def test_no_module_imports_everything_from_another(trees: dict[Path, ast.Module]
         if isinstance(node, ast.ImportFrom) and any(alias.name == "*" for alias in node.names)
     ]
     assert stars == []
+
+
+def test_there_is_no_import_cycle(project):
+    graph = grimp.build_graph(*project["tool"]["importlinter"]["root_packages"], cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert set(TopologicalSorter(imports).static_order()) == graph.modules

@@ -10,6 +10,8 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
+import isles
+
 IMPORT_NAMES = {"pyzmq": "zmq"}
 """Of requirements that are not called what is imported."""
 
@@ -25,7 +27,7 @@ def test_every_folder_with_python_files_is_a_listed_package(
 ) -> None:
     listed = project["tool"]["setuptools"]["packages"]
     folders = {path.parent.relative_to(root) for path in package_files}
-    assert listed == sorted(".".join(("isles", *folder.parts)) for folder in folders)
+    assert listed == ["isles", *sorted(".".join(("isles", *folder.parts)) for folder in folders)]
 
 
 def test_every_package_folder_has_an_init(package_files: list[Path]) -> None:
@@ -34,11 +36,19 @@ def test_every_package_folder_has_an_init(package_files: list[Path]) -> None:
 
 def test_only_names_below_isles_are_installed(project: dict[str, Any]) -> None:
     tables = project["tool"]["setuptools"]
-    assert all(name.startswith("isles.") for name in tables["packages"])
-    assert all(name == f"isles.{folder}" for name, folder in tables["package-dir"].items())
+    assert all(name.partition(".")[0] == "isles" for name in tables["packages"])
+    assert all(name == f"isles.{folder}" or name == folder == "isles" for name, folder in tables["package-dir"].items())
 
 
-def test_isles_itself_is_a_namespace(root: Path) -> None:
+def test_the_top_level_package_imports_its_public_names_lazily(root: Path) -> None:
+    assert {name for name in modules_loaded_by("isles") if name.startswith("isles.")} == {"isles._moved"}
+    assert [getattr(isles, name).__name__ for name in isles.__all__] == [
+        "Budget",
+        "IslesError",
+        "Learner",
+        "SyncSettings",
+        "Task",
+    ]
     assert not (root / "__init__.py").exists()
     assert "isles" in {line.split(".")[0] for line in (distribution("isles").read_text("top_level.txt") or "").split()}
 

@@ -34,6 +34,8 @@ UNSAFE_TEXT = re.compile(
 NAMES_BY_VALUE = {
     "benchmarks/scale/learners.py": "columns of its own table",
     "brokers/service.py": "the level of a log line of ours",
+    "isles/__init__.py": "the table of public names",
+    "isles/_moved.py": "the table of moved modules",
     "docs/generate.py": "names in our own modules",
     "ops/admin/reconfigure.py": "the two kinds of budget",
     "ops/chaos/plan.py": "fields of a fault",
