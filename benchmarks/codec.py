@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
-from isles.outer.merge.numpy_backend import Adder
+from isles.outer.merge.numpy_backend import DeltaDecoder
 from isles.outer.merge.rules import start_merge
 from isles.proto.codec import BLOCK_VALUES, CODEC_NAMES, decode, encode
 from isles.proto.codec.frame import unpack
@@ -46,7 +46,7 @@ from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Ingredient, Recipe
 from isles.proto.run_record import SyncSettings
 from isles.workers.comm.delta_encoding import contribution_in
-from isles.workers.sync.delta import Account
+from isles.workers.sync.delta import PendingDelta
 
 Vector = npt.NDArray[np.float32]
 
@@ -97,7 +97,7 @@ class Fragment:
         self.theta *= np.float32(PARAMETER_SCALE)
         anchor = random.standard_normal(num_values, np.float32)
         anchor += self.theta
-        self.account = Account(torch.from_numpy(anchor))
+        self.account = PendingDelta(torch.from_numpy(anchor))
         self.delta = self.account.contribution(torch.from_numpy(self.theta)).numpy()
         self.buffer, self.target = np.zeros((2, num_values), np.float32)
         self.slices = (TensorSlice("weight", 0, num_values, (num_values,)),)
@@ -148,7 +148,7 @@ class Merge:
             for number in range(num_contributions)
         )
         recipe = Recipe(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest=sync.digest)
-        self._adder = Adder(start_merge(recipe, slices, sync), slices[-1].stop)
+        self._adder = DeltaDecoder(start_merge(recipe, slices, sync), slices[-1].stop)
 
     def add(self, payload: bytes) -> None:
         """Decode and accumulate a contribution as the outer does."""

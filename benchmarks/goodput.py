@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 import numpy as np
 
 from benchmarks.measure.host import announce
-from isles.ops.planning.goodput.event_driven import World
+from isles.ops.planning.goodput.event_driven import GoodputSimulator
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import Floats, Stop, Trace
@@ -152,7 +152,7 @@ def predict(report: dict[str, Any], settings: dict[str, Any], calm_seconds: floa
             stops=tuple(stop for stop in stops if stop.start < seconds),
             broker_outages=outages[outages[:, 0] < seconds],
         )
-        outcome = World(scenario, trace, "decoupled").run()
+        outcome = GoodputSimulator(scenario, trace, "decoupled").run()
         seconds = calm_seconds / outcome.goodput
     assert outcome is not None
     return outcome, seconds

@@ -46,10 +46,18 @@ from isles.outer.merge.numpy_backend import screen_payload
 from isles.outer.merge.rules import l2_norm
 from isles.outer.optim.nesterov import make_version
 from isles.outer.optim.schedule import outer_rate
-from isles.outer.rounds.merge_record import make_recipe
+from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.weights import by_name, token_weight
-from isles.outer.screening.metadata import screen_books
-from isles.outer.screening.outliers import GROWTH_MAX, USUAL, Candidate, Judgement, Limits, judge, next_conduct
+from isles.outer.screening.metadata import screen_metadata
+from isles.outer.screening.outliers import (
+    DEFAULT_LIMITS,
+    GROWTH_MAX,
+    Candidate,
+    Limits,
+    OutlierDecision,
+    detect_outliers,
+    next_screening_stats,
+)
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
@@ -121,7 +129,9 @@ class HostileWorld(World):
             case "random":
                 delta = self.noise_like(delta)
             case "boldest":
-                delta = (self.noise_like(delta) - np.float32(0.2) * delta) * np.float32(GROWTH_MAX * USUAL.clip_factor)
+                delta = (self.noise_like(delta) - np.float32(0.2) * delta) * np.float32(
+                    GROWTH_MAX * DEFAULT_LIMITS.clip_factor
+                )
                 changes = {"steps": 16 * books.steps, "tokens": 8 * books.tokens, "seconds": 8 * books.seconds}
             case "not finite":
                 return honest, not_finite(self.sync.codec_up, delta.size)
@@ -160,16 +170,16 @@ class HostileWorld(World):
         unix = BEGUN_UNIX + now
         self.dismissed.clear()
         candidates = self.screened(one, fragment, infos)
-        judgement = judge(candidates, self.conducts[fragment], self.limits, unix=unix)
+        judgement = detect_outliers(candidates, self.conducts[fragment], self.limits, unix=unix)
         if judgement.faults:
             self.reject(one, fragment, list(judgement.faults))
             candidates = [known for known in candidates if known.contribution.id not in judgement.faults]
-            judgement = judge(candidates, self.conducts[fragment], self.limits, unix=unix)
+            judgement = detect_outliers(candidates, self.conducts[fragment], self.limits, unix=unix)
         one.merge_at = None
         if not candidates:
             return
         self.clipped.update(name.learner for name in judgement.clips)
-        self.conducts[fragment] = next_conduct(
+        self.conducts[fragment] = next_screening_stats(
             self.conducts[fragment], candidates, judgement, version=one.version + 1, unix=unix
         )
         expected = [info for info in infos if info.learner not in self.dismissed]
@@ -181,7 +191,7 @@ class HostileWorld(World):
         for opened in sorted(one.pending.values(), key=lambda opened: opened.contribution.id):
             books = opened.contribution
             found = screen_payload(books, self.payloads.pop(books.id), slices=slices, sync=self.sync)
-            if found.reason or screen_books(books, head_version=one.version, slices=slices, sync=self.sync):
+            if found.reason or screen_metadata(books, head_version=one.version, slices=slices, sync=self.sync):
                 failed.append(books.id)
             else:
                 weight = token_weight(books, known.get(books.id.learner))
@@ -202,10 +212,10 @@ class HostileWorld(World):
         fragment: int,
         candidates: Sequence[Candidate],
         infos: Sequence[LearnerInfo],
-        judgement: Judgement,
+        judgement: OutlierDecision,
     ) -> None:
         one = self.rounds[fragment]
-        recipe = make_recipe(
+        recipe = make_merge_record(
             [known.contribution for known in candidates],
             infos,
             self.sync,
@@ -214,7 +224,7 @@ class HostileWorld(World):
             averages=Averages(),
             grace_seconds=self.grace,
             waited_seconds=0.0,
-            judgement=judgement,
+            decision=judgement,
         )
         merged = [one.pending[known.contribution.id.learner] for known in candidates]
         deltas = (opened.decoded for opened in merged)
@@ -293,17 +303,17 @@ def main() -> int:
     print("| one of eight is | loss | | each seed | clipped, rejected | of the others | CPU seconds |")
     print("|---|---|---|---|---|---|---|")
     attacks = [name for name in ATTACKS if arguments.only in name]
-    rows = [("", USUAL), ("absent", USUAL), *((name, USUAL) for name in attacks)]
+    rows = [("", DEFAULT_LIMITS), ("absent", DEFAULT_LIMITS), *((name, DEFAULT_LIMITS) for name in attacks)]
     rows += [(name, NO_LIMITS) for name in attacks if arguments.unlimited]
     honest_loss: float | None = None
     is_kept = True
     for attack, limits in rows:
         begun = time.process_time()
         worlds = run(attack, task, limits, arguments)
-        name = (attack or "honest") + ("" if limits is USUAL else ", no limits")
+        name = (attack or "honest") + ("" if limits is DEFAULT_LIMITS else ", no limits")
         loss, is_untouched = show(name, worlds, honest_loss, time.process_time() - begun)
         honest_loss = loss if honest_loss is None else honest_loss
-        if limits is USUAL and attack != "boldest":
+        if limits is DEFAULT_LIMITS and attack != "boldest":
             is_kept &= is_untouched and (attack == "absent" or loss <= LOSS_RATIO_MAX * honest_loss)
     print(f"\nnothing honest touched, and all but the boldest within {LOSS_RATIO_MAX - 1:.0%}: {is_kept}")
     return 0 if is_kept or arguments.short else 1

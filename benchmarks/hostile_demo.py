@@ -46,7 +46,7 @@ from benchmarks.measure.host import announce
 from isles.ops.cli.history import pages
 from isles.ops.launcher.child_process import child_environment, isles_command
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.history_reader import StoreTape
+from isles.ops.monitor.history_reader import StoreHistoryReader
 from isles.ops.monitor.logs import LogReader
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import DEFAULT_TOKENS
@@ -89,9 +89,9 @@ STOP_SECONDS: Final = 10.0
 RUN_SECONDS_MAX: Final = 7200.0
 
 REASONS: Final = {
-    "opposed to": "direction",
-    "times what is usual": "norm",
-    "there was time for": "claim",
+    "opposes the others": "direction",
+    "times the baseline": "norm",
+    "reported tokens": "claim",
     "not finite": "finite",
 }
 """Words of a rejection's reason -> its kind."""
@@ -111,15 +111,15 @@ class Liar:
         self._honest: dict[str, bytes] = {}
         """Digest of a payload that was sent -> the honest one."""
 
-    def encode_account(self, order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+    def encode_delta(self, order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
         """Encode a forged delta. Has the signature of the encoder in `isles.workers.comm.delta_encoding`."""
         import torch
 
-        from isles.workers.comm.delta_encoding import Encoded, encode_account
-        from isles.workers.sync.delta import Account
+        from isles.workers.comm.delta_encoding import Encoded, encode_delta
+        from isles.workers.sync.delta import PendingDelta
 
-        unmerged = order.account.contribution(order.theta)  # before `order.theta` is overwritten with it
-        honest = encode_account(order, flat, sync)
+        unmerged = order.delta.contribution(order.theta)  # before `order.theta` is overwritten with it
+        honest = encode_delta(order, flat, sync)
         if honest is None or self._attack == HONEST:
             return honest
         sent: Encoded | None
@@ -132,7 +132,7 @@ class Liar:
             sent = Encoded(honest.contribution.model_copy(update={"blob": blob}), payload)
         else:
             lie = self._spoiled(unmerged)
-            sent = encode_account(replace(order, account=Account(lie), theta=torch.zeros_like(lie)), flat, sync)
+            sent = encode_delta(replace(order, delta=PendingDelta(lie), theta=torch.zeros_like(lie)), flat, sync)
         assert sent is not None, "what is not zero cannot be made zero by any of these"
         self._honest[digest_of(sent.payload)] = honest.payload
         return sent
@@ -162,7 +162,7 @@ def work(attack: str, seed: int, words: list[str]) -> int:
     from isles.ops.cli.main import run
 
     liar = Liar(attack, seed)
-    with patch.multiple("isles.workers.comm.thread", encode_account=liar.encode_account, decode=liar.decode):
+    with patch.multiple("isles.workers.comm.thread", encode_delta=liar.encode_delta, decode=liar.decode):
         return run(words)
 
 
@@ -299,7 +299,7 @@ def read_outcome(folder: RunFolder) -> Outcome:
 
 def merged_tokens(store: Path) -> dict[str, float]:
     """Learner -> merged tokens, mean over the fragments, from the recipes of all versions."""
-    tape = StoreTape(store)
+    tape = StoreHistoryReader(store)
     try:
         fragments = [head.fragment for head in tape.heads()]
         total: Counter[str] = Counter()

@@ -40,7 +40,7 @@ from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.messages import Error, ErrorCode, pack
 from isles.proto.observability.logs import Logger
-from isles.proto.runtime.atomic_files import write_whole
+from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import BrokerTransport
 
@@ -102,7 +102,7 @@ class Broker:
     def start(self) -> None:
         """Apply the current retention settings, delete partial and orphaned files, and start the disk threads."""
         with self._store_faults(), self._store.index.transaction():
-            self.router.let_go()
+            self.router.prune()
         num_blobs, num_bytes = self._store.sweep()
         if num_blobs:
             self._logger.info("store.swept", num_blobs=num_blobs, bytes=num_bytes)
@@ -277,7 +277,7 @@ def _deny_all(_public: str) -> bool:
 def _write_address(path: Path, address: str) -> None:
     """Write the listening address atomically, since other processes read it. Raises StoreError."""
     try:
-        write_whole(path, f"{address}\n")
+        atomic_write(path, f"{address}\n")
     except OSError as error:
         text = f"{path} cannot be written ({error}). Fix the store folder, then restart the broker."
         raise store_error(text, error, path.parent) from error

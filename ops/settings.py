@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
-from isles.proto.config.loader import FreeSettings
+from isles.proto.config.loader import CustomTaskSettings
 from isles.proto.ids import is_name
 from isles.proto.run_record import NotNegative
 
@@ -152,5 +152,5 @@ def section_models(*, has_own_task: bool = False) -> dict[str, type[BaseModel]]:
     models: dict[str, type[BaseModel]] = {}
     for name, (module, cls) in SECTIONS.items():
         is_free = name == "task" and has_own_task
-        models[name] = FreeSettings if is_free else getattr(importlib.import_module(module), cls)
+        models[name] = CustomTaskSettings if is_free else getattr(importlib.import_module(module), cls)
     return models

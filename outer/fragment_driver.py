@@ -18,11 +18,11 @@ from isles.outer.merge.interface import MergeBackend
 from isles.outer.merge.pipeline import Failure, MergePipeline
 from isles.outer.rounds import events
 from isles.outer.rounds.events import Plan
-from isles.outer.rounds.state_machine import RETRY_SECONDS, Rounds, State
+from isles.outer.rounds.state_machine import RETRY_SECONDS, RoundStateMachine, State
 from isles.outer.screening.pipeline import ScreeningPipeline
 from isles.outer.settings import OuterSettings
 from isles.outer.state.checkpointer import Checkpointer
-from isles.outer.state.head import Keeper
+from isles.outer.state.head import HeadState
 from isles.outer.state.recovery_driver import RecoveryResult
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError, StoreError
@@ -78,7 +78,7 @@ class FragmentDriver:
         backend: MergeBackend,
         logger: Logger,
     ) -> None:
-        self.rounds = Rounds(
+        self.rounds = RoundStateMachine(
             fragment,
             record.sync,
             record.budget,
@@ -91,7 +91,7 @@ class FragmentDriver:
         self._fragment = fragment
         self._sync = record.sync
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._backend = backend
         self._logger = logger
         self._events: deque[events.Event] = deque()
@@ -135,7 +135,7 @@ class FragmentDriver:
             logger,
             emit=self.handle,
         )
-        self._head_state = Keeper(fragment, record, context, resources, backend, logger, self._handle_recovered)
+        self._head_state = HeadState(fragment, record, context, resources, backend, logger, self._handle_recovered)
         self._checkpointer = Checkpointer(
             fragment,
             context,
@@ -376,7 +376,7 @@ class FragmentDriver:
             self._head_state.held,
             self._sync,
             self._context,
-            self._stock,
+            self._resources,
             self._backend,
             partial(self._handle_merged, plan),
         )
@@ -418,7 +418,7 @@ class FragmentDriver:
     def _drop_made(self) -> None:
         made, self._made = self._made, None
         if made is not None:
-            self._stock.states.drop(made.held.slot)
+            self._resources.states.drop(made.held.slot)
 
     def _handle_loss(self, reason: str) -> None:
         """Record missing data, and raise StoreError if a listing requested after the loss still needs it.

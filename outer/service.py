@@ -21,9 +21,9 @@ from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
-from isles.proto.client.connection import Connection, News, raise_if_refused
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted, Welcomed, as_error
-from isles.proto.config.timeouts import check_times, cue_doubt, times_of, times_told
+from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Welcomed, as_error
+from isles.proto.config.timeouts import broker_timeouts, check_times, grace_window_warning, times_of
 from isles.proto.errors import RefusedError, unanswered
 from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Hello, Lease, Leased, Leave, Message, Welcome
@@ -79,9 +79,9 @@ class Outer:
         self._logger = logger
         self._clock = clock or SystemClock()
         self._record: RunRecord | None = None
-        self._desks: list[FragmentDriver] = []
+        self._drivers: list[FragmentDriver] = []
         self._asked: dict[int, tuple[Message, Callable[[Message], None]]] = {}
-        self._stock: SharedResources | None = None
+        self._resources: SharedResources | None = None
         self._fetching: dict[str, list[Callable[[Payload | Unavailable], None]]] = {}
         self._fetch_queue: deque[tuple[BlobRef, int]] = deque()
         self._worker = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-worker")
@@ -115,8 +115,8 @@ class Outer:
         finally:
             for executor in (self._worker, self._background):
                 executor.shutdown(wait=True, cancel_futures=True)
-            if self._stock is not None:
-                self._stock.states.close()
+            if self._resources is not None:
+                self._resources.states.close()
 
     def start(self) -> None:
         """Start the handshake with the broker. `run` calls this automatically."""
@@ -130,7 +130,7 @@ class Outer:
         while not self._results.empty():
             future, then = self._results.get()
             then(future.result())
-        for driver in self._desks:
+        for driver in self._drivers:
             driver.tick()
         self._keep_leases()
         self._watch_broker()
@@ -138,9 +138,9 @@ class Outer:
     def _finish(self) -> None:
         self._is_stopping = True
         deadline = self._clock.now() + self._settings.stop_seconds
-        for driver in self._desks:
+        for driver in self._drivers:
             driver.stop()
-        while any(driver.is_busy for driver in self._desks) and self._clock.now() < deadline:
+        while any(driver.is_busy for driver in self._drivers) and self._clock.now() < deadline:
             self.turn()
         if self._connection.client.heard_at is None:
             return
@@ -153,14 +153,14 @@ class Outer:
 
     def _wait_seconds(self, longest: float) -> float:
         now = self._clock.now()
-        moments = [now + longest, *(driver.timer_at for driver in self._desks if driver.timer_at is not None)]
-        if self._desks and not self._connection.client.is_asking(Lease):
+        moments = [now + longest, *(driver.timer_at for driver in self._drivers if driver.timer_at is not None)]
+        if self._drivers and not self._connection.client.is_asking(Lease):
             moments.append(self._lease_at)
         return max(0.0, min(moments) - now) if self._results.empty() else 0.0
 
     # ------------------------------------------------------------------------------------------------ connection events
 
-    def _dispatch(self, event: News) -> None:
+    def _dispatch(self, event: ClientEvent) -> None:
         raise_if_refused(event, self._settings.broker)
         match event:
             case Welcomed():
@@ -172,15 +172,15 @@ class Outer:
                 self._end_fetch(event.blob, event.data)
             case FetchFailed():
                 self._end_fetch(event.blob, Unavailable(event.code, event.text))
-            case Hinted():
+            case Notified():
                 self._handle_notification(event)
 
-    def _handle_notification(self, event: Hinted) -> None:
+    def _handle_notification(self, event: Notified) -> None:
         hint = event.hint
-        if hint.kind == "initialised" and not self._desks:
+        if hint.kind == "initialised" and not self._drivers:
             self._send_hello()
-        if hint.kind in ("contribution", "version", "settled") and hint.fragment < len(self._desks):
-            self._desks[hint.fragment].handle(events.Hinted(hint.version if hint.kind == "version" else None))
+        if hint.kind in ("contribution", "version", "settled") and hint.fragment < len(self._drivers):
+            self._drivers[hint.fragment].handle(events.Notified(hint.version if hint.kind == "version" else None))
 
     def _handle_welcome(self, welcome: Welcome) -> None:
         record = welcome.run_record
@@ -195,12 +195,12 @@ class Outer:
             )
         if record != self._record:
             settings = times_of("outer", self._settings) | times_of("sync", record.sync)
-            check_times(settings | times_told(welcome.limits), self._logger)
-            if warning := cue_doubt(record.sync):
+            check_times(settings | broker_timeouts(welcome.limits), self._logger)
+            if warning := grace_window_warning(record.sync):
                 self._logger.warning("timeouts.doubtful", text=warning)
             self._open_drivers(record)
         self._lease_at = self._clock.now()
-        for driver in self._desks:
+        for driver in self._drivers:
             driver.handle(events.Rejoined())
 
     def _open_drivers(self, record: RunRecord) -> None:
@@ -210,19 +210,19 @@ class Outer:
             raise RefusedError(
                 "the run record does not match its manifest. Check that the store was written only by isles"
             )
-        for driver in self._desks:
+        for driver in self._drivers:
             driver.close()
         self._record = record
-        self._stock = SharedResources(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
-        self._desks = [
+        self._resources = SharedResources(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
+        self._drivers = [
             FragmentDriver(
                 fragment,
                 record,
                 manifest,
                 self._settings,
                 self,
-                self._stock,
-                self.open_arithmetic(fragment, record, manifest),
+                self._resources,
+                self.open_backend(fragment, record, manifest),
                 self._logger,
             )
             for fragment in range(len(manifest.fragments))
@@ -234,7 +234,7 @@ class Outer:
 
         return StateCache(self._settings.state_cache_bytes, self._settings.scratch_dir)
 
-    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
+    def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
         """Create a fragment's numeric backend. The simulator overrides this."""
         from isles.outer.merge.numpy_backend import NumpyBackend
 
@@ -260,7 +260,7 @@ class Outer:
             self._dropped_at = now
             if dropped := self._connection.take_dropped():
                 self._logger.info("messages.dropped", **dropped)
-        if not self._desks and client.session and now - self._hello_at >= self._hello_seconds:
+        if not self._drivers and client.session and now - self._hello_at >= self._hello_seconds:
             self._hello_seconds = min(2 * self._hello_seconds, settings.record_seconds)
             self._send_hello()
 
@@ -272,10 +272,10 @@ class Outer:
     # ----------------------------------------------------------------------------------------------------------- leases
 
     def _keep_leases(self) -> None:
-        if not self._desks or self._clock.now() < self._lease_at or self._connection.client.is_asking(Lease):
+        if not self._drivers or self._clock.now() < self._lease_at or self._connection.client.is_asking(Lease):
             return
         self._lease_at = self._clock.now() + LEASE_RENEWAL_FRACTION * self._lease_seconds
-        fragments, num_required = tuple(range(len(self._desks))), self._settings.require_learners
+        fragments, num_required = tuple(range(len(self._drivers))), self._settings.require_learners
         self.ask(Lease(fragments=fragments, num_required=num_required), self._handle_lease)
 
     def _handle_lease(self, reply: Message) -> None:
@@ -285,7 +285,7 @@ class Outer:
             return
         self._lease_seconds = reply.lease_seconds
         lost, won = [], []
-        for fragment, driver in enumerate(self._desks):
+        for fragment, driver in enumerate(self._drivers):
             epoch = reply.epochs.get(fragment)
             if epoch is None:
                 lost.append(fragment)

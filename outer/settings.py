@@ -10,8 +10,8 @@ from typing import Annotated, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from isles.outer.screening.outliers import USUAL, Limits
-from isles.proto.config.timeouts import faults, times_of
+from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
+from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import LEARNERS_MAX
 from isles.proto.run_record import NotNegative, Positive, Share
@@ -88,29 +88,29 @@ class OuterSettings(BaseModel):
         description="Memory for payloads awaiting a merge, in bytes. Payloads that do not fit are fetched again.",
     )
     clip_factor: NotNegative = Field(
-        default=USUAL.clip_factor,
+        default=DEFAULT_LIMITS.clip_factor,
         description="Clip a delta to this multiple of the fragment's baseline norm. 0 disables clipping.",
     )
     reject_factor: NotNegative = Field(
-        default=USUAL.reject_factor,
+        default=DEFAULT_LIMITS.reject_factor,
         description="Reject a delta above this multiple of the fragment's baseline norm. 0 disables the check.",
     )
     clips_max: Annotated[int, Field(ge=0, le=CLIPS_MAX)] = Field(
-        default=USUAL.clips_max,
+        default=DEFAULT_LIMITS.clips_max,
         description="Number of consecutive clips allowed per learner and fragment before the next oversized delta is "
         "rejected. 0 disables the limit.",
     )
     weight_factor: NotNegative = Field(
-        default=USUAL.weight_factor,
+        default=DEFAULT_LIMITS.weight_factor,
         description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap.",
     )
     claim_factor: NotNegative = Field(
-        default=USUAL.claim_factor,
+        default=DEFAULT_LIMITS.claim_factor,
         description="Reject a contribution if the learner's reported token total implies more than this multiple of "
         "the median throughput. 0 disables the check.",
     )
     opposition_max: Share = Field(
-        default=USUAL.opposition_max,
+        default=DEFAULT_LIMITS.opposition_max,
         description="Reject a delta if its cosine to the sum of the others in its round is below minus this value. 1 "
         "disables the check.",
     )
@@ -132,7 +132,7 @@ class OuterSettings(BaseModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if wrong := faults(times_of("outer", self)):
+        if wrong := timeout_errors(times_of("outer", self)):
             raise ValueError(wrong[0])
         if 0 < self.clip_factor < FACTOR_MIN or 0 < self.reject_factor < max(FACTOR_MIN, self.clip_factor):
             raise ValueError(

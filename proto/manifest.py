@@ -461,7 +461,7 @@ BUFFERS: Final[Mapping[str, Role]] = {
 """Buffer roles by log field name."""
 
 
-def policy(manifest: Manifest) -> dict[str, Any]:
+def summarize_roles(manifest: Manifest) -> dict[str, Any]:
     """Return the fields of the `model.described` log event: counts by role and the first buffer names."""
     names: dict[Role, list[str]] = {}
     for spec in manifest.tensors:

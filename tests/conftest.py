@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 
 import pytest
@@ -9,6 +10,11 @@ from hypothesis import settings
 
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from rescanning torch and the collected tests, which slows every simulation."""
+    gc.freeze()
 
 
 @pytest.fixture

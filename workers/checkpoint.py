@@ -29,9 +29,9 @@ from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import ConfigError, place_of
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
-from isles.proto.runtime.atomic_files import replacing, write_whole
+from isles.proto.runtime.atomic_files import atomic_write, replacing
 from isles.proto.runtime.clock import Clock
-from isles.workers.sync.fragment_state import FragmentBooks
+from isles.workers.sync.fragment_state import FragmentSyncState
 
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
@@ -54,7 +54,7 @@ class Checkpoint:
     num_steps: int
     tokens: int
     cursor: dict[int, int]
-    books: tuple[FragmentBooks, ...]
+    books: tuple[FragmentSyncState, ...]
     thetas: dict[int, torch.Tensor]
     """Fragment -> live parameters, [num_values] float32. Anchors and residuals have the same layout."""
     anchors: dict[int, torch.Tensor]
@@ -93,7 +93,7 @@ class _Index(BaseModel):
     num_steps: int
     tokens: int
     cursor: dict[int, int]
-    books: tuple[FragmentBooks, ...]
+    books: tuple[FragmentSyncState, ...]
     optimizer_name: str
     optimizer_state: Any
     tensors_file: str
@@ -373,7 +373,7 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
 
 def _replace(path: Path, index: _Index) -> None:
     text = json.dumps(index.model_dump(mode="json")).encode()
-    write_whole(path, digest_of(text).encode() + b"\n" + text + b"\n")
+    atomic_write(path, digest_of(text).encode() + b"\n" + text + b"\n")
 
 
 def _digest(path: Path) -> str:

@@ -23,7 +23,7 @@ from isles.proto.client.route import Route
 from isles.proto.config.loader import DEFAULT_RUN
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
-from isles.proto.manifest import policy
+from isles.proto.manifest import summarize_roles
 from isles.proto.messages import Hello, Progress, Workload
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
@@ -32,8 +32,8 @@ from isles.proto.transport.interface import ClientTransport
 from isles.workers.checkpoint import CheckpointWriter, check_folder, origin_of, read_checkpoint
 from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
 from isles.workers.comm.queues import ReportProgress, RequestShards
-from isles.workers.comm.run_record import SLICE_SECONDS, asking_for_id
-from isles.workers.comm.thread import Courier
+from isles.workers.comm.run_record import SLICE_SECONDS, requesting_id
+from isles.workers.comm.thread import CommThread
 from isles.workers.environment import (
     FROM_ENV,
     FromEnv,
@@ -46,10 +46,10 @@ from isles.workers.sync.counters import Counters, check_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, ModelWatch, check_optimizer, describe
-from isles.workers.training.identity import Claim, claim_given, lock_learner_id, new_incarnation
+from isles.workers.training.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
@@ -68,9 +68,9 @@ class _Started:
 
     record: RunRecord
     store: str
-    session: Session
-    performer: SyncExecutor
-    courier: Courier
+    session: SyncStateMachine
+    executor: SyncExecutor
+    comm_thread: CommThread
 
 
 class Learner:
@@ -178,7 +178,7 @@ class Learner:
         self._address = self._route.address
         self._requested_name = learner or ""
         self._name = learner or "(unnamed)"
-        self._identity: Claim | None = None
+        self._identity: IdentityLock | None = None
         self._clock = clock or SystemClock()
         self._custom_log = log
         self._log: Logger
@@ -275,7 +275,7 @@ class Learner:
             UsageError: If an argument is out of range, or the learner is not in a run.
         """
         check_step(tokens, cursor)
-        performer = self._joined.performer
+        executor = self._joined.executor
         begun = self._clock.now()
         seconds = begun - self._stepped_at
         if self._is_flushing:
@@ -283,11 +283,11 @@ class Learner:
             self._running.session.resume()
         self.tokens += tokens
         self._counters.count(tokens, seconds)
-        performer.take_step(tokens, seconds, cursor or NO_CURSOR)
+        executor.take_step(tokens, seconds, cursor or NO_CURSOR)
         if self.tokens >= self._report_at_tokens:
             self._report_now()
         if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
-            self._cut()
+            self._checkpoint()
         self._stepped_at = self._clock.now()
         self._seconds_in_step += self._stepped_at - begun
 
@@ -304,9 +304,9 @@ class Learner:
         """
         started = self._joined
         if self._is_flushing:
-            started.courier.mailbox.wait(timeout_seconds)
-        started.performer.process_pending(DrainRequested())
-        started.performer.copies.finish()
+            started.comm_thread.mailbox.wait(timeout_seconds)
+        started.executor.process_pending(DrainRequested())
+        started.executor.snapshots.finish()
         if not self._is_flushing:
             self._is_flushing = True
             self._report_now()
@@ -329,25 +329,25 @@ class Learner:
             Whether all work was merged in time. Unmerged work stays in the checkpoint.
         """
         started = self._running
-        session, performer = started.session, started.performer
+        session, executor = started.session, started.executor
         if self._is_left:
             return session.is_drained
         limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
         deadline = self._clock.now() + limit
-        performer.copies.finish()
-        performer.close()  # no more optimizer steps follow
+        executor.snapshots.finish()
+        executor.close()  # no more optimizer steps follow
         try:
-            performer.process_pending(DrainRequested())
-            while not session.is_drained and started.courier.mailbox.wait(deadline - self._clock.now()):
-                performer.process_pending()
+            executor.process_pending(DrainRequested())
+            while not session.is_drained and started.comm_thread.mailbox.wait(deadline - self._clock.now()):
+                executor.process_pending()
         finally:  # write the checkpoint even after an interrupt
-            if self._writer is not None and not performer.is_inconsistent:
+            if self._writer is not None and not executor.is_inconsistent:
                 self._writer.wait()
-                self._cut(is_last=True)
+                self._checkpoint(is_last=True)
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
-        started.courier.stop(leave_seconds=LEAVE_SECONDS)
+        started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
         return session.is_drained
 
     def close(self) -> None:
@@ -355,9 +355,9 @@ class Learner:
         if self._started is not None:
             self._is_left = True
             try:
-                self._started.performer.close()
+                self._started.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
-                self._started.courier.stop()
+                self._started.comm_thread.stop()
         if self._writer is not None:
             self._writer.wait()
         if self._identity is not None:  # after the last write, which the next owner of the folder resumes from
@@ -374,7 +374,7 @@ class Learner:
         joined = self._joined
         joined.session.release_shards(returned or ())
         self._shard_request = RequestShards(num_wanted, dict(returned or {}), total)
-        joined.courier.submit(self._shard_request)
+        joined.comm_thread.submit(self._shard_request)
 
     def wait_for_snapshot(self) -> None:
         """Wait until the background copy of the parameters is complete.
@@ -385,7 +385,7 @@ class Learner:
         Raises:
             UnreachableError: If the copy does not finish in time.
         """
-        self._running.performer.copies.finish()
+        self._running.executor.snapshots.finish()
 
     @property
     def name(self) -> str:
@@ -395,7 +395,7 @@ class Learner:
     @property
     def seconds_blocked(self) -> float:
         """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots."""
-        waited = 0.0 if self._started is None else self._started.performer.copies.seconds_waited
+        waited = 0.0 if self._started is None else self._started.executor.snapshots.seconds_waited
         return self._seconds_in_step + waited
 
     @property
@@ -433,21 +433,21 @@ class Learner:
     @property
     def workload(self) -> Workload | None:
         """The broker's latest count of the run's work; None if it has sent none."""
-        estimate = self._running.courier.estimate
+        estimate = self._running.comm_thread.estimate
         return None if estimate is None else estimate.workload
 
     @property
     def is_connected(self) -> bool:
         """Whether the broker answers; false once a heartbeat has gone unanswered for five seconds."""
-        return self._running.courier.is_connected
+        return self._running.comm_thread.is_connected
 
     @property
     def is_awaiting_shards(self) -> bool:
         """Whether the last `request_shards` is still unanswered. Raises what `step` would if no answer can come."""
-        courier = self._running.courier
-        if courier.mailbox.failure is not None:
-            raise courier.mailbox.failure
-        return courier.answered_request is not self._shard_request
+        comm_thread = self._running.comm_thread
+        if comm_thread.mailbox.failure is not None:
+            raise comm_thread.mailbox.failure
+        return comm_thread.answered_request is not self._shard_request
 
     @property
     def versions(self) -> dict[int, int]:
@@ -458,7 +458,7 @@ class Learner:
     def shards(self) -> dict[int, int]:
         """Leased data shard -> items consumed from it so far by all learners."""
         cursor = self._running.session.cursor
-        return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._running.courier.shards.items()}
+        return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._running.comm_thread.shards.items()}
 
     @property
     def num_steps(self) -> int:
@@ -497,13 +497,13 @@ class Learner:
         """Choose the learner ID and checkpoint folder, and set up the objects that depend on them."""
         name, root = self._requested_name, self._checkpoint_root
         if self._owns_folder:
-            identity = Claim(name, root)
+            identity = IdentityLock(name, root)
         elif name or self._route.key is None or self._connect is not None:
             identity = lock_learner_id(name, root, host=socket.gethostname())
         else:
-            identity = claim_given(
+            identity = lock_assigned_id(
                 root,
-                lambda incarnation: asking_for_id(
+                lambda incarnation: requesting_id(
                     self._route,
                     self._region,
                     self._join_timeout_seconds,
@@ -542,14 +542,14 @@ class Learner:
         except BaseException:
             connection.close()
             raise
-        started.courier.start()
-        started.performer.start()
-        self._take_heads(started, joined, deadline)
+        started.comm_thread.start()
+        started.executor.start()
+        self._await_heads(started, joined, deadline)
         self._stepped_at = self._clock.now()
         self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
         fields = {"versions": self.versions, "progress": round(self.progress, 4)}
         self._log.info("learner.joined", learner=self._name, region=self._region, **fields)
-        self._log.info("model.described", learner=self._name, **policy(joined.manifest))
+        self._log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
         if self._num_shards:
             self.request_shards(self._num_shards)
 
@@ -577,7 +577,7 @@ class Learner:
                 manifest_digest=record.manifest_digest,
                 log=self._log,
             )
-        session = Session(
+        session = SyncStateMachine(
             record.sync,
             self._name,
             self._hello.incarnation,
@@ -589,7 +589,7 @@ class Learner:
         )
         instructions = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
         flat = FlatModel(tensors, joined.manifest)
-        performer = SyncExecutor(
+        executor = SyncExecutor(
             session,
             flat,
             self._optimizer,
@@ -599,13 +599,13 @@ class Learner:
             log=self._log,
         )
         if checkpoint is not None:
-            performer.restore(checkpoint)
+            executor.restore(checkpoint)
             self.tokens = checkpoint.tokens
-        performer.courier = Courier(
+        executor.comm_thread = CommThread(
             connection,
             record.sync,
             flat,
-            performer.accounts,
+            executor.deltas,
             learner=self._name,
             address=self._address,
             payloads={} if checkpoint is None else checkpoint.payloads,
@@ -615,18 +615,18 @@ class Learner:
             log=self._log,
             check_model=ModelWatch(self._model, self._optimizer, tensors).check,
         )
-        performer.execute(instructions)
-        return _Started(record, joined.welcome.store, session, performer, performer.courier)
+        executor.execute(instructions)
+        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread)
 
-    def _take_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
+    def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
         """Wait for the versions that were newest when this learner joined."""
         heads = {head.fragment: head.version for head in joined.welcome.heads}
         while not is_current(started.session, heads):
             if self._should_stop():
-                started.courier.stop(leave_seconds=LEAVE_SECONDS)
+                started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
                 raise UnreachableError(f"stopped before the parameters had arrived from the broker at {self._address}")
             left = deadline - self._clock.now()
-            if not started.courier.mailbox.wait(min(left, SLICE_SECONDS)) and left <= 0:
+            if not started.comm_thread.mailbox.wait(min(left, SLICE_SECONDS)) and left <= 0:
                 missing = [
                     fragment for fragment, head in heads.items() if started.session.versions.get(fragment) != head
                 ]
@@ -635,7 +635,7 @@ class Learner:
                     f"{self._join_timeout_seconds:g} s (fragments {missing}). Check the link's speed or raise "
                     "join_timeout_seconds."
                 )
-            started.performer.process_pending()
+            started.executor.process_pending()
 
     # ------------------------------------------------------------------------------------------------------- counting
 
@@ -651,11 +651,11 @@ class Learner:
         workload = self.workload
         num_reports = REPORTS_PER_BUDGET * (1 + (workload.num_peers if workload else 0))
         self._report_at_tokens = self.tokens + (self.record.budget.tokens or math.inf) / num_reports
-        self._running.courier.submit(ReportProgress())
+        self._running.comm_thread.submit(ReportProgress())
 
     def _estimate_progress(self) -> float:
         started, counters = self._running, self._counters
-        session, estimate, sync = started.session, started.courier.estimate, started.record.sync
+        session, estimate, sync = started.session, started.comm_thread.estimate, started.record.sync
         tokens = session.tokens_known
         discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
         if estimate is not None and self._counts_peers and not sync.is_deterministic and not discards_work:
@@ -666,9 +666,9 @@ class Learner:
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
-    def _cut(self, *, is_last: bool = False) -> None:
+    def _checkpoint(self, *, is_last: bool = False) -> None:
         begun, record = self._clock.now(), self._running.record
-        checkpoint = self._running.performer.cut(
+        checkpoint = self._running.executor.capture_checkpoint(
             self._name, self._hello.incarnation, record.run, record.manifest_digest, self.tokens, is_last=is_last
         )
         if checkpoint is not None and self._writer is not None:

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, WithJsonSchema, field_validator, model_validator
 
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
-from isles.proto.config.timeouts import faults, times_of
+from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.run_record import BUDGET_MAX, NotNegative, Positive
@@ -172,7 +172,7 @@ class EvaluatorSettings(_ClientSettings):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if wrong := faults(times_of("evaluator", self)):
+        if wrong := timeout_errors(times_of("evaluator", self)):
             raise ValueError(wrong[0])
         _check_join_timeout(self.route, self.join_timeout_seconds)
         return self

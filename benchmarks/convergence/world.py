@@ -24,15 +24,15 @@ from benchmarks.convergence.fleet import Fleet
 from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.outer.optim.schedule import outer_rate
 from isles.outer.rounds.grace_window import grace_seconds
-from isles.outer.rounds.merge_record import make_recipe
+from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.delta import Account
-from isles.workers.sync.dynamic_interval import paced_interval
+from isles.workers.sync.delta import PendingDelta
+from isles.workers.sync.dynamic_interval import scaled_interval
 from isles.workers.sync.fragment_state import first_clock
 from isles.workers.tasks.base import Task
 
@@ -76,7 +76,7 @@ class Learner:
     jitter: random.Random
     step_time: float
     interval_steps: int
-    accounts: list[Account[Vector]]
+    accounts: list[PendingDelta[Vector]]
     clocks: list[int]
     bases: list[int]
     steps: list[int]
@@ -169,7 +169,7 @@ class World:
     def make_learner(self, number: int, step_time: float) -> Learner:
         interval = self.sync.interval_steps
         if self.sync.has_dynamic_interval:
-            interval = paced_interval(interval, typical_seconds=1.0, own_seconds=step_time)
+            interval = scaled_interval(interval, typical_seconds=1.0, own_seconds=step_time)
         return Learner(
             member=number,
             theta=self.fleet.fragments_of(number),
@@ -178,7 +178,7 @@ class World:
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
             interval_steps=interval,
-            accounts=[Account.under(self.sync, state.parameters) for state in self.states],
+            accounts=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
@@ -343,7 +343,7 @@ class World:
     def merge(self, now: float, fragment: int) -> None:
         one = self.rounds[fragment]
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
-        recipe = make_recipe(
+        recipe = make_merge_record(
             [opened.contribution for opened in merged],
             [self.info_of(learner) for learner in self.learners],
             self.sync,

@@ -109,10 +109,10 @@ class Process:
             code = self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired as error:
             raise UnavailableError(
-                f"{self.name} did not end within {timeout_seconds:g} s; {self.last_words()}"
+                f"{self.name} did not end within {timeout_seconds:g} s; {self.last_output()}"
             ) from error
         if code != 0:
-            raise UnavailableError(f"{self.name} ended with {code}: {self.last_words()}")
+            raise UnavailableError(f"{self.name} ended with {code}: {self.last_output()}")
 
     def rows(self) -> list[Row]:
         """The record so far."""
@@ -125,9 +125,9 @@ class Process:
         deadline = time.monotonic() + timeout_seconds
         while not is_reached(rows := self.rows()):
             if self.exit_code is not None:
-                raise UnavailableError(f"{self.name} ended with {self.exit_code}: {self.last_words()}")
+                raise UnavailableError(f"{self.name} ended with {self.exit_code}: {self.last_output()}")
             if time.monotonic() > deadline:
-                raise UnavailableError(f"{self.name} is not that far after {timeout_seconds:g} s; {self.last_words()}")
+                raise UnavailableError(f"{self.name} is not that far after {timeout_seconds:g} s; {self.last_output()}")
             time.sleep(LOOK_SECONDS)
         return rows
 
@@ -135,7 +135,7 @@ class Process:
         """The last line on standard error with this in it; nothing if there is none."""
         return next((line[:REASON_CHARACTERS_MAX] for line in reversed(self._errors()) if text in line), "")
 
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         lines = self._errors()
         return lines[-1].strip()[:REASON_CHARACTERS_MAX] if lines else "it said nothing"
 

@@ -24,7 +24,7 @@ import numpy as np
 
 from benchmarks.scale.synthetic import make_manifest
 from isles.proto.client.connection import Connection
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified
 from isles.proto.client.route import Route
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
@@ -231,7 +231,7 @@ def heartbeats(connection: Connection) -> Iterator[tuple[str, float]]:
         is_answered = False
         while not is_answered or time.monotonic() < begun + PROBE_SECONDS:
             for news in connection.poll(POLL_SECONDS):
-                if isinstance(news, Hinted):
+                if isinstance(news, Notified):
                     yield str(news.hint.seq), time.monotonic()
                 elif isinstance(news, Answered) and news.ask is message:
                     is_answered = True
@@ -264,7 +264,7 @@ def reports(connection: Connection) -> Iterator[tuple[str, float]]:
         until = time.monotonic() + PROBE_SECONDS
         while (left := until - time.monotonic()) > 0:
             for news in connection.poll(left):
-                if isinstance(news, Hinted):
+                if isinstance(news, Notified):
                     yield str(news.hint.seq), time.monotonic()
 
 

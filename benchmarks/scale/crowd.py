@@ -15,8 +15,8 @@ from typing import Final
 
 import zmq
 
-from isles.proto.client.connection import Connection, News, raise_if_refused
-from isles.proto.client.protocol import Answered, Hinted, Welcomed
+from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.protocol import Answered, Notified, Welcomed
 from isles.proto.messages import Channel, Hello, Message, Progress
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
@@ -118,7 +118,9 @@ class Crowd:
             if isinstance(news, Welcomed):
                 waiting.discard(member.name)
 
-    def turns(self, timeout_seconds: float, is_done: Callable[[], bool], what: str) -> Iterator[tuple[Member, News]]:
+    def turns(
+        self, timeout_seconds: float, is_done: Callable[[], bool], what: str
+    ) -> Iterator[tuple[Member, ClientEvent]]:
         """Yield events until `is_done`. Exits with an error after `timeout_seconds`."""
         deadline = self.clock.now() + timeout_seconds
         while not is_done():
@@ -126,7 +128,7 @@ class Crowd:
                 raise SystemExit(f"the synthetic learners waited {timeout_seconds:g} s {what}: see the broker's log")
             yield from self.turn(TICK_SECONDS)
 
-    def turn(self, timeout_seconds: float) -> Iterator[tuple[Member, News]]:
+    def turn(self, timeout_seconds: float) -> Iterator[tuple[Member, ClientEvent]]:
         """Yield all members' events, waiting up to the timeout for the first, and send heartbeats and retries."""
         woken: dict[str, Member] = {}
         for socket, _ in self._poller.poll(max(0, round(1000 * min(timeout_seconds, TICK_SECONDS)))):
@@ -176,9 +178,9 @@ class Crowd:
         self._context.term()
 
 
-def hinted_version(news: News) -> tuple[int, int] | None:
+def hinted_version(news: ClientEvent) -> tuple[int, int] | None:
     """Fragment and version that a hint announces as the head."""
-    if isinstance(news, Hinted) and news.hint.kind == "version":
+    if isinstance(news, Notified) and news.hint.kind == "version":
         return news.hint.fragment, news.hint.version
     return None
 

@@ -21,7 +21,7 @@ import numpy as np
 from benchmarks.scale.crowd import Crowd, Member, hinted_version
 from benchmarks.scale.processes import Cost, Watch, broker_and_outer, read_cost
 from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
-from isles.proto.client.connection import News
+from isles.proto.client.connection import ClientEvent
 from isles.proto.client.protocol import Answered
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
@@ -92,11 +92,11 @@ class Schedule:
             self._figures.seconds = clock.now() - begun
             self._figures.num_contributions = (last - first) * len(members)
 
-    def _wait_until(self, due: float) -> Iterator[tuple[Member, News]]:
+    def _wait_until(self, due: float) -> Iterator[tuple[Member, ClientEvent]]:
         while (left := due - self._crowd.clock.now()) > 0:
             yield from self._crowd.turn(left)
 
-    def _wait_for_base(self, turn: int, due: float) -> Iterator[tuple[Member, News]]:
+    def _wait_for_base(self, turn: int, due: float) -> Iterator[tuple[Member, ClientEvent]]:
         """Wait for the contribution's base version, which is already available unless a process is overloaded."""
         fragment, base = turn % FRAGMENTS, turn // FRAGMENTS
         seconds = max(1.0, LATE_SECONDS_MAX + due - self._crowd.clock.now())
@@ -113,7 +113,7 @@ class Schedule:
         self._offered_at[name] = self._crowd.clock.now()
         member.connection.ask(Offer(contribution=books), payload)
 
-    def _take(self, arrivals: Iterator[tuple[Member, News]]) -> None:
+    def _take(self, arrivals: Iterator[tuple[Member, ClientEvent]]) -> None:
         for _, news in arrivals:
             now = self._crowd.clock.now()
             if isinstance(news, Answered) and isinstance(news.ask, Offer):

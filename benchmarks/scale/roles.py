@@ -182,15 +182,15 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
     if not isinstance(status, Status):
         raise SystemExit(f"the broker answered {type(status).__name__} to a question for its status")
     heads = {info.fragment: info for info in status.fragments}
-    performer = learner._running.performer
+    executor = learner._running.executor
     fragments = sorted({0, arguments.fragments // 2, arguments.fragments - 1})[:CHECKED_FRAGMENTS]
     difference = 0.0
     for fragment in fragments:
-        anchor = performer.accounts.held[fragment].values
+        anchor = executor.deltas.held[fragment].values
         if parameters_digest(anchor) != heads[fragment].parameters_digest:
             raise SystemExit(
                 f"fragment {fragment}: the learner's values are not those of version {heads[fragment].version}"
             )
-        live = performer._flat.gather(fragment)
+        live = executor._flat.gather(fragment)
         difference = max(difference, float(torch.max(torch.abs(live - anchor))))
     return {"checked": fragments, "difference": difference}

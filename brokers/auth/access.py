@@ -239,7 +239,7 @@ def _capacity_error(key_name: str, learners: Membership, learners_per_key_max: i
             "work. Reuse their ids or wait until some have been absent for longer."
         )
         return Error(code="denied", text=text)
-    if key_name and learners.num_awake_of(key_name) >= learners_per_key_max:
+    if key_name and learners.num_active_of(key_name) >= learners_per_key_max:
         text = (
             f"Learner limit reached: {learners_per_key_max} learners of the key {key_name} are live, were seen "
             f"within {hours:g} h, or have pending work (broker.learners_per_key_max). Keep the workers' checkpoint "

@@ -169,5 +169,5 @@ class Log:
     fields: Mapping[str, Any]
 
 
-DiskOrder = WriteChunk | FinishUpload | AbandonUpload | ReadChunk | DeleteBlob
-Instruction = Send | Publish | DiskOrder | Log
+DiskInstruction = WriteChunk | FinishUpload | AbandonUpload | ReadChunk | DeleteBlob
+Instruction = Send | Publish | DiskInstruction | Log

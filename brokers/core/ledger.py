@@ -12,13 +12,13 @@ from typing import Final
 from isles.brokers.core.retention import (
     UPDATES_MAX,
     blob_fault,
-    has_way,
-    let_go,
+    has_update_chain,
     newest_checkpoint,
     num_since_checkpoint,
+    prune,
     version_owner,
 )
-from isles.brokers.store.index import Commitment, Index, StoredRow
+from isles.brokers.store.index import CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
@@ -118,7 +118,7 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
             parameters=info.parameters,
             committed_unix=unix,
         )
-        index.put_version(first, Commitment("", 0, 0, 0.0, 0))
+        index.put_version(first, CommitStats("", 0, 0, 0.0, 0))
         index.add_reference(info.parameters.digest, version_owner(info.fragment, 0))
     return Initialised(is_mine=True)
 
@@ -251,7 +251,7 @@ def listing(index: Index, fragment: int, damaged: AbstractSet[str] = frozenset()
     checkpoint = newest_checkpoint(index, fragment, head.version, damaged)
     if checkpoint is not None:
         checkpoint = checkpoint.changed(recipe=None)
-    is_cut_off = bool(damaged) and not has_way(index, fragment, head.version, damaged)
+    is_cut_off = bool(damaged) and not has_update_chain(index, fragment, head.version, damaged)
     return Listing(head=head, pending=tuple(pending), learners=(), checkpoint=checkpoint, is_cut_off=is_cut_off)
 
 
@@ -321,7 +321,7 @@ def commit(
     if fault := blob_fault(index, message.update):
         return Error(code="not-found", text=f"COMMIT: {fault}")
     _write_version(index, message, head, unix)
-    let_go(index, message.fragment, head.version + 1, versions_kept=versions_kept, damaged=damaged)
+    prune(index, message.fragment, head.version + 1, versions_kept=versions_kept, damaged=damaged)
     return Committed(fragment=message.fragment, version=head.version + 1)
 
 
@@ -363,7 +363,7 @@ def _write_version(index: Index, message: Commit, head: VersionInfo, unix: float
         committed_unix=unix,
     )
     staleness = sum(max(0, head.version - ingredient.base_version) for ingredient in ingredients)
-    stats = Commitment(message.commit_id, tokens, len(ingredients), message.recipe.fraction, staleness)
+    stats = CommitStats(message.commit_id, tokens, len(ingredients), message.recipe.fraction, staleness)
     index.put_version(info, stats)
     index.add_reference(message.update.digest, version_owner(message.fragment, version))
 

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from isles.proto.config.timeouts import faults, times_of
+from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.messages import LEARNERS_MAX, SHARDS_MAX, Limits, Role
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
@@ -137,7 +137,7 @@ class RoutingSettings(BaseModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if wrong := faults(times_of("broker", self)):
+        if wrong := timeout_errors(times_of("broker", self)):
             raise ValueError(wrong[0])
         if self.open_bytes_per_client_max < self.blob_bytes_max:
             raise ValueError(

@@ -227,7 +227,7 @@ class Membership:
     def num_active(self) -> int:
         return len(self._learners)
 
-    def num_awake_of(self, key_name: str) -> int:
+    def num_active_of(self, key_name: str) -> int:
         """Count the active learners that belong to a key name."""
         return sum(known.key_name == key_name for known in self._learners.values())
 

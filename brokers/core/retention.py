@@ -117,7 +117,7 @@ def checkpoint(
     _refer_to_state(index, message)
     fields = {"parameters": message.parameters, "momentum": message.momentum, "remainder": message.remainder}
     index.put_checkpoint(info.model_copy(update=fields))
-    let_go(index, fragment, head, versions_kept=versions_kept, damaged=damaged)
+    prune(index, fragment, head, versions_kept=versions_kept, damaged=damaged)
     return Done()
 
 
@@ -135,7 +135,7 @@ def keep_from(index: Index, fragment: int, head: int, *, versions_kept: int, dam
     return next((info.version for info in old if is_readable(info, damaged)), 0)
 
 
-def let_go(index: Index, fragment: int, head: int, *, versions_kept: int, damaged: AbstractSet[str]) -> None:
+def prune(index: Index, fragment: int, head: int, *, versions_kept: int, damaged: AbstractSet[str]) -> None:
     """Release the blobs of old versions. Their index entries and version 0 are kept."""
     first = keep_from(index, fragment, head, versions_kept=versions_kept, damaged=damaged)
     for version in index.retained(fragment, first - 1):
@@ -180,7 +180,7 @@ def version_reply(
     return VersionReply(head=head, snapshot=whole[0], updates=whole[1], row=row)
 
 
-def has_way(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> bool:
+def has_update_chain(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> bool:
     """Return whether a client without any state can reach the head."""
     return _from_checkpoint(index, fragment, head, damaged, None) is not None
 

@@ -43,7 +43,7 @@ from isles.brokers.core.events import (
 )
 from isles.brokers.core.limits import VERSIONS_KEPT_MIN, RoutingSettings
 from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, reply
-from isles.brokers.core.retention import let_go
+from isles.brokers.core.retention import prune
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
@@ -259,7 +259,7 @@ class Router:
             cap_deadlines(state)
             if state.uploads.lacks_space:
                 state.uploads.lacks_space = False
-                self.let_go(VERSIONS_KEPT_MIN)
+                self.prune(VERSIONS_KEPT_MIN)
             instructions += self._sweep()
             instructions += self._poll_alerts(event)
             state.membership.archive_idle(state.unix)  # last, because a rollback would not undo it in memory
@@ -267,12 +267,12 @@ class Router:
             instructions.append(state.hint("beat"))
         return instructions
 
-    def let_go(self, versions_kept: int | None = None) -> None:
+    def prune(self, versions_kept: int | None = None) -> None:
         """Prune without waiting for a commit, which a full store cannot accept. None uses the configured retention."""
         state = self.state
         versions_kept = versions_kept or state.settings.versions_kept
         for head in state.index.heads():
-            let_go(state.index, head.fragment, head.version, versions_kept=versions_kept, damaged=state.damaged)
+            prune(state.index, head.fragment, head.version, versions_kept=versions_kept, damaged=state.damaged)
 
     def flush(self) -> None:
         """Write buffered counters to the index. Call periodically and at shutdown."""

@@ -100,8 +100,8 @@ class State:
 
     def share_memory(self, allowed: AllowList | None) -> None:
         """Divide transfer memory among the key names. In-flight data over a new quota is left to finish."""
-        for flight in (self.uploads.flight, self.downloads.flight):
-            flight.share(shares_of(allowed))
+        for memory in (self.uploads.memory, self.downloads.memory):
+            memory.share(shares_of(allowed))
 
     @property
     def record(self) -> RunRecord | None:

@@ -32,20 +32,20 @@ from isles.brokers.relay.events import (
     DropOffer,
     End,
     Event,
-    HomeSaid,
     Instruction,
     LinkDenied,
     OfferSaved,
     OfferSaveFailed,
     RelayDiskEvent,
     SendUp,
+    UpstreamMessage,
 )
 from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM, ProxiedRequest
 from isles.brokers.relay.state import FETCHED_FROM, RelayState, StoredState
 from isles.brokers.relay.upstream import LinkEvent
 from isles.proto.auth.keys import AllowList
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted, Refused, Welcomed
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.ids import Name, Token
 from isles.proto.messages import (
     AskStatus,
@@ -128,7 +128,7 @@ class Relay:
             case GarbageArrived():
                 error = self.state.access.key_error(event.key)
                 return [*refuse(event, error or Error(code="bad-message", text=event.text))]
-            case HomeSaid():
+            case UpstreamMessage():
                 return self._handle_upstream(event)
             case LinkDenied(text):
                 return [End("denied", text)]
@@ -197,7 +197,7 @@ class Relay:
 
     # --------------------------------------------------------------------------------------------- from the home broker
 
-    def _handle_upstream(self, event: HomeSaid) -> list[Instruction]:
+    def _handle_upstream(self, event: UpstreamMessage) -> list[Instruction]:
         state, message = self.state, event.message
         instructions = heartbeat.heard(state, self.heartbeats) if event.link == 0 else []
         if event.channel is Channel.CONTROL and message.request >= PROXIED_REQUESTS_FROM:
@@ -208,7 +208,7 @@ class Relay:
         sent, events = state.links.split(event.link, answered)
         return [*instructions, *sent, *self._handle_link_events(event.link, events)]
 
-    def _proxy_reply(self, event: HomeSaid) -> list[Instruction]:
+    def _proxy_reply(self, event: UpstreamMessage) -> list[Instruction]:
         """Return the reply to a proxied request to its client."""
         state, message = self.state, event.message
         proxied = state.proxy.answered(message.request)
@@ -247,7 +247,7 @@ class Relay:
     def _handle_link_event(self, link: int, event: LinkEvent) -> list[Instruction]:
         state = self.state
         match event:
-            case Hinted(hint):
+            case Notified(hint):
                 return [Publish(hint)] if link == 0 else []
             case Welcomed(welcome):
                 state.outbox.note_home(welcome.broker_incarnation)

@@ -14,7 +14,7 @@ Bytes = events.Bytes
 
 
 @value
-class HomeSaid:
+class UpstreamMessage:
     """A message arrived from the home broker on an upstream link."""
 
     link: int
@@ -62,7 +62,7 @@ class BlobUnmappable:
 
 
 RelayDiskEvent = events.DiskEvent | OfferSaved | OfferSaveFailed | BlobMapped | BlobUnmappable
-Event = events.MessageArrived | events.GarbageArrived | events.Tick | RelayDiskEvent | HomeSaid | LinkDenied
+Event = events.MessageArrived | events.GarbageArrived | events.Tick | RelayDiskEvent | UpstreamMessage | LinkDenied
 
 
 # ------------------------------------------------------------------------------------------------------- instructions
@@ -125,5 +125,5 @@ class End:
 
 
 OutboxInstruction = SaveOffer | DropOffer | MapBlob
-RelayDiskOrder = events.DiskOrder | OutboxInstruction
+RelayDiskInstruction = events.DiskInstruction | OutboxInstruction
 Instruction = events.Instruction | SendUp | OutboxInstruction | KeepKeys | Recheck | End

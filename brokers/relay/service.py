@@ -17,14 +17,14 @@ from isles.brokers.relay.core import Relay
 from isles.brokers.relay.events import (
     End,
     Event,
-    HomeSaid,
     Instruction,
     KeepKeys,
     LinkDenied,
     Recheck,
     RelayDiskEvent,
-    RelayDiskOrder,
+    RelayDiskInstruction,
     SendUp,
+    UpstreamMessage,
 )
 from isles.brokers.relay.store import RelayFolder
 from isles.brokers.settings import BrokerSettings
@@ -93,7 +93,7 @@ class LinkThread:
                 message = unpack(arrival.header)
             except MessageError:
                 continue  # a newer home broker may send message types that we can ignore
-            events.append(HomeSaid(self._number, arrival.channel, message, arrival.payload))
+            events.append(UpstreamMessage(self._number, arrival.channel, message, arrival.payload))
         if self._transport.denial is not None:
             events.append(LinkDenied(self._transport.denial))
         return events
@@ -150,7 +150,7 @@ class RelayProcess:
         self._folder = folder
         self._clock = clock
         self._logger = logger
-        self._disk: IoThreadPool[RelayDiskOrder, RelayDiskEvent] = IoThreadPool(
+        self._disk: IoThreadPool[RelayDiskInstruction, RelayDiskEvent] = IoThreadPool(
             folder.perform, settings.num_disk_threads, transport.wake
         )
         self._log_at = {"debug": logger.debug, "info": logger.info, "warning": logger.warning, "error": logger.error}
@@ -195,7 +195,7 @@ class RelayProcess:
         try:
             return self._core.handle(event, self._clock.now())
         except INTERNAL_ERRORS as error:
-            about = type(event.message if isinstance(event, MessageArrived | HomeSaid) else event).__name__
+            about = type(event.message if isinstance(event, MessageArrived | UpstreamMessage) else event).__name__
             log_internal_error(self._logger, error, about)
             return []
 

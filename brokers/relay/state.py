@@ -116,8 +116,8 @@ class RelayState:
 
     def share_memory(self, shares: Mapping[str, int]) -> None:
         """Divide transfer memory among key names by weight."""
-        self.uploads.flight.share(shares)
-        self.downloads.flight.share(shares)
+        self.uploads.memory.share(shares)
+        self.downloads.memory.share(shares)
 
     def abandon(self, uploads: list[Upload]) -> list[Instruction]:
         """Delete the partial files of cancelled uploads."""

@@ -23,7 +23,7 @@ from isles.brokers.relay.events import (
     OfferSaved,
     OfferSaveFailed,
     RelayDiskEvent,
-    RelayDiskOrder,
+    RelayDiskInstruction,
     SaveOffer,
 )
 from isles.brokers.relay.state import StoredState
@@ -145,7 +145,7 @@ class RelayFolder:
 
     # -------------------------------------------------------------------------------------------------------- operation
 
-    def perform(self, instruction: RelayDiskOrder) -> RelayDiskEvent | None:
+    def perform(self, instruction: RelayDiskInstruction) -> RelayDiskEvent | None:
         """Execute a disk instruction and return its result. Raises StoreError if the disk is unreliable."""
         match instruction:
             case SaveOffer(offer):

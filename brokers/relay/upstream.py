@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from isles.brokers.core.events import Bytes
 from isles.brokers.relay.events import Instruction, SendUp
 from isles.proto.client import protocol
-from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Send, Welcomed
+from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Send, Welcomed
 from isles.proto.ids import NAME_LENGTH_MAX, Name, Token
 from isles.proto.messages import BlobRef, Chunk, Hello
 
-LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
+LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
 
 
 @dataclass

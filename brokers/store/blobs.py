@@ -63,7 +63,7 @@ class BlobStore(Protocol):
         Raises MissingBlobError, or PayloadError if the blob is damaged.
         """
 
-    def doubt(self, digest: str) -> None:
+    def mark_suspect(self, digest: str) -> None:
         """Force the next read at offset 0 to verify the blob, since bit rot does not change the modification time."""
 
     def delete(self, digest: str) -> None:
@@ -190,7 +190,7 @@ class FolderBlobs:
             )
         self._checked[blob.digest] = stamp
 
-    def doubt(self, digest: str) -> None:
+    def mark_suspect(self, digest: str) -> None:
         self._checked.pop(digest, None)
 
     def delete(self, digest: str) -> None:
@@ -264,7 +264,7 @@ class MemoryBlobs:
             raise PayloadError(f"blob {blob.digest[:12]} in memory is damaged")
         return data[offset : offset + num_bytes]
 
-    def doubt(self, digest: str) -> None:
+    def mark_suspect(self, digest: str) -> None:
         """Do nothing, since every read at offset 0 verifies the blob."""
 
     def delete(self, digest: str) -> None:

@@ -91,7 +91,7 @@ class QuarantineState:
 
 
 @dataclass(frozen=True, slots=True)
-class Commitment:
+class CommitStats:
     """Statistics of one commit, which are added to the run totals."""
 
     commit_id: str
@@ -180,7 +180,7 @@ class Index(Protocol):
     def version_of_commit(self, commit_id: str) -> tuple[int, int] | None:
         """Return the fragment and version that a commit created."""
 
-    def put_version(self, info: VersionInfo, stats: Commitment) -> None:
+    def put_version(self, info: VersionInfo, stats: CommitStats) -> None:
         """Write a new version. It is a checkpoint if it has parameters."""
 
     def put_checkpoint(self, info: VersionInfo) -> None:

@@ -18,7 +18,7 @@ from isles.brokers.core.events import (
     ChunkWritten,
     DeleteBlob,
     DiskEvent,
-    DiskOrder,
+    DiskInstruction,
     FinishUpload,
     ReadChunk,
     ReadFailed,
@@ -45,7 +45,7 @@ STOP_SECONDS: Final = 10.0
 """Shutdown timeout for a disk thread. Unfinished writes were never acknowledged."""
 
 
-def perform(blobs: BlobStore, instruction: DiskOrder) -> DiskEvent | None:
+def perform(blobs: BlobStore, instruction: DiskInstruction) -> DiskEvent | None:
     """Execute a disk instruction and return its result. Raises StoreError if the disk is unreliable."""
     try:
         match instruction:
@@ -62,7 +62,7 @@ def perform(blobs: BlobStore, instruction: DiskOrder) -> DiskEvent | None:
                 return UploadDurable(instruction.transfer)
             case ReadChunk():
                 if instruction.is_suspect:
-                    blobs.doubt(instruction.blob.digest)
+                    blobs.mark_suspect(instruction.blob.digest)
                 payload = blobs.read(instruction.blob, instruction.offset, instruction.num_bytes)
                 return ChunkRead(instruction.download, instruction.offset, payload)
             case AbandonUpload():
@@ -89,7 +89,7 @@ class Disk(Protocol):
     def start(self) -> None:
         """Start the executor. Call once."""
 
-    def submit(self, instruction: DiskOrder) -> None:
+    def submit(self, instruction: DiskInstruction) -> None:
         """Queue an instruction without blocking."""
 
     def completed(self) -> list[DiskEvent]:
@@ -110,7 +110,7 @@ class InlineDisk:
     def start(self) -> None:
         """Nothing to start."""
 
-    def submit(self, instruction: DiskOrder) -> None:
+    def submit(self, instruction: DiskInstruction) -> None:
         event = perform(self._blobs, instruction)
         if event is not None:
             self._events.append(event)
@@ -184,7 +184,7 @@ class IoThreadPool(Generic[_Instruction, _Done]):
                 thread.join(STOP_SECONDS)
 
 
-class DiskThreads(IoThreadPool[DiskOrder, DiskEvent]):
+class DiskThreads(IoThreadPool[DiskInstruction, DiskEvent]):
     """The home broker's disk thread pool."""
 
     def __init__(self, blobs: BlobStore, num_threads: int, wake: Callable[[], None]) -> None:

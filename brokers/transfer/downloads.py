@@ -61,7 +61,7 @@ class Downloads:
     """All open downloads."""
 
     settings: RoutingSettings
-    flight: MemoryQuota
+    memory: MemoryQuota
     _open: dict[int, Download] = field(default_factory=dict)
     _numbers: dict[str, dict[int, int]] = field(default_factory=dict)
     """Session -> number that its client chose -> number of the download."""
@@ -73,7 +73,7 @@ class Downloads:
     _reads: DiskQueue = field(init=False)
 
     def __post_init__(self) -> None:
-        self._reads = DiskQueue(self.flight)
+        self._reads = DiskQueue(self.memory)
 
     def fetch(self, session: Session, message: Fetch, blob: BlobRef, now: float) -> list[Instruction] | Message:
         """Start a download, or return a refusal."""
@@ -130,7 +130,7 @@ class Downloads:
         flow = self._windows[session.token]
         flow.touched_at = now
         flow.ordered -= message.offset - download.taken
-        self.flight.release(download.key_name, message.offset - download.taken)
+        self.memory.release(download.key_name, message.offset - download.taken)
         download.taken, download.touched_at = message.offset, now
         piece = None
         while download.pieces and download.pieces[0].end <= download.taken:
@@ -165,7 +165,7 @@ class Downloads:
         while waiting:
             number = next(iter(waiting))
             instruction = self._next_read(number)
-            if instruction is not None and self.flight.available_bytes(key_name) < instruction.num_bytes:
+            if instruction is not None and self.memory.available_bytes(key_name) < instruction.num_bytes:
                 break
             del waiting[number]
             if instruction is not None:
@@ -199,7 +199,7 @@ class Downloads:
         self._reads.take(number)
         download = self._open.get(number)
         if download is not None:
-            self.flight.take(download.key_name, num_bytes)
+            self.memory.take(download.key_name, num_bytes)
             download.sent += num_bytes
             if num_bytes:
                 ordered = self._windows[download.session].ordered
@@ -218,7 +218,7 @@ class Downloads:
             del own[download.transfer]
             if not own:
                 del self._numbers[download.session]
-            self.flight.release(download.key_name, download.sent - download.taken)
+            self.memory.release(download.key_name, download.sent - download.taken)
             flow = self._windows[download.session]
             flow.ordered -= download.ordered - download.taken
             flow.waiting.pop(number, None)

@@ -79,12 +79,12 @@ class MemoryQuota:
 class DiskQueue:
     """Chunks awaiting disk I/O, in FIFO order per transfer."""
 
-    flight: MemoryQuota
+    memory: MemoryQuota
     _waiting: dict[int, tuple[str, deque[int]]] = field(default_factory=dict)
 
     def put(self, transfer: int, key_name: str, num_bytes: int) -> None:
         """Queue a chunk and charge it to the key's quota."""
-        self.flight.take(key_name, num_bytes)
+        self.memory.take(key_name, num_bytes)
         self._waiting.setdefault(transfer, (key_name, deque()))[1].append(num_bytes)
 
     def take(self, transfer: int) -> str | None:
@@ -93,7 +93,7 @@ class DiskQueue:
         if found is None:
             return None
         key_name, sizes = found
-        self.flight.release(key_name, sizes.popleft())
+        self.memory.release(key_name, sizes.popleft())
         if not sizes:
             del self._waiting[transfer]
         return key_name

@@ -22,7 +22,7 @@ from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, Message, RetryAfter
 
-ROOM_OF_OUTERS: Final = 0.05
+OUTER_RESERVE_FRACTION: Final = 0.05
 """Fraction of `stored_bytes_max` reserved for outers, whose uploads allow older payloads to be pruned. Outers may
 also use half of `disk_free_bytes_min`.
 """
@@ -71,7 +71,7 @@ class Uploads:
     """All open uploads."""
 
     settings: RoutingSettings
-    flight: MemoryQuota
+    memory: MemoryQuota
     first_transfer: int = 0
     """Differs between broker starts, so that an old GRANT cannot match a new upload."""
     disk_free_bytes: int = 2**53
@@ -84,7 +84,7 @@ class Uploads:
     _queue: DiskQueue = field(init=False)
 
     def __post_init__(self) -> None:
-        self._queue = DiskQueue(self.flight)
+        self._queue = DiskQueue(self.memory)
 
     def find(self, owner: Owner, blob: BlobRef) -> Upload | None:
         """Return the client's open upload of this blob, excluding contributions."""
@@ -143,7 +143,7 @@ class Uploads:
             return self._defer_until_space(reason)
         if settings.stored_bytes_max is None:
             return None
-        share = 1 if is_outer else 1 - ROOM_OF_OUTERS
+        share = 1 if is_outer else 1 - OUTER_RESERVE_FRACTION
         if (stored := stored_bytes()) + promised + blob.size_bytes > share * settings.stored_bytes_max:
             return self._defer_until_space(f"the store holds {stored} bytes (stored_bytes_max)")
         return None
@@ -208,7 +208,7 @@ class Uploads:
             return [AbandonUpload(upload.transfer, upload.blob), Send(Channel.BULK, connection, error)]
         assert payload is not None
         upload.touched_at = now
-        if self.flight.available_bytes(upload.owner.key_name) < len(payload):
+        if self.memory.available_bytes(upload.owner.key_name) < len(payload):
             self._starved[upload.transfer] = None
             return []
         self._queue.put(upload.transfer, upload.owner.key_name, len(payload))
@@ -240,8 +240,8 @@ class Uploads:
     def disk_is_done(self, transfer: int) -> list[tuple[Upload, Grant]]:
         """Release a written or failed chunk, and return GRANTs for the uploads that were waiting for memory."""
         key_name = self._queue.take(transfer)
-        available_bytes = 0 if key_name is None else self.flight.available_bytes(key_name)
-        share = 0 if key_name is None else self.flight.share_of(key_name)
+        available_bytes = 0 if key_name is None else self.memory.available_bytes(key_name)
+        share = 0 if key_name is None else self.memory.share_of(key_name)
         window = min(self.settings.credit_chunks * self.settings.chunk_bytes, share)
         granted = []
         for starved in list(self._starved):

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from isles.brokers.core.ledger import RUN_RECORD, run_record
 from isles.brokers.store.store import INDEX_NAME, Store
-from isles.proto.config.loader import Config, RunSettings, Stated
+from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
@@ -25,7 +25,7 @@ Changes = Mapping[str, Sequence[Any]]
 """Dotted key -> (old value, new value)."""
 
 
-def stated_by(record: RunRecord, asked: Config) -> list[Stated]:
+def record_overrides(record: RunRecord, asked: Config) -> list[Override]:
     """Return the record's budget and sync settings as overrides of lower priority than those in `asked`.
 
     A different preset replaces the record's sync settings. Raises ConfigError if the fragment count differs.
@@ -42,7 +42,7 @@ def stated_by(record: RunRecord, asked: Config) -> list[Stated]:
     kept = {f"sync.{name}": value for name, value in sync.items()}
     if not {"run.tokens", "run.rounds", "run.epochs"} & asked.stated.keys():
         kept |= {f"run.{kind}": value for kind, value in record.budget.model_dump().items() if value is not None}
-    return [Stated(key, value, SOURCE, is_text=False) for key, value in kept.items()]
+    return [Override(key, value, SOURCE, is_text=False) for key, value in kept.items()]
 
 
 def check_budget(record: RunRecord, asked: Config) -> None:
@@ -90,7 +90,7 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     return found
 
 
-def words(changes: Changes) -> str:
+def format_changes(changes: Changes) -> str:
     """Format changes: `sync.interval_steps 6 -> 12, run.rounds 16 -> 32`."""
     return ", ".join(f"{key} {before} -> {after}" for key, (before, after) in changes.items())
 

@@ -10,8 +10,14 @@ from typing import Any, Final, TypeVar
 from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, ReplayOutcome, StatusEntry, VersionEntry
 from isles.ops.cli.history import pages
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.history_reader import BrokerHistoryReader, StoreTape, check_index, index_snapshot, open_tape
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.history_reader import (
+    BrokerHistoryReader,
+    StoreHistoryReader,
+    check_index,
+    index_snapshot,
+    open_history,
+)
 from isles.ops.monitor.logs import Line, LogReader
 from isles.proto.errors import IslesError, StoreError, UsageError
 from isles.proto.ids import ContributionId
@@ -26,9 +32,9 @@ NO_ROWS: Final = "a broker does not serve contribution status rows: pass its run
 
 
 @contextmanager
-def read_facts(
+def collect_evidence(
     run: Path | None,
-    endpoint: Reach | None,
+    endpoint: BrokerEndpoint | None,
     timeout_seconds: float,
     *,
     key: Path | None = None,
@@ -56,7 +62,7 @@ def read_facts(
         check_index(run)
     with ExitStack() as stack:
         place = folder.store if folder is not None and is_ended else run
-        reader = stack.enter_context(open_tape(place, endpoint, timeout_seconds, key))
+        reader = stack.enter_context(open_history(place, endpoint, timeout_seconds, key))
         is_going_on = isinstance(reader, BrokerHistoryReader)
         versions, rows, unread = _versions_and_rows(reader, run, stack)
         is_deterministic = reader.record.sync.is_deterministic
@@ -79,13 +85,13 @@ def read_facts(
 
 
 def _versions_and_rows(
-    reader: StoreTape | BrokerHistoryReader, run: Path | None, stack: ExitStack
+    reader: StoreHistoryReader | BrokerHistoryReader, run: Path | None, stack: ExitStack
 ) -> tuple[dict[int, Iterable[VersionEntry]], list[Row] | None, str]:
     """Return the versions by fragment, the status rows, and the reason if rows are unavailable.
 
     Both come from one snapshot if the store is local.
     """
-    if isinstance(reader, StoreTape):
+    if isinstance(reader, StoreHistoryReader):
         return _versions_on(reader), reader.rows(), ""
     if run is None:
         return _versions_on(reader), None, NO_ROWS
@@ -96,11 +102,11 @@ def _versions_and_rows(
         return _versions_on(reader), None, str(error)
 
 
-def _versions_on(reader: StoreTape | BrokerHistoryReader) -> dict[int, Iterable[VersionEntry]]:
+def _versions_on(reader: StoreHistoryReader | BrokerHistoryReader) -> dict[int, Iterable[VersionEntry]]:
     return {head.fragment: map(_version, pages(reader, head.fragment, 0)) for head in reader.heads()}
 
 
-def _manifest(reader: StoreTape | BrokerHistoryReader) -> Any:
+def _manifest(reader: StoreHistoryReader | BrokerHistoryReader) -> Any:
     from isles.proto.manifest import Manifest
 
     return Manifest.from_text(reader.record.manifest)
@@ -113,7 +119,7 @@ def _version(info: Any) -> VersionEntry:
     return VersionEntry(info.version, info.epoch, info.tokens_total, made_from, bases)
 
 
-def _replay(reader: StoreTape | BrokerHistoryReader) -> tuple[list[ReplayOutcome] | None, str]:
+def _replay(reader: StoreHistoryReader | BrokerHistoryReader) -> tuple[list[ReplayOutcome] | None, str]:
     try:
         from isles.ops.cli.replay import replay_run
     except ImportError:

@@ -141,7 +141,7 @@ def container_process(container: dict[str, Any], *, is_ended: bool = False) -> P
     return Process(name if number == "1" else f"{name}-{number}", role, region, pid, birth_of(pid) or 0 if pid else 0)
 
 
-def as_of_a_run(logs: Mapping[str, Sequence[Line]]) -> dict[str, list[Line]]:
+def normalize_logs(logs: Mapping[str, Sequence[Line]]) -> dict[str, list[Line]]:
     """Convert container logs to the input of `measure`.
 
     Adds Unix times, replaces learner and outer IDs with process names, and synthesises the launcher's start events.

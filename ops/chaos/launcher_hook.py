@@ -21,7 +21,7 @@ from isles.ops.chaos.runner import Runner
 from isles.ops.chaos.scheduler import link_to_relay
 from isles.ops.chaos.targets import FolderTargets, Targets, send_signal
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.logs import LogReader, settled
+from isles.ops.monitor.logs import LogReader, warmup_check
 from isles.ops.settings import UpSettings
 from isles.ops.terminal.faults import FaultProgress
 from isles.proto.observability.logs import make_logger
@@ -36,7 +36,7 @@ WATERMARK_BYTES: Final = 1 << 60
 """Free-space watermark larger than any disk, which makes the broker treat its disk as full."""
 
 
-class Disturbance:
+class ChaosSession:
     """Context manager that proxies the broker and relays, runs the fault plan and undoes the faults on exit."""
 
     def __init__(
@@ -60,8 +60,8 @@ class Disturbance:
         self._is_ending = is_ending
         log = LogReader(folder.log("broker"))
         log.read()  # skip lines from earlier starts, which must not trigger this plan
-        self._has_round = settled(copy(log).read, ())
-        self._is_settled = settled(log.read, list(settings.worker_ids))
+        self._has_round = warmup_check(copy(log).read, ())
+        self._is_settled = warmup_check(log.read, list(settings.worker_ids))
         self._begin_by = math.inf
         relay_of = {worker: settings.relay_names.get(region) for worker, region in settings.worker_ids.items()}
         others = {link_to_relay(worker): Address.parse(relays[relay]) for worker, relay in relay_of.items() if relay}

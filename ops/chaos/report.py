@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from isles.ops.audit.collect import read_facts
+from isles.ops.audit.collect import collect_evidence
 from isles.ops.audit.invariants import Finding, check, is_kept
 from isles.ops.chaos.descriptions import names
 from isles.ops.chaos.metrics import ChaosMetrics, Effect, FaultRecord, Line, measure
 from isles.ops.chaos.plan import Plan
-from isles.ops.launcher.run_dir import RunFolder, write_whole
+from isles.ops.launcher.run_dir import RunFolder, atomic_write
 from isles.ops.monitor.logs import LogReader, unix_of
 from isles.ops.terminal.format import amount, rate, seconds_text
 from isles.proto.observability.logs import Logger
@@ -154,11 +154,11 @@ def conclude(
     does not answer.
     """
     known = [*damaged_before(folder), *damaged]
-    with read_facts(folder.path, None, CHECK_SECONDS, damaged_on_purpose=known, is_ended=is_ended) as evidence:
+    with collect_evidence(folder.path, None, CHECK_SECONDS, damaged_on_purpose=known, is_ended=is_ended) as evidence:
         findings = check(evidence)
     measures = measure(read_logs(folder), faults)
     found = as_json(plan.model_dump(mode="json", exclude_defaults=True), faults, measures, findings, known)
-    write_whole(folder.path / REPORT_NAME, json.dumps(found, indent=2) + "\n")
+    atomic_write(folder.path / REPORT_NAME, json.dumps(found, indent=2) + "\n")
     broken = [one.promise for one in findings if one.verdict == "broken"]
     logger.info("run.checked", is_kept=is_kept(findings), broken=broken)
     return found, measures, findings

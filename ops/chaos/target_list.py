@@ -24,7 +24,7 @@ class Target:
 
 
 @dataclass(frozen=True)
-class Roster:
+class TargetList:
     """All processes of a run by name, whether or not they are running."""
 
     members: Mapping[str, Target]
@@ -80,20 +80,20 @@ class Roster:
         return f"there is no process {name} in {self.place}: it has {_listed(self.members)}"
 
 
-def roster_of(settings: UpSettings) -> Roster:
+def targets_of(settings: UpSettings) -> TargetList:
     """List the targets of a local run."""
     members = {"broker": Target("broker"), **{name: Target("outer") for name in settings.outer_names}}
     if settings.has_evaluator:
         members["evaluator"] = Target("evaluator")
     members |= {name: Target("relay", region) for region, name in settings.relay_names.items()}
     members |= {name: Target("worker", region) for name, region in settings.worker_ids.items()}
-    return Roster(members, f"the run of {settings.run_dir}")
+    return TargetList(members, f"the run of {settings.run_dir}")
 
 
-def roster_of_project(project: str, processes: Iterable[Process]) -> Roster:
+def targets_of_project(project: str, processes: Iterable[Process]) -> TargetList:
     """List the targets of a compose project, including stopped containers."""
     members = {one.name: Target(one.role, one.region) for one in processes}
-    return Roster(members, f"the compose project {project}")
+    return TargetList(members, f"the compose project {project}")
 
 
 def _listed(names: Iterable[str]) -> str:

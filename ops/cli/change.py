@@ -10,7 +10,15 @@ from typing import Final
 import click
 from pydantic import BaseModel
 
-from isles.ops.admin.reconfigure import changed, check_budget, differences, read_record, stated_by, words, write_record
+from isles.ops.admin.reconfigure import (
+    changed,
+    check_budget,
+    differences,
+    format_changes,
+    read_record,
+    record_overrides,
+    write_record,
+)
 from isles.ops.cli.options import (
     HeadedOption,
     load_config,
@@ -20,7 +28,7 @@ from isles.ops.cli.options import (
     shared_options,
 )
 from isles.ops.settings import LogSettings
-from isles.proto.config.loader import RunSettings, Stated, from_assignment, resolve
+from isles.proto.config.loader import Override, RunSettings, from_assignment, resolve
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import SyncSettings
 
@@ -54,7 +62,7 @@ def build(name: str) -> click.Command:
     return settings_command(name, TEXT, parameters, _change, example="sync.interval_steps")
 
 
-def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: Sequence[str], store: Path) -> int:
+def _change(*, stated: Sequence[Override], config_file: Path | None, assignments: Sequence[str], store: Path) -> int:
     requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
     _check_changeable(assignments)
     record = read_record(store)
@@ -64,7 +72,7 @@ def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: 
     check_budget(record, requested)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
     own = [one for key, one in requested.stated.items() if _is_changeable(key)]
-    config = resolve(models, flags=[*stated_by(record, requested), *own])
+    config = resolve(models, flags=[*record_overrides(record, requested), *own])
     new = changed(record, config.section("sync", SyncSettings), config.section("run", RunSettings).budget)
     changes = differences(record, new)
     if not changes:
@@ -78,7 +86,7 @@ def _change(*, stated: Sequence[Stated], config_file: Path | None, assignments: 
 
         logger = make_logger("change", record.run, file=settings.file, level=settings.level)
         logger.info("run.changed", settings_epoch=epoch, changes=changes)
-    click.echo(f"run {record.run}, settings epoch {epoch}: {words(changes)}")
+    click.echo(f"run {record.run}, settings epoch {epoch}: {format_changes(changes)}")
     return 0
 
 

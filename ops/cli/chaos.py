@@ -56,16 +56,16 @@ def _inject_into_folder(plan_text: str, run_dir: Path, options: dict[str, Any], 
     from isles.ops.audit.invariants import is_kept
     from isles.ops.chaos.report import conclude
     from isles.ops.chaos.runner import Runner
-    from isles.ops.chaos.target_list import roster_of
+    from isles.ops.chaos.target_list import targets_of
     from isles.ops.chaos.targets import FolderTargets
     from isles.ops.launcher.run_dir import RunFolder
-    from isles.ops.monitor.logs import LogReader, settled
+    from isles.ops.monitor.logs import LogReader, warmup_check
     from isles.proto.observability.logs import make_logger
     from isles.proto.runtime.clock import SystemClock
 
     folder = RunFolder(run_dir)
     settings = _settings(folder)
-    plan = read_plan(plan_text, options, roster_of(settings.model_copy(update={"run_dir": run_dir})))
+    plan = read_plan(plan_text, options, targets_of(settings.model_copy(update={"run_dir": run_dir})))
     if plan.has_network_faults:
         raise UsageError(
             f"{plan_text} contains network faults. Start the run with `isles up --chaos PLAN`, which puts "
@@ -86,7 +86,7 @@ def _inject_into_folder(plan_text: str, run_dir: Path, options: dict[str, Any], 
     runner.run(lambda: True)
     reader = LogReader(folder.log("broker"))
     reader.read()
-    wait_for_recovery(settled(reader.read, list(settings.worker_ids)), folder.is_locked)
+    wait_for_recovery(warmup_check(reader.read, list(settings.worker_ids)), folder.is_locked)
     found, measures, findings = conclude(folder, plan, runner.records(), runner.damaged, logger, is_ended=False)
     if is_json:
         click.echo(json.dumps(found, indent=2))
@@ -100,19 +100,19 @@ def _inject_into_folder(plan_text: str, run_dir: Path, options: dict[str, Any], 
 
 def _inject_into_project(plan_text: str, project: str, options: dict[str, Any], *, is_json: bool) -> int:
     from isles.ops.audit.invariants import Finding, is_kept
-    from isles.ops.chaos.compose import Project, as_of_a_run
+    from isles.ops.chaos.compose import Project, normalize_logs
     from isles.ops.chaos.metrics import measure
     from isles.ops.chaos.report import as_json, render
     from isles.ops.chaos.runner import Runner
-    from isles.ops.chaos.target_list import roster_of_project
-    from isles.ops.monitor.logs import settled
+    from isles.ops.chaos.target_list import targets_of_project
+    from isles.ops.monitor.logs import warmup_check
     from isles.ops.terminal.format import show
     from isles.proto.observability.logs import SilentLogger
     from isles.proto.runtime.clock import SystemClock
 
     found = Project(project)
     before = found.find()
-    plan = read_plan(plan_text, options, roster_of_project(project, found.find_all()))
+    plan = read_plan(plan_text, options, targets_of_project(project, found.find_all()))
     if plan.has_network_faults:
         raise UsageError(f"{plan_text} contains network faults, which need `isles up --chaos PLAN`.")
     if unsupported := next((fault.kind for fault in plan.fault if fault.kind not in COMPOSE_KINDS), None):
@@ -123,13 +123,13 @@ def _inject_into_project(plan_text: str, project: str, options: dict[str, Any], 
     runner = Runner(plan, found, logger=SilentLogger(), clock=SystemClock(), tell=_print_progress)
     runner.run(lambda: True)
     ended_unix, workers = time.time(), [one.name for one in before if one.role == "worker"]
-    has_recovered = settled(lambda: as_of_a_run(found.logs()).get("broker", []), workers, ended_unix)
+    has_recovered = warmup_check(lambda: normalize_logs(found.logs()).get("broker", []), workers, ended_unix)
     if not wait_for_recovery(has_recovered, found.has_workers):
         _print_progress(
             f"some workers did not contribute again within {RECOVERY_SECONDS:g} s; the run may have finished"
         )
     records = runner.records()
-    measures = measure(as_of_a_run(found.logs()), records)
+    measures = measure(normalize_logs(found.logs()), records)
     try:
         findings = found.check()
     except UsageError as error:

@@ -23,8 +23,8 @@ from isles.ops.chaos.plan import (
     parse_kinds,
     validate,
 )
-from isles.ops.chaos.target_list import Roster
-from isles.proto.config.loader import TOML_FAULTS
+from isles.ops.chaos.target_list import TargetList
+from isles.proto.config.loader import TOML_ERRORS
 from isles.proto.errors import ConfigError, UsageError
 
 PLAN_BYTES_MAX: Final = 16 << 20
@@ -67,7 +67,7 @@ def random_options(prefix: str, kinds: Sequence[Kind] = RANDOM_KINDS) -> list[cl
     ]
 
 
-def read_plan(text: str, options: Mapping[str, Any], targets: Roster, kinds: Sequence[Kind] = RANDOM_KINDS) -> Plan:
+def read_plan(text: str, options: Mapping[str, Any], targets: TargetList, kinds: Sequence[Kind] = RANDOM_KINDS) -> Plan:
     """Load a plan from a file, or generate one from the values of `random_options`.
 
     Raises ConfigError if the plan is invalid or names an unknown process, and UsageError if the file is unreadable.
@@ -113,6 +113,6 @@ def read_file(path: Path) -> Plan:
         raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
     try:
         tree = tomllib.loads(data.decode())
-    except TOML_FAULTS as error:
+    except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     return validate(tree, str(path))

@@ -48,7 +48,7 @@ def build(name: str) -> click.Command:
         log: Path | None,
         is_json: bool,
     ) -> int:
-        from isles.ops.audit.collect import read_facts
+        from isles.ops.audit.collect import collect_evidence
         from isles.ops.audit.invariants import check as check_invariants
         from isles.ops.audit.invariants import is_kept
         from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
@@ -57,7 +57,7 @@ def build(name: str) -> click.Command:
         lines = None if log is None else read_lines(log)
         damaged = digests_in(run / REPORT_NAME) if run is not None else []
         endpoint = broker_endpoint(broker, key)
-        with read_facts(
+        with collect_evidence(
             run, endpoint, timeout, key=key, damaged_on_purpose=damaged, has_replay=has_replay, lines=lines
         ) as evidence:
             findings = check_invariants(evidence)

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from isles.ops.cli.options import Timeout
-from isles.ops.monitor.client import find_reach, key_option
+from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.transport.address import DEFAULT_BROKER, Address
 
 if TYPE_CHECKING:
-    from isles.ops.doctor.findings import Finding, Place
-    from isles.ops.doctor.link import Measured
+    from isles.ops.doctor.findings import Finding, LocalMachine
+    from isles.ops.doctor.link import LinkMeasurements
     from isles.proto.auth.keys import ClientKey
 
 EXIT_CHECK_FAILED: Final = 1
@@ -66,18 +66,18 @@ def build(name: str) -> click.Command:
 
         Exits with 1 if a check fails.
         """
-        from isles.ops.doctor.findings import is_well
+        from isles.ops.doctor.findings import is_healthy
 
         if relay is not None and (broker is not None or run_dir is not None):
             raise click.UsageError("--relay cannot be combined with --broker or --run-dir")
-        endpoint = find_reach(relay or broker, key, run_dir)
+        endpoint = find_endpoint(relay or broker, key, run_dir)
         address, client_key = Address.parse(endpoint.address), _read_key(endpoint.key)
         findings, measured = examine(address, client_key, timeout, is_relay=relay is not None)
         if is_json:
             click.echo(json.dumps(as_json(endpoint.address, findings, measured), indent=2))
         else:
             _print(f"the {'relay' if relay else 'broker'} at {endpoint.address}", findings)
-        return 0 if is_well(findings) else EXIT_CHECK_FAILED
+        return 0 if is_healthy(findings) else EXIT_CHECK_FAILED
 
     doctor.params.insert(1, key_option("Key file. An operator or outer key allows the most checks."))
     return doctor
@@ -85,40 +85,40 @@ def build(name: str) -> click.Command:
 
 def examine(
     address: Address, key: ClientKey | None, timeout_seconds: float, *, is_relay: bool = False
-) -> tuple[list[Finding], Measured | None]:
+) -> tuple[list[Finding], LinkMeasurements | None]:
     """Run all checks and return the findings, plus the link measurements if the ports were reachable.
 
     `is_relay` says that `address` belongs to a relay. Raises only for an invalid key.
     """
-    from isles.ops.doctor.findings import is_well, judge_broker, judge_name, judge_place, judge_ports
-    from isles.ops.doctor.link import Link
-    from isles.ops.doctor.ports import look_at_ports, resolve
+    from isles.ops.doctor.findings import is_healthy, judge_broker, judge_machine, judge_name, judge_ports
+    from isles.ops.doctor.link import LinkProbe
+    from isles.ops.doctor.ports import probe_ports, resolve
     from isles.proto.transport.zmq_transport import ZmqClient
 
     transport_key = key.for_relay() if key is not None and is_relay else key
-    place = look_here()
+    place = inspect_host()
     resolved = resolve(address.host, timeout_seconds)
     findings = [judge_name(address.host, resolved)]
     if resolved.addresses:
-        seen = look_at_ports(address, resolved.addresses, timeout_seconds)
+        seen = probe_ports(address, resolved.addresses, timeout_seconds)
         findings += judge_ports(seen, has_key=key is not None)
-    if not is_well(findings):
-        return [*findings, *judge_place(place, None)], None
-    measured = Link(ZmqClient(address, transport_key), timeout_seconds, key=key, is_relay=is_relay).measure()
+    if not is_healthy(findings):
+        return [*findings, *judge_machine(place, None)], None
+    measured = LinkProbe(ZmqClient(address, transport_key), timeout_seconds, key=key, is_relay=is_relay).measure()
     findings += judge_broker(measured, place, timeout_seconds, is_relay=is_relay)
-    return [*findings, *judge_place(place, measured.status)], measured
+    return [*findings, *judge_machine(place, measured.status)], measured
 
 
-def look_here() -> Place:
+def inspect_host() -> LocalMachine:
     """Read this host's isles version, free memory and free disk space, where available."""
     from importlib.metadata import version
 
-    from isles.ops.doctor.findings import Place
+    from isles.ops.doctor.findings import LocalMachine
 
     disk = None
     with suppress(OSError):
         disk = shutil.disk_usage(Path.cwd()).free
-    return Place(version("isles"), _memory_free(), disk)
+    return LocalMachine(version("isles"), _memory_free(), disk)
 
 
 def _memory_free() -> int | None:
@@ -152,9 +152,9 @@ def _read_key(path: Path | None) -> ClientKey | None:
     return read_client_key(path)
 
 
-def as_json(broker: str, findings: list[Finding], measured: Measured | None) -> dict[str, Any]:
+def as_json(broker: str, findings: list[Finding], measured: LinkMeasurements | None) -> dict[str, Any]:
     """Convert findings and measurements to JSON values, with times in seconds."""
-    from isles.ops.doctor.findings import is_well
+    from isles.ops.doctor.findings import is_healthy
 
     measures = {
         "round_trip_seconds": None if measured is None else measured.round_trip,
@@ -163,7 +163,7 @@ def as_json(broker: str, findings: list[Finding], measured: Measured | None) -> 
         "bytes_per_second": None if measured is None else measured.bytes_per_second,
     }
     found = [asdict(finding) for finding in findings]
-    return {"broker": broker, "is_well": is_well(findings), "findings": found, "measures": measures}
+    return {"broker": broker, "is_well": is_healthy(findings), "findings": found, "measures": measures}
 
 
 def _print(title: str, findings: list[Finding]) -> None:

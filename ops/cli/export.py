@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from isles.ops.cli.options import Timeout
-from isles.ops.monitor.client import Reach, key_in, key_option
+from isles.ops.monitor.client import BrokerEndpoint, key_in, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import StoreError, UnreachableError, UsageError
@@ -92,7 +92,11 @@ def build(name: str) -> click.Command:
         """
         if (broker is None) == (run_dir is None):
             raise click.UsageError("give either --broker or --run-dir")
-        with nullcontext(Reach(str(broker), key)) if run_dir is None else broker_of(run_dir, timeout) as endpoint:
+        with (
+            nullcontext(BrokerEndpoint(str(broker), key))
+            if run_dir is None
+            else broker_of(run_dir, timeout) as endpoint
+        ):
             parameters = fetch_parameters(endpoint, timeout)
         if parameters.record.task == PRETRAINED and output.suffix != ".safetensors":
             model_output = output
@@ -133,7 +137,7 @@ def read_description(path: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def broker_of(run_dir: Path, timeout: float) -> Iterator[Reach]:
+def broker_of(run_dir: Path, timeout: float) -> Iterator[BrokerEndpoint]:
     """Yield the broker of a run folder, starting a temporary one if the run is stopped."""
     from isles.ops.launcher.run_dir import RunFolder
 
@@ -141,16 +145,16 @@ def broker_of(run_dir: Path, timeout: float) -> Iterator[Reach]:
         raise UsageError(f"{run_dir} is not a run folder: it has no store. Pass the --run-dir of `isles up`.")
     folder = RunFolder(run_dir)
     if folder.is_locked():
-        endpoint = Reach(folder.read_state().address, key_in(run_dir))
+        endpoint = BrokerEndpoint(folder.read_state().address, key_in(run_dir))
         if _wait_for_broker(endpoint, folder.is_locked, timeout):
             yield endpoint
             return  # otherwise another command held the lock briefly
-    with folder, broker_for_a_while(folder, timeout) as endpoint:
+    with folder, temporary_broker(folder, timeout) as endpoint:
         yield endpoint
 
 
 @contextmanager
-def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
+def temporary_broker(folder: RunFolder, timeout: float) -> Iterator[BrokerEndpoint]:
     """Run a broker on the store of a locked run folder for the duration of the context."""
     from isles.ops.launcher.child_process import ChildProcess, child_environment
     from isles.ops.launcher.keys import make_run_keys
@@ -160,10 +164,10 @@ def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
     arguments = ["broker", "--store", str(folder.store), "--port", str(address.control_port), "--exit-with-parent"]
     arguments += ["--log-file", str(folder.log("broker")), "--keys", str(folder.keys)]
     child = ChildProcess(arguments, output=folder.errors("broker"), environment=child_environment(1))
-    endpoint = Reach(str(address), key)
+    endpoint = BrokerEndpoint(str(address), key)
     try:
         if not _wait_for_broker(endpoint, lambda: child.poll() is None, timeout):
-            text = folder.last_words("broker") or f"the broker on {folder.store} ended: see {folder.log('broker')}"
+            text = folder.last_output("broker") or f"the broker on {folder.store} ended: see {folder.log('broker')}"
             raise UsageError(text) if child.poll() == UsageError.exit_code else StoreError(text)
         yield endpoint
     finally:
@@ -173,7 +177,7 @@ def broker_for_a_while(folder: RunFolder, timeout: float) -> Iterator[Reach]:
         folder.tidy()
 
 
-def _wait_for_broker(endpoint: Reach, is_running: Callable[[], bool], timeout: float) -> bool:
+def _wait_for_broker(endpoint: BrokerEndpoint, is_running: Callable[[], bool], timeout: float) -> bool:
     """Wait for a broker; return False if it exits. Raises UnreachableError after `timeout` seconds."""
     connection, deadline = endpoint.connect(), time.monotonic() + timeout
     try:
@@ -190,7 +194,7 @@ def _wait_for_broker(endpoint: Reach, is_running: Callable[[], bool], timeout: f
     return False
 
 
-def fetch_parameters(endpoint: Reach, timeout: float) -> GlobalParameters:
+def fetch_parameters(endpoint: BrokerEndpoint, timeout: float) -> GlobalParameters:
     """Fetch the newest version of every fragment."""
     from isles.workers.comm.global_parameters import ParameterFetcher
 

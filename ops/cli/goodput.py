@@ -14,7 +14,7 @@ import click
 from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.goodput.published import CHIPS, LEARNERS
 from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenario, System
-from isles.proto.config.loader import Stated, parse_count, public_key, resolve
+from isles.proto.config.loader import Override, parse_count, public_key, resolve
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class Sweep:
 
 
 def _run(  # a parameter for each option
-    stated: Sequence[Stated],
+    stated: Sequence[Override],
     chips: tuple[int, ...] | None,
     learners: tuple[int, ...] | None,
     systems: tuple[System, ...],
@@ -195,9 +195,9 @@ def _varied(text: str | None) -> tuple[str, tuple[str, ...]]:
     return known[name], tuple(part.strip() for part in values.split(","))
 
 
-def _outcomes(sweep: Sweep, stated: Sequence[Stated], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
+def _outcomes(sweep: Sweep, stated: Sequence[Override], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
     """Yield each simulation's setting value and outcome. Systems on the same fleet share a failure trace."""
-    from isles.ops.planning.goodput.event_driven import World
+    from isles.ops.planning.goodput.event_driven import GoodputSimulator
     from isles.ops.planning.goodput.trace import Trace, draw
     from isles.ops.planning.goodput.vectorised import simulate
 
@@ -214,7 +214,7 @@ def _outcomes(sweep: Sweep, stated: Sequence[Stated], *, is_by_events: bool) -> 
                 except ValueError as error:
                     raise UsageError(str(error)) from error
             if is_by_events:
-                yield value, World(scenario, cached[1], system).run()
+                yield value, GoodputSimulator(scenario, cached[1], system).run()
             else:
                 yield value, simulate(scenario, cached[1], system, has_rounds=sweep.has_rounds)
             advance()
@@ -226,14 +226,14 @@ def _fleet(scenario: Scenario) -> Scenario:
 
 
 def _scenario(
-    stated: Sequence[Stated], setting: str, value: str, system: System, learners: int, chips: int
+    stated: Sequence[Override], setting: str, value: str, system: System, learners: int, chips: int
 ) -> Scenario:
     given = [*stated]
     if setting:
-        given.append(Stated(f"{SECTION}.{setting}", value, f"--vary {setting}={value}"))
+        given.append(Override(f"{SECTION}.{setting}", value, f"--vary {setting}={value}"))
     given += [
-        Stated(f"{SECTION}.chips", str(chips), "--chips"),
-        Stated(f"{SECTION}.learners", str(learners), "--learners"),
+        Override(f"{SECTION}.chips", str(chips), "--chips"),
+        Override(f"{SECTION}.learners", str(learners), "--learners"),
     ]
     scenario = resolve({SECTION: Scenario}, flags=given).section(SECTION, Scenario)
     if scenario.learners > scenario.chips:

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from isles.ops.cli.options import Number, Timeout
-from isles.ops.monitor.client import Reach, key_option
+from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.terminal.format import amount, seconds_text, show
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.table import Table
 
-    from isles.ops.monitor.history_reader import Tape
+    from isles.ops.monitor.history_reader import HistoryReader
     from isles.proto.messages import Recipe, VersionInfo
     from isles.proto.run_record import RunRecord
 
@@ -58,8 +58,8 @@ def history_options(command: click.Command) -> click.Command:
     return command
 
 
-def broker_endpoint(broker: str | None, key: Path | None) -> Reach | None:
-    return None if broker is None else Reach(broker, key)
+def broker_endpoint(broker: str | None, key: Path | None) -> BrokerEndpoint | None:
+    return None if broker is None else BrokerEndpoint(broker, key)
 
 
 def build(name: str) -> click.Command:
@@ -83,10 +83,10 @@ def build(name: str) -> click.Command:
         last: int | None,
         is_json: bool,
     ) -> int:
-        from isles.ops.monitor.history_reader import open_tape
+        from isles.ops.monitor.history_reader import open_history
         from isles.ops.monitor.rejections import find_rejections
 
-        with open_tape(run, broker_endpoint(broker, key), timeout, key) as reader:
+        with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
             shown = chosen_fragments(reader, fragment)
             versions = {one: newest(reader, one, last if last or is_json else LAST_SHOWN) for one in shown}
             num_rejected, rejections = reader.num_rejected, find_rejections(reader, run)
@@ -101,7 +101,7 @@ def build(name: str) -> click.Command:
     return history_options(history)
 
 
-def chosen_fragments(reader: Tape, fragment: int | None) -> list[int]:
+def chosen_fragments(reader: HistoryReader, fragment: int | None) -> list[int]:
     """Return the requested fragment, or all for None. Raises UsageError if it does not exist."""
     known = [head.fragment for head in reader.heads()]
     if fragment is not None and fragment not in known:
@@ -109,14 +109,14 @@ def chosen_fragments(reader: Tape, fragment: int | None) -> list[int]:
     return known if fragment is None else [fragment]
 
 
-def newest(reader: Tape, fragment: int, num_max: int | None) -> list[VersionInfo]:
+def newest(reader: HistoryReader, fragment: int, num_max: int | None) -> list[VersionInfo]:
     """Return a fragment's newest `num_max` versions (all for None), oldest first."""
     head = next(head.version for head in reader.heads() if head.fragment == fragment)
     first = 0 if num_max is None else max(0, head - num_max + 1)
     return list(deque(pages(reader, fragment, first), num_max))
 
 
-def pages(reader: Tape, fragment: int, first: int) -> Iterator[VersionInfo]:
+def pages(reader: HistoryReader, fragment: int, first: int) -> Iterator[VersionInfo]:
     """Yield a fragment's versions from `first` on, fetching them in pages."""
     while page := reader.versions(fragment, first, PAGE_VERSIONS):
         yield from page

@@ -18,9 +18,9 @@ from isles.ops.cli.options import (
     shared_options,
 )
 from isles.ops.launcher.prepare import derived_keys
-from isles.ops.monitor.client import Reach, key_option
+from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Config, RunSettings, Stated, resolve
+from isles.proto.config.loader import Config, Override, RunSettings, resolve
 from isles.proto.errors import UsageError
 from isles.workers.comm.run_record import task_name
 from isles.workers.tasks.base import PRETRAINED
@@ -82,7 +82,7 @@ def build(name: str) -> click.Command:
 
 def _init(
     *,
-    stated: Sequence[Stated],
+    stated: Sequence[Override],
     config_file: Path | None,
     assignments: Sequence[str],
     weights: Path,
@@ -94,7 +94,7 @@ def _init(
     if (run_dir is None) == (broker is None):
         raise click.UsageError("give either --run-dir or --broker")
     if run_dir is not None:
-        stated = [*stated, Stated("up.run_dir", str(run_dir), "the flag --run-dir")]
+        stated = [*stated, Override("up.run_dir", str(run_dir), "the flag --run-dir")]
     requested = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
     if task_name(requested) == PRETRAINED:
         raise click.UsageError("--model already names the initial weights: pass it to `isles up` or `isles worker`")
@@ -103,32 +103,32 @@ def _init(
         _init_folder(run_dir, config, weights, timeout, has_port="broker.port" in requested.stated)
     else:
         assert broker is not None
-        click.echo(_started_message(config, weights, _start(Reach(broker, key), config, weights, timeout)))
+        click.echo(_started_message(config, weights, _start(BrokerEndpoint(broker, key), config, weights, timeout)))
     return 0
 
 
 def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> None:
     from isles.ops.admin.reconfigure import read_record
-    from isles.ops.cli.export import broker_for_a_while
+    from isles.ops.cli.export import temporary_broker
     from isles.ops.launcher.run_config import bind_to_folder
-    from isles.ops.launcher.run_dir import RunFolder, State, write_whole
+    from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
 
     with RunFolder(run_dir) as folder:
         if read_record(folder.store) is not None:
             raise UsageError(
                 f"{run_dir} has a run already. Resume it with `isles up --run-dir {run_dir}`, or use another folder."
             )
-        with broker_for_a_while(folder, timeout) as endpoint:
+        with temporary_broker(folder, timeout) as endpoint:
             manifest = _start(endpoint, config, weights, timeout)
         state = State()
         bound = bind_to_folder(folder, state, config, has_port=has_port)
         folder.write_state(state)
-        write_whole(folder.config, bound.to_toml(derived_keys(bound)))
+        atomic_write(folder.config, bound.to_toml(derived_keys(bound)))
     click.echo(_started_message(config, weights, manifest))
     click.echo(f"train it: isles up --run-dir {run_dir}")
 
 
-def _start(endpoint: Reach, config: Config, weights: Path, timeout: float) -> Manifest:
+def _start(endpoint: BrokerEndpoint, config: Config, weights: Path, timeout: float) -> Manifest:
     from isles.workers.training.initial_weights import start_run
 
     connection = endpoint.connect("init")
@@ -154,7 +154,7 @@ def _with_settings_of(weights: Path, requested: Config) -> Config:
     if not isinstance(needed, dict):
         return requested
     earlier = [
-        Stated(f"task.{name}", value, str(weights), is_text=False)
+        Override(f"task.{name}", value, str(weights), is_text=False)
         for name, value in needed.items()
         if name in ALWAYS_RECORDED
     ]

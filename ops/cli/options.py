@@ -15,8 +15,8 @@ from pydantic_core import PydanticUndefined
 from isles.ops.settings import section_models
 from isles.proto.config.loader import (
     Config,
+    Override,
     RunSettings,
-    Stated,
     allowed_values,
     flag_name,
     from_assignment,
@@ -194,24 +194,24 @@ def settings_command(
 
     def invoke(**values: Any) -> Any:
         others = {key: value for key, value in values.items() if "__" not in key}
-        return callback(stated=stated_flags(click.get_current_context().command.params, values), **others)
+        return callback(stated=flag_overrides(click.get_current_context().command.params, values), **others)
 
     epilog = SOURCES_TEXT.format(example=variable_name(example)) if example else None
     return click.Command(name, params=list(parameters), callback=invoke, help=text, epilog=epilog)
 
 
-def stated_flags(parameters: Iterable[click.Parameter], values: Mapping[str, Any]) -> list[Stated]:
+def flag_overrides(parameters: Iterable[click.Parameter], values: Mapping[str, Any]) -> list[Override]:
     """Collect the settings that were given as flags."""
     stated = []
     for parameter in parameters:
         if isinstance(parameter, SettingOption) and (value := values.get(str(parameter.name))) is not None:
             text = str(value).lower() if isinstance(value, bool) else value
-            stated.append(Stated(public_key(parameter.key), text, f"the flag {parameter.flag}"))
+            stated.append(Override(public_key(parameter.key), text, f"the flag {parameter.flag}"))
     return stated
 
 
 def load_config(
-    known: Iterable[str], *, file: Path | None, stated: Sequence[Stated], assignments: Sequence[str] = ()
+    known: Iterable[str], *, file: Path | None, stated: Sequence[Override], assignments: Sequence[str] = ()
 ) -> Config:
     """Load the sections in `known` from the file, variables and flags. Raises ConfigError.
 

@@ -10,7 +10,7 @@ import click
 
 from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.proto.config.loader import Stated, parse_count, resolve
+from isles.proto.config.loader import Override, parse_count, resolve
 from isles.proto.errors import UsageError
 
 SECTION: Final = "plan"
@@ -54,7 +54,7 @@ def build(name: str) -> click.Command:
     return settings_command(name, TEXT, [*own, *options], _run, example="")
 
 
-def _run(stated: Sequence[Stated], parameters: str | None, is_json: bool, plot: Path | None) -> int:
+def _run(stated: Sequence[Override], parameters: str | None, is_json: bool, plot: Path | None) -> int:
     from isles.ops.planning.capacity import report
 
     if plot is not None:
@@ -63,7 +63,7 @@ def _run(stated: Sequence[Stated], parameters: str | None, is_json: bool, plot: 
         check_plot(plot)
     given = [*stated]
     if parameters is not None:
-        given.append(Stated(f"{SECTION}.parameters", str(parse_size(parameters)), "the flag --parameters"))
+        given.append(Override(f"{SECTION}.parameters", str(parse_size(parameters)), "the flag --parameters"))
     settings = resolve({SECTION: PlanSettings}, flags=given).section(SECTION, PlanSettings)
     if is_json:
         click.echo(report.as_json(settings))

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from isles.ops.cli.options import Timeout
-from isles.ops.monitor.client import find_reach, key_option
+from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
 
@@ -38,7 +38,7 @@ def build(name: str) -> click.Command:
 
         if not is_name(learner):
             raise UsageError(f"{learner!r:.80} is not a valid learner ID. `isles status` lists the learners.")
-        endpoint = find_reach(broker, key, run_dir)
+        endpoint = find_endpoint(broker, key, run_dir)
         connection = endpoint.connect("pardon")
         try:
             connection.wait_for_welcome(timeout, address=endpoint.address)

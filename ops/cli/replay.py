@@ -16,8 +16,8 @@ from isles.ops.cli.options import Number
 from isles.proto.errors import RemoteDataError, StoreError, UsageError
 
 if TYPE_CHECKING:
-    from isles.ops.monitor.history_reader import Tape
-    from isles.outer.state.replay import Kind, Replayed, Stretch
+    from isles.ops.monitor.history_reader import HistoryReader
+    from isles.outer.state.replay import Kind, Replayed, VersionRange
 
 EXIT_CODES: Final[dict[Kind, int]] = {"differs": 1, "unreadable": StoreError.exit_code, "outrun": 8}
 """Exit code per kind of difference, in order of precedence."""
@@ -53,9 +53,9 @@ def build(name: str) -> click.Command:
         to: int | None,
         is_json: bool,
     ) -> int:
-        from isles.ops.monitor.history_reader import open_tape
+        from isles.ops.monitor.history_reader import open_history
 
-        with open_tape(run, broker_endpoint(broker, key), timeout, key) as reader:
+        with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
             results = replay_run(reader, chosen_fragments(reader, fragment), to, is_silent=is_json)
         is_equal = all(one.difference is None for one in results)
         if is_json:
@@ -69,15 +69,17 @@ def build(name: str) -> click.Command:
     return history_options(replay)
 
 
-def replay_run(reader: Tape, fragments: Sequence[int], to_version: int | None, *, is_silent: bool) -> list[Replayed]:
+def replay_run(
+    reader: HistoryReader, fragments: Sequence[int], to_version: int | None, *, is_silent: bool
+) -> list[Replayed]:
     """Replay the stored history of the given fragments. Raises UsageError if `to_version` does not exist yet."""
-    from isles.outer.state.replay import Difference, Replay, Replayed, find_stretch
+    from isles.outer.state.replay import Difference, Replay, Replayed, find_replay_range
 
-    ranges: dict[int, Stretch] = {}
+    ranges: dict[int, VersionRange] = {}
     results: dict[int, Replayed] = {}
     for fragment in fragments:
         try:
-            ranges[fragment] = find_stretch(reader, fragment, to_version=to_version)
+            ranges[fragment] = find_replay_range(reader, fragment, to_version=to_version)
         except RemoteDataError as error:
             results[fragment] = Replayed(fragment, 0, 0, Difference(0, "unreadable", str(error)))
     newest = max((version_range.last for version_range in ranges.values()), default=0)

@@ -27,7 +27,7 @@ from isles.ops.cli.options import load_config, set_option, setting_options, sett
 from isles.ops.settings import LogSettings
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import read_client_key
-from isles.proto.config.loader import Config, RunSettings, Stated
+from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, make_logger
 from isles.workers.tasks.discovery import check_task
@@ -134,7 +134,7 @@ def build(name: str) -> click.Command:
     parameters.append(click.Option(["--exit-with-parent"], is_flag=True, hidden=True))
 
     def run(
-        *, stated: Sequence[Stated], config_file: Path | None, assignments: Sequence[str], exit_with_parent: bool
+        *, stated: Sequence[Override], config_file: Path | None, assignments: Sequence[str], exit_with_parent: bool
     ) -> int:
         known = [own, "log", *(section for section, _ in process.others)]
         config = load_config(known, file=config_file, stated=stated, assignments=assignments)

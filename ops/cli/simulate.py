@@ -154,12 +154,12 @@ def run(options: Options) -> int:
 
 def _trace(options: Options) -> int:
     from isles.ops.simulation.mutations import without
-    from isles.ops.simulation.simulator import FaultWorld
+    from isles.ops.simulation.simulator import Simulator
 
     assert options.seed is not None
     with without(options.without) if options.without else nullcontext():
-        world = FaultWorld(options.seed, note=click.echo)
-        click.echo(str(world.drawn))
+        world = Simulator(options.seed, note=click.echo)
+        click.echo(str(world.scenario))
         report = world.run()
     _print_report(report, options)
     return int(bool(report.fault))

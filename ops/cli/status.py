@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from isles.ops.cli.options import Timeout
-from isles.ops.monitor.client import find_reach, key_option
-from isles.ops.terminal.alerts import concern_lines
+from isles.ops.monitor.client import find_endpoint, key_option
+from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.format import amount, brief, bytes_text, counted, make_table, percent, rate, seconds_text, show
 from isles.proto.transport.address import DEFAULT_BROKER
 
@@ -47,7 +47,7 @@ def build(name: str) -> click.Command:
         """
         from isles.ops.monitor.status_poller import watch
 
-        endpoint = find_reach(broker, key, run_dir)
+        endpoint = find_endpoint(broker, key, run_dir)
         poller = watch(endpoint, wants_newest=True)
         try:
             answer = poller.wait(timeout, address=endpoint.address)
@@ -132,7 +132,7 @@ def render(status: Status, unix: float, address: str) -> list[RenderableType]:
         f"{totals.rejected} rejected, {totals.expired} expired\n"
         f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down"
     )
-    alerts = [Text(line, style="yellow") for line in concern_lines(status)]
+    alerts = [Text(line, style="yellow") for line in alert_lines(status)]
     relays = [_relay_table(status, unix)] if status.relays else []
     tables = [_learner_table(status, unix), *relays, _fragment_table(status, unix)]
     return [head, *alerts, *tables, *_metric_lines(status, unix)]

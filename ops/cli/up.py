@@ -15,12 +15,12 @@ from isles.ops.admin.reconfigure import (
     changed,
     check_budget,
     differences,
+    format_changes,
     read_record,
-    words,
     write_record,
 )
 from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS
-from isles.ops.chaos.target_list import roster_of
+from isles.ops.chaos.target_list import targets_of
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
 from isles.ops.launcher.prepare import absolute, prepare
@@ -39,7 +39,7 @@ from isles.ops.launcher.run_config import (
 )
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
-from isles.proto.config.loader import Config, RunSettings, Stated
+from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
@@ -60,8 +60,8 @@ SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for na
 VERSIONS_KEPT_MAX: Final = 100_000
 """Upper limit of `broker.versions_kept`, more than a single-machine run produces."""
 CHAOS_DEFAULTS: Final = (
-    Stated("log.level", "debug", "the flag --chaos"),
-    Stated("worker.log_every_seconds", "1", "the flag --chaos"),
+    Override("log.level", "debug", "the flag --chaos"),
+    Override("worker.log_every_seconds", "1", "the flag --chaos"),
 )
 """Logging defaults needed to check and measure a run with injected faults."""
 
@@ -99,7 +99,7 @@ def build(name: str) -> click.Command:
 
 def _up(
     *,
-    stated: Sequence[Stated],
+    stated: Sequence[Override],
     config_file: Path | None,
     assignments: Sequence[str],
     keeps_history: bool,
@@ -109,12 +109,12 @@ def _up(
 ) -> int:
     shared_assignments = [text for text in assignments if not WORKER_KEY.match(text)]
     if keeps_history:
-        stated = [*stated, Stated("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")]
+        stated = [*stated, Override("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")]
     requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
     check_task(requested.section("run", RunSettings).task)
     if task_name(requested) == PRETRAINED and "up.run_dir" not in requested.stated:
         name = Path(absolute(requested.section("task", TaskSettings).model)).name
-        stated = [*stated, Stated("up.run_dir", str(Path("runs", name)), "the flag --model")]
+        stated = [*stated, Override("up.run_dir", str(Path("runs", name)), "the flag --model")]
         requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
     if chaos is not None:
         more = [one for one in CHAOS_DEFAULTS if one.key not in requested.stated]
@@ -127,7 +127,7 @@ def _up(
         record = read_record(folder.store)
         config = merge_with_stored(folder, with_derived(requested), record)
         check_relays(config.section("up", UpSettings))
-        targets = roster_of(config.section("up", UpSettings))
+        targets = targets_of(config.section("up", UpSettings))
         plan = None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
         per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
         check_saving(config)
@@ -150,7 +150,7 @@ def _up(
                 return _report_finished(folder, summary, config, changes, has_plan=plan is not None, is_json=is_json)
         check_task(config.section("run", RunSettings).task)
         check_times(all_times(config))
-        folder.check_room(config.section("broker", BrokerSettings).disk_free_bytes_min)
+        folder.check_disk_space(config.section("broker", BrokerSettings).disk_free_bytes_min)
         state = replace(state, num_starts=state.num_starts + 1, worker_settings=per_worker)
         config = bind_to_folder(folder, state, config, has_port="broker.port" in requested.stated)
         if new is not None and changes:
@@ -163,9 +163,9 @@ def _up(
 def _report_finished(
     folder: RunFolder, summary: Mapping[str, Any], config: Config, changes: Changes, *, has_plan: bool, is_json: bool
 ) -> int:
-    from isles.ops.launcher.report import tell_again
+    from isles.ops.launcher.report import print_saved_summary
 
-    ineffective = [words(changes)] if changes else []
+    ineffective = [format_changes(changes)] if changes else []
     if has_plan:
         ineffective.append("the faults of --chaos")
     if ineffective:
@@ -173,7 +173,7 @@ def _report_finished(
             f"The run in {folder.path} has reached its budget, so {' and '.join(ineffective)} would have no "
             "effect. Also raise the budget with --tokens, --rounds or --epochs."
         )
-    return tell_again(folder, summary, _budget(config), is_json=is_json)
+    return print_saved_summary(folder, summary, _budget(config), is_json=is_json)
 
 
 def _budget(config: Config) -> Budget:

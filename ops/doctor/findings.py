@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from isles.brokers.transfer.uploads import ROOM_OF_OUTERS
-from isles.ops.doctor.link import BLOB_BYTES_WANTED, Measured
+from isles.brokers.transfer.uploads import OUTER_RESERVE_FRACTION
+from isles.ops.doctor.link import BLOB_BYTES_WANTED, LinkMeasurements
 from isles.ops.doctor.ports import PortProbe, Resolved
-from isles.ops.terminal.alerts import concern_lines
+from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.format import amount, brief, bytes_text, counted, seconds_text
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
@@ -59,7 +59,7 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LocalMachine:
     """The machine that runs `isles doctor`. None means unknown."""
 
     version: str
@@ -122,7 +122,7 @@ def _judge_mechanisms(mechanisms: set[str], *, has_key: bool) -> list[Finding]:
     return [Finding("key", "wrong", text, "check all three ports")]
 
 
-def judge_answer(measured: Measured, timeout_seconds: float, *, is_relay: bool = False) -> list[Finding]:
+def judge_answer(measured: LinkMeasurements, timeout_seconds: float, *, is_relay: bool = False) -> list[Finding]:
     """Check that a broker answered and accepted this client."""
     if measured.status is None:
         if measured.refusal:
@@ -143,7 +143,7 @@ def judge_answer(measured: Measured, timeout_seconds: float, *, is_relay: bool =
     return [Finding("answer", "ok", f"{what}; the broker has been up for {seconds_text(status.uptime_seconds)}")]
 
 
-def judge_versions(measured: Measured, own: str) -> list[Finding]:
+def judge_versions(measured: LinkMeasurements, own: str) -> list[Finding]:
     """Compare the isles versions of both ends and report the protocol version."""
     assert measured.status is not None
     theirs = measured.status.version
@@ -157,7 +157,7 @@ def judge_versions(measured: Measured, own: str) -> list[Finding]:
     return [Finding("versions", "warning", text, advice)]
 
 
-def judge_round_trip(measured: Measured, limits: Limits) -> list[Finding]:
+def judge_round_trip(measured: LinkMeasurements, limits: Limits) -> list[Finding]:
     """Compare the round-trip time with the broker's heartbeat and lease times."""
     seconds = measured.round_trip
     if seconds is None:
@@ -176,7 +176,7 @@ def judge_round_trip(measured: Measured, limits: Limits) -> list[Finding]:
     return [Finding("round trip", "ok", text)]
 
 
-def judge_clock(measured: Measured) -> list[Finding]:
+def judge_clock(measured: LinkMeasurements) -> list[Finding]:
     """Check the clock skew between this machine and the broker."""
     ahead = measured.clock_ahead_seconds
     if ahead is None:
@@ -190,7 +190,7 @@ def judge_clock(measured: Measured) -> list[Finding]:
     return [Finding("clock", "warning", text, advice)]
 
 
-def judge_bandwidth(measured: Measured, limits: Limits) -> list[Finding]:
+def judge_bandwidth(measured: LinkMeasurements, limits: Limits) -> list[Finding]:
     """Report the bandwidth and check that a chunk transfers within the transport's timeouts."""
     per_second = measured.bytes_per_second
     if per_second is None:
@@ -214,7 +214,7 @@ def judge_bandwidth(measured: Measured, limits: Limits) -> list[Finding]:
     return [Finding("bandwidth", "ok", text), *_judge_model(measured, per_second)]
 
 
-def _judge_model(measured: Measured, per_second: float) -> list[Finding]:
+def _judge_model(measured: LinkMeasurements, per_second: float) -> list[Finding]:
     assert measured.status is not None
     num = measured.status.num_parameters
     seconds = num * PARAMETER_BYTES / per_second
@@ -227,7 +227,7 @@ def _judge_model(measured: Measured, per_second: float) -> list[Finding]:
     return [Finding("model", "warning", text, advice)]
 
 
-def judge_events(measured: Measured, timeout_seconds: float) -> list[Finding]:
+def judge_events(measured: LinkMeasurements, timeout_seconds: float) -> list[Finding]:
     """Check that notifications arrive. Without them, clients react seconds later."""
     if measured.welcome is None:
         return []
@@ -239,7 +239,7 @@ def judge_events(measured: Measured, timeout_seconds: float) -> list[Finding]:
     ]
 
 
-def judge_place(machine: Place, status: Status | None) -> list[Finding]:
+def judge_machine(machine: LocalMachine, status: Status | None) -> list[Finding]:
     """Compare this machine's free memory and disk space with a worker's needs."""
     num = 0 if status is None else status.num_parameters
     checks = (
@@ -270,7 +270,7 @@ def judge_store(status: Status) -> list[Finding]:
             f"uploads wait below {bytes_text(store.disk_free_bytes_min)} (broker.disk_free_bytes_min): free disk space"
         )
         return [Finding("store", "wrong", text, advice)]
-    room = math.inf if store.stored_bytes_max is None else round((1 - ROOM_OF_OUTERS) * store.stored_bytes_max)
+    room = math.inf if store.stored_bytes_max is None else round((1 - OUTER_RESERVE_FRACTION) * store.stored_bytes_max)
     if store.stored_bytes >= room:
         advice = f"contributions wait at {bytes_text(room)}, 95 % of broker.stored_bytes_max: raise it"
         return [Finding("store", "wrong", text, advice)]
@@ -279,11 +279,11 @@ def judge_store(status: Status) -> list[Finding]:
 
 def judge_run(status: Status) -> list[Finding]:
     """Return the broker's alerts as findings."""
-    return [Finding("run", "warning", line) for line in concern_lines(status)]
+    return [Finding("run", "warning", line) for line in alert_lines(status)]
 
 
 def judge_broker(
-    measured: Measured, machine: Place, timeout_seconds: float, *, is_relay: bool = False
+    measured: LinkMeasurements, machine: LocalMachine, timeout_seconds: float, *, is_relay: bool = False
 ) -> list[Finding]:
     """Run all checks that need reachable ports."""
     found = judge_answer(measured, timeout_seconds, is_relay=is_relay)
@@ -297,6 +297,6 @@ def judge_broker(
     return [*found, *judge_store(status), *judge_run(status)]
 
 
-def is_well(findings: Iterable[Finding]) -> bool:
+def is_healthy(findings: Iterable[Finding]) -> bool:
     """Return whether no check failed. Warnings are allowed."""
     return all(finding.verdict != "wrong" for finding in findings)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 from isles.ops.monitor.client import operator_hello
 from isles.proto.auth.proofs import Prover
-from isles.proto.client.connection import Connection, News
-from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Hinted, Refused, Welcomed
+from isles.proto.client.connection import ClientEvent, Connection
+from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.messages import (
     COUNT_MAX,
     AskStatus,
@@ -51,7 +51,7 @@ Workers are absent: a worker that sends HELLO becomes a learner, and rounds woul
 
 
 @dataclass
-class Measured:
+class LinkMeasurements:
     """Results of a link probe. None or empty means not measured."""
 
     status: Status | None = None
@@ -106,7 +106,7 @@ class CountingTransport:
         self._transport.close()
 
 
-class Link:
+class LinkProbe:
     """Single-use probe of the link to a broker. Failures of the peer are recorded, never raised."""
 
     def __init__(
@@ -129,13 +129,13 @@ class Link:
         self._clock: Clock = clock or SystemClock()
         prove = Prover(key).prove if key is not None and is_relay else None
         self._connection = Connection(self._hello(), self._meter, self._clock, prove=prove)
-        self.measured = Measured()
+        self.measured = LinkMeasurements()
 
     def _hello(self) -> Hello:
         hello = operator_hello("doctor")
         return hello if self._role is None else hello.model_copy(update={"role": self._role})
 
-    def measure(self) -> Measured:
+    def measure(self) -> LinkMeasurements:
         """Run all measurements, then close the connection. Takes at most about ten times the timeout."""
         found = self.measured
         try:
@@ -153,10 +153,10 @@ class Link:
 
     # --------------------------------------------------------------------------------------------------------- requests
 
-    def _poll(self, seconds: float) -> list[News]:
+    def _poll(self, seconds: float) -> list[ClientEvent]:
         events = self._connection.poll(max(0.0, seconds))
         for one in events:
-            self.measured.has_notification |= isinstance(one, Hinted)
+            self.measured.has_notification |= isinstance(one, Notified)
             if isinstance(one, Refused):
                 self.measured.refusal = one.text
         return events

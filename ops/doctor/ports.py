@@ -75,7 +75,7 @@ def resolve(host: str, timeout_seconds: float) -> Resolved:
     return found[0] if found else Resolved((), f"no answer within {timeout_seconds:g} s")
 
 
-def look_at_ports(address: Address, hosts: Iterable[str], timeout_seconds: float) -> list[PortProbe]:
+def probe_ports(address: Address, hosts: Iterable[str], timeout_seconds: float) -> list[PortProbe]:
     """Probe a broker's three ports at each IP address concurrently, and return ordered results. Never raises."""
     wanted = [(channel, host, int(address.of(channel).rpartition(":")[2])) for host in hosts for channel in Channel]
     if not wanted:

@@ -8,8 +8,8 @@ from typing import Final
 from isles.ops.launcher.child_process import ChildProcess
 from isles.ops.launcher.restart_policy import Finalized, PauseDetector
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.status_poller import StatusWatch
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.status_poller import StatusPoller
 
 STATUS_SECONDS: Final = 20.0
 """Timeout for a status that includes the last metric. Long enough for a broker that has just restarted."""
@@ -26,8 +26,8 @@ class Finalizer:
     def __init__(
         self,
         folder: RunFolder,
-        watch: StatusWatch,
-        endpoint: Reach,
+        watch: StatusPoller,
+        endpoint: BrokerEndpoint,
         environment: Mapping[str, str],
         now: float,
         *,
@@ -72,7 +72,7 @@ class Finalizer:
         code = self._exporter.poll()
         if code is None and now < self._deadline:
             return None
-        words = self._folder.last_words(EXPORTER)
+        words = self._folder.last_output(EXPORTER)
         self.close()
         if code == 0:
             self._folder.errors(EXPORTER).unlink(missing_ok=True)

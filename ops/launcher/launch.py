@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from isles.ops.admin.reconfigure import Changes, words
+from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
-from isles.ops.launcher.report import RunFailedError, tell, write_summary
-from isles.ops.launcher.restart_policy import End, Role, Supervision
+from isles.ops.launcher.report import RunFailedError, print_summary, write_summary
+from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
 from isles.ops.launcher.run_config import all_times
-from isles.ops.launcher.run_dir import RunFolder, State, write_whole
+from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
 from isles.ops.launcher.supervisor import Signals, Supervisor
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.status_poller import StatusWatch, watch
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.status_poller import StatusPoller, watch
 from isles.ops.settings import LogSettings, UpSettings
 from isles.ops.terminal.format import make_console
 from isles.ops.terminal.live import View, make_display
@@ -35,7 +35,7 @@ from isles.proto.transport.address import Address
 from isles.workers.tasks.base import PRETRAINED
 
 if TYPE_CHECKING:
-    from isles.ops.chaos.launcher_hook import Disturbance
+    from isles.ops.chaos.launcher_hook import ChaosSession
     from isles.ops.chaos.plan import Plan
 
 EXIT_CHECK_FAILED: Final = 1
@@ -64,7 +64,7 @@ class Launch:
         names = settings.relay_names
         relays = {worker: names[region] for worker, region in settings.worker_ids.items() if region in names}
         operator = make_run_keys(self.folder.keys, settings.worker_ids, relays)
-        poller = watch(Reach(self.state.address, operator))
+        poller = watch(BrokerEndpoint(self.state.address, operator))
         with Signals() as signals:
             try:
                 end, culprit, chaos = self._supervise(poller, logger, signals)
@@ -90,7 +90,7 @@ class Launch:
         """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
-        write_whole(folder.config, config.to_toml(derived_keys(config)))
+        atomic_write(folder.config, config.to_toml(derived_keys(config)))
         write_relay_settings(folder, self.state, config)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
@@ -101,11 +101,13 @@ class Launch:
             logger.info("run.changed", settings_epoch=len(self.record.past_sync), changes=self.changes)
         return logger
 
-    def _supervise(self, poller: StatusWatch, logger: Logger, signals: Signals) -> tuple[End, str, Disturbance | None]:
+    def _supervise(
+        self, poller: StatusPoller, logger: Logger, signals: Signals
+    ) -> tuple[End, str, ChaosSession | None]:
         """Supervise all processes. Return the outcome, the child that caused a failure, and the chaos session."""
         settings, clock = self.config.section("up", UpSettings), SystemClock()
         children = commands(self.folder, self.config, self.state)
-        supervision = Supervision.of(
+        supervision = RestartPolicy.of(
             [(name, role) for name, (role, _) in children.items()],
             drain_seconds=settings.drain_seconds,
             stall_seconds=settings.stall_seconds,
@@ -131,7 +133,7 @@ class Launch:
             end = supervisor.run()
         return end, supervision.culprit, chaos
 
-    def _view(self, supervision: Supervision, now: float) -> View:
+    def _view(self, supervision: RestartPolicy, now: float) -> View:
         view = View(
             run_dir=self.folder.path,
             budget=self.budget,
@@ -142,16 +144,16 @@ class Launch:
             restarts_before=sum(self.state.restarts.values()),
         )
         if self.changes:
-            view.note(now, f"changed: {words(self.changes)}")
+            view.note(now, f"changed: {format_changes(self.changes)}")
         return view
 
-    def _chaos_session(self, lines: dict[str, list[str]], supervision: Supervision) -> Disturbance | None:
+    def _chaos_session(self, lines: dict[str, list[str]], supervision: RestartPolicy) -> ChaosSession | None:
         """Create the session that injects the planned faults, if there is a plan."""
         if self.plan is None:
             return None
-        from isles.ops.chaos.launcher_hook import Disturbance
+        from isles.ops.chaos.launcher_hook import ChaosSession
 
-        return Disturbance(
+        return ChaosSession(
             self.plan,
             self.folder,
             settings=self.config.section("up", UpSettings),
@@ -161,7 +163,7 @@ class Launch:
             is_ending=lambda: supervision.status is not None,
         )
 
-    def _summarize(self, end: End, culprit: str, poller: StatusWatch, logger: Logger) -> str:
+    def _summarize(self, end: End, culprit: str, poller: StatusPoller, logger: Logger) -> str:
         """Write and print the summary. Return the reason why the run ended."""
         summary = write_summary(
             self.folder,
@@ -180,7 +182,7 @@ class Launch:
         if self.is_json:
             click.echo(summary.model_dump_json(indent=2))
         else:
-            tell(self.folder, summary, self.budget)
+            print_summary(self.folder, summary, self.budget)
         return summary.text
 
 

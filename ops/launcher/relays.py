@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from isles.brokers.settings import BrokerSettings
-from isles.ops.launcher.run_dir import RunFolder, State, choose_address, ports_of, write_whole
+from isles.ops.launcher.run_dir import RunFolder, State, atomic_write, choose_address, ports_of
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.auth.proofs import is_available
@@ -55,4 +55,4 @@ def write_relay_settings(folder: RunFolder, state: State, config: Config) -> Non
             "upstream_key": client_file(folder.keys.resolve(), name),
         }
         sections = {"broker": broker.model_copy(update=own), "log": log}
-        write_whole(folder.relay_config(name), Config(sections, {}).to_toml())
+        atomic_write(folder.relay_config(name), Config(sections, {}).to_toml())

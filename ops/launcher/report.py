@@ -15,7 +15,7 @@ from rich.text import Text
 
 from isles.ops.cli.export import read_description
 from isles.ops.launcher.restart_policy import End
-from isles.ops.launcher.run_dir import RunFolder, write_whole
+from isles.ops.launcher.run_dir import RunFolder, atomic_write
 from isles.ops.launcher.summary import Summary, summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.terminal.format import make_console
@@ -48,7 +48,7 @@ def write_summary(
     """Write `summary.json` from the broker's last status. `culprit` names the child that failed the run, if any."""
     text = end.text
     if culprit:
-        words = folder.last_words(culprit)
+        words = folder.last_output(culprit)
         text += (f": {words}" if words else "") + f" (more in {folder.log(culprit)})"
     try:
         corpus_digest = str(read_description(folder.model).get("corpus_digest", ""))
@@ -66,11 +66,11 @@ def write_summary(
         num_fragments=num_fragments,
         corpus_digest=corpus_digest,
     )
-    write_whole(folder.summary, summary.model_dump_json(indent=2) + "\n")
+    atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")
     return summary
 
 
-def tell(folder: RunFolder, summary: Summary, budget: Budget) -> None:
+def print_summary(folder: RunFolder, summary: Summary, budget: Budget) -> None:
     """Print the summary and suggested next commands."""
     console = make_console()
     console.print(render_summary(summary))
@@ -78,7 +78,7 @@ def tell(folder: RunFolder, summary: Summary, budget: Budget) -> None:
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)
 
 
-def tell_again(folder: RunFolder, found: Mapping[str, Any], budget: Budget, *, is_json: bool) -> int:
+def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget, *, is_json: bool) -> int:
     """Print the summary of a run that finished earlier. `found` is its parsed `summary.json`."""
     if is_json:
         click.echo(json.dumps(found, indent=2))
@@ -87,7 +87,7 @@ def tell_again(folder: RunFolder, found: Mapping[str, Any], budget: Budget, *, i
         summary = Summary.model_validate(found)
     except ValueError as error:
         raise UsageError(f"{folder.summary} is damaged. Delete it; the run's data is in the store.") from error
-    tell(folder, summary, budget)
+    print_summary(folder, summary, budget)
     return 0
 
 

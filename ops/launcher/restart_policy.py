@@ -175,7 +175,7 @@ class Child:
 
 
 @dataclass
-class Supervision:
+class RestartPolicy:
     """Restart and shutdown state of all children. `children` is in start order."""
 
     children: dict[str, Child]
@@ -199,7 +199,7 @@ class Supervision:
     _has_ended: bool = False
 
     @classmethod
-    def of(cls, children: Sequence[tuple[str, Role]], *, drain_seconds: float, stall_seconds: float) -> Supervision:
+    def of(cls, children: Sequence[tuple[str, Role]], *, drain_seconds: float, stall_seconds: float) -> RestartPolicy:
         """Create a policy for (name, role) pairs."""
         return cls({name: Child(name, role) for name, role in children}, drain_seconds, stall_seconds)
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import (
     check_budget,
-    stated_by,
+    record_overrides,
 )
 from isles.ops.launcher.prepare import absolute, with_absolute_paths
 from isles.ops.launcher.relays import choose_relay_addresses
@@ -19,7 +19,7 @@ from isles.ops.monitor.client import OPERATOR_NAME
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.config.loader import Config, RunSettings, Stated, resolve
+from isles.proto.config.loader import Config, Override, RunSettings, resolve
 from isles.proto.config.timeouts import times_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
@@ -62,7 +62,7 @@ def merge_with_stored(folder: RunFolder, requested: Config, record: RunRecord | 
         )
     check_budget(record, requested)
     earlier = [one for key, one in stored.stated.items() if not key.startswith("sync.") and key not in BUDGET_KEYS]
-    return resolve(models, earlier=earlier, flags=[*stated_by(record, requested), *requested.stated.values()])
+    return resolve(models, earlier=earlier, flags=[*record_overrides(record, requested), *requested.stated.values()])
 
 
 def _fixed_setting_changes(
@@ -103,7 +103,9 @@ def with_derived(requested: Config) -> Config:
     """Let `--workers` and `--device` also replace what an earlier start derived from them."""
     derived = []
     if workers := requested.stated.get("up.workers"):
-        derived.append(Stated("run.learners", str(len(requested.section("up", UpSettings).worker_ids)), workers.source))
+        derived.append(
+            Override("run.learners", str(len(requested.section("up", UpSettings).worker_ids)), workers.source)
+        )
     if device := requested.stated.get("worker.device"):
         derived.append(replace(device, key="evaluator.device"))
     models = {name: type(section) for name, section in requested.sections.items()}
@@ -113,7 +115,7 @@ def with_derived(requested: Config) -> Config:
 def with_token_budget(config: Config, budget: Budget) -> Config:
     """Replace a budget in epochs by the same one in tokens, which is what the run record holds."""
     stated = dict(config.stated)
-    stated["run.tokens"] = Stated("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
+    stated["run.tokens"] = Override("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
     run = config.sections["run"].model_copy(update={"tokens": budget.tokens, "epochs": None})
     return Config({**config.sections, "run": run}, stated)
 
@@ -145,7 +147,7 @@ def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dic
         if worker not in workers:
             raise ConfigError(f"{source}: there is no worker {worker}; this run has {', '.join(workers)}")
         is_task = name in PER_WORKER_TASK_SETTINGS
-        resolve(models, flags=[Stated(f"{'task' if is_task else 'worker'}.{name}", value, source)])
+        resolve(models, flags=[Override(f"{'task' if is_task else 'worker'}.{name}", value, source)])
     return {key: absolute(value) if key.endswith(".data") else value for key, value in per_worker.items()}
 
 

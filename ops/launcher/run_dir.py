@@ -173,7 +173,7 @@ class RunFolder:
                 "--run-dir."
             )
 
-    def check_room(self, needed_bytes: int) -> None:
+    def check_disk_space(self, needed_bytes: int) -> None:
         """Raise UsageError if less than `needed_bytes` is free, in which case the broker would accept no uploads."""
         free_bytes = shutil.disk_usage(self.path).free
         if free_bytes < needed_bytes:
@@ -205,7 +205,7 @@ class RunFolder:
             raise UsageError(f"{path} is damaged ({error}). Delete it; the run's data is in the store.") from error
 
     def write_state(self, state: State) -> None:
-        write_whole(self.path / "state.json", json.dumps(asdict(state), indent=2) + "\n")
+        atomic_write(self.path / "state.json", json.dumps(asdict(state), indent=2) + "\n")
 
     def read_summary(self) -> dict[str, Any] | None:
         """Read the summary of the last completed start. Return None if it is missing or unreadable."""
@@ -215,7 +215,7 @@ class RunFolder:
             return None
         return summary if isinstance(summary, dict) else None
 
-    def last_words(self, process: str) -> str:
+    def last_output(self, process: str) -> str:
         """Return the last line that a process printed, without the `isles: ` prefix, or an empty string."""
         try:
             with self.errors(process).open("rb") as file:
@@ -232,10 +232,10 @@ class RunFolder:
                 path.unlink()
 
 
-def write_whole(path: Path, text: str) -> None:
+def atomic_write(path: Path, text: str) -> None:
     """Write a file atomically. Raises UsageError on failure."""
     try:
-        atomic_files.write_whole(path, text, is_durable=False)
+        atomic_files.atomic_write(path, text, is_durable=False)
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror or error}") from error
 

@@ -18,20 +18,20 @@ from isles.ops.launcher.restart_policy import (
     Interrupted,
     Kill,
     Observed,
+    RestartPolicy,
     Start,
-    Supervision,
     Terminate,
     Tick,
     describe_exit,
 )
 from isles.ops.launcher.run_dir import RunFolder, State
-from isles.ops.monitor.client import Reach, key_in
+from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.logs import LogFollower
-from isles.ops.monitor.status_poller import StatusWatch
+from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.ops.terminal.live import Display, View, warning_line
 from isles.proto.errors import UsageError
-from isles.proto.manifest import Manifest, policy
+from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
@@ -89,13 +89,13 @@ class Supervisor:
 
     def __init__(
         self,
-        supervision: Supervision,
+        supervision: RestartPolicy,
         commands: Mapping[str, Sequence[str]],
         environment: Mapping[str, str],
         *,
         folder: RunFolder,
         state: State,
-        watch: StatusWatch,
+        watch: StatusPoller,
         view: View,
         display: Display,
         logger: Logger,
@@ -181,7 +181,7 @@ class Supervisor:
         record = self._poller.record
         if record is not None and not self._is_described:
             self._is_described = True
-            self._logger.info("model.described", **policy(Manifest.from_text(record.manifest)))
+            self._logger.info("model.described", **summarize_roles(Manifest.from_text(record.manifest)))
         elif not self._has_asked_record:
             self._has_asked_record = True
             self._poller.ask_record()
@@ -211,7 +211,7 @@ class Supervisor:
                     self._finalizer = Finalizer(
                         self._folder,
                         self._poller,
-                        Reach(self._state.address, key_in(self._folder.path)),
+                        BrokerEndpoint(self._state.address, key_in(self._folder.path)),
                         self._environment,
                         self._clock.now(),
                         has_failed=self._policy.status == "failed",
@@ -247,7 +247,7 @@ class Supervisor:
         if child.is_running:
             delay = 0.0
         self._logger.warning("child.died", child=child.name, code=event.code, restart_seconds=delay)
-        words = self._folder.last_words(child.name) if event.code > 0 else ""
+        words = self._folder.last_output(child.name) if event.code > 0 else ""
         text = f"{child.name} died ({describe_exit(event.code)})" + (f": {words}" if words else "")
         self._view.note(self._clock.now(), text + (", started again" if child.is_running else ""))
 

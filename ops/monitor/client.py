@@ -35,7 +35,7 @@ def operator_hello(name: str = "operator") -> Hello:
 
 
 @dataclass(frozen=True)
-class Reach:
+class BrokerEndpoint:
     """A broker's address and the client key file for it. `key` is None for a broker without authentication."""
 
     address: str
@@ -82,13 +82,13 @@ def key_in(run_dir: Path) -> Path | None:
     return path if path.exists() else None
 
 
-def find_reach(broker: str | None, key: Path | None, run_dir: Path | None) -> Reach:
+def find_endpoint(broker: str | None, key: Path | None, run_dir: Path | None) -> BrokerEndpoint:
     """Resolve the broker from an address or a run folder. Raises UsageError if the folder's run is not running."""
     if broker is not None and run_dir is not None:
         raise click.UsageError("Pass either --broker or --run-dir, not both.")
     if run_dir is None:
-        return Reach(broker or DEFAULT_BROKER, key)
-    return Reach(running_broker(run_dir), key or key_in(run_dir))
+        return BrokerEndpoint(broker or DEFAULT_BROKER, key)
+    return BrokerEndpoint(running_broker(run_dir), key or key_in(run_dir))
 
 
 def running_broker(run_dir: Path) -> str:

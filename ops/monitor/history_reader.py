@@ -19,7 +19,7 @@ from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.client import Reach, key_in
+from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import PayloadError, StoreError, StoreLockedError, UsageError
@@ -50,7 +50,7 @@ _Reply = TypeVar("_Reply", bound=Message)
 _Result = TypeVar("_Result")
 
 
-class Tape(Protocol):
+class HistoryReader(Protocol):
     """Read-only access to a run's version history."""
 
     @property
@@ -81,7 +81,7 @@ class Tape(Protocol):
         """Read a blob and verify its digest. Raises PayloadError if it is missing or damaged."""
 
 
-class StoreTape:
+class StoreHistoryReader:
     """Reads a stopped run from its store. Not thread-safe. Holds the store lock until `close`."""
 
     def __init__(self, folder: Path) -> None:
@@ -205,9 +205,9 @@ class BrokerHistoryReader:
 
 
 @contextmanager
-def open_tape(
-    run: Path | None, endpoint: Reach | None, timeout_seconds: float, key: Path | None = None
-) -> Iterator[StoreTape | BrokerHistoryReader]:
+def open_history(
+    run: Path | None, endpoint: BrokerEndpoint | None, timeout_seconds: float, key: Path | None = None
+) -> Iterator[StoreHistoryReader | BrokerHistoryReader]:
     """Open the history of either a run folder or store (`run`), or a broker.
 
     If the folder's broker is running, it is queried using `key` or the folder's operator key. Raises UsageError if the
@@ -227,7 +227,7 @@ def open_tape(
 
 
 @contextmanager
-def index_snapshot(run: Path) -> Iterator[StoreTape]:
+def index_snapshot(run: Path) -> Iterator[StoreHistoryReader]:
     """Open a consistent snapshot of a run's index, without blobs, even while a broker is writing.
 
     The index is copied in one read transaction, which does not block the broker. Raises UsageError if there is no store
@@ -247,7 +247,7 @@ def index_snapshot(run: Path) -> Iterator[StoreTape]:
                 f"The index of {store} cannot be copied to {folder} ({error}). Run this as the broker's user and "
                 "check the free disk space."
             ) from error
-        reader = StoreTape(Path(folder))
+        reader = StoreHistoryReader(Path(folder))
         reader.place = str(store)
         try:
             yield reader
@@ -282,12 +282,12 @@ def store_of(run: Path) -> Path:
     )
 
 
-def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreTape | BrokerHistoryReader:
+def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreHistoryReader | BrokerHistoryReader:
     store = store_of(run)
     try:
         # Never lock the store while `isles up` runs: a restarting broker must find it unlocked.
         if not RunFolder(run).is_locked():
-            return StoreTape(store)
+            return StoreHistoryReader(store)
     except StoreLockedError:
         pass
     try:
@@ -297,10 +297,10 @@ def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreTa
             f"Another process is using the store {store}, and no broker has written its address there "
             f"({error.strerror}). Try again later."
         ) from error
-    return _ask_broker(Reach(address, key or key_in(store.parent)), timeout_seconds)
+    return _ask_broker(BrokerEndpoint(address, key or key_in(store.parent)), timeout_seconds)
 
 
-def _ask_broker(endpoint: Reach, timeout_seconds: float) -> BrokerHistoryReader:
+def _ask_broker(endpoint: BrokerEndpoint, timeout_seconds: float) -> BrokerHistoryReader:
     connection = endpoint.connect()
     try:
         return BrokerHistoryReader(connection, endpoint.address, timeout_seconds)

@@ -63,7 +63,7 @@ def unix_of(line: Line) -> float:
         return 0.0
 
 
-def settled(
+def warmup_check(
     read: Callable[[], Sequence[Mapping[str, Any]]], workers: Sequence[str], since_unix: float = 0.0
 ) -> Callable[[], bool]:
     """Build a predicate over the broker's log: has every worker contributed, and has a round been committed?

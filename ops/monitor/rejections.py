@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 from isles.ops.monitor.logs import parse
 
 if TYPE_CHECKING:
-    from isles.ops.monitor.history_reader import Tape
+    from isles.ops.monitor.history_reader import HistoryReader
 
 EVENT: Final = "contribution.rejected"
 FIELDS: Final = ("learner", "fragment", "number", "reason")
 
 
-def find_rejections(reader: Tape, run: Path | None) -> list[dict[str, Any]]:
+def find_rejections(reader: HistoryReader, run: Path | None) -> list[dict[str, Any]]:
     """Return the learner, fragment, number and reason of each known rejection, in order.
 
     The broker's log has all of them. Without it, a stopped run's store has the last rejection per learner and fragment,

@@ -6,7 +6,7 @@ client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 
 from __future__ import annotations
 
-from isles.ops.monitor.client import Reach, operator_hello
+from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.client.connection import Connection, raise_if_refused
 from isles.proto.client.protocol import Refused, Welcomed
@@ -17,7 +17,7 @@ from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 
 
-class StatusWatch:
+class StatusPoller:
     """Tracks a broker's latest status and the loss curve. Not thread-safe."""
 
     def __init__(
@@ -99,6 +99,6 @@ class StatusWatch:
         self.status_at = self._clock.now()
 
 
-def watch(endpoint: Reach, *, wants_newest: bool = False) -> StatusWatch:
+def watch(endpoint: BrokerEndpoint, *, wants_newest: bool = False) -> StatusPoller:
     """Create a poller over ZeroMQ. Raises ConfigError for an invalid address or key file."""
-    return StatusWatch(endpoint.dial(), wants_newest=wants_newest)
+    return StatusPoller(endpoint.dial(), wants_newest=wants_newest)

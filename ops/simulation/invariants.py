@@ -53,7 +53,7 @@ from isles.proto.messages import (
     Message,
     VersionInfo,
 )
-from isles.workers.sync.fragment_state import FragmentBooks
+from isles.workers.sync.fragment_state import FragmentSyncState
 
 BINDING_REPLIES: Final = frozenset({Accepted, Leased})
 """Reply types that carry a guarantee from the broker."""
@@ -199,7 +199,7 @@ class InvariantChecker:
         self._current[role, name] = incarnation
 
     @staticmethod
-    def check_bases(before: Iterable[int | None], books: Iterable[FragmentBooks]) -> None:
+    def check_bases(before: Iterable[int | None], books: Iterable[FragmentSyncState]) -> None:
         """Check that no fragment of a learner has a base version older than in `before`."""
         for base, now in zip(before, books, strict=True):
             assert base is None or (now.base is not None and now.base >= base), "a learner goes to an older version"

@@ -26,12 +26,12 @@ from isles.brokers.transfer.downloads import Downloads
 from isles.ops.simulation.disk import SimulatedFiles
 from isles.outer import context
 from isles.outer.rounds import quorum
-from isles.outer.state.head import Keeper
+from isles.outer.state.head import HeadState
 from isles.proto.client.transfers import Download as Receiving
 from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted
 from isles.workers.sync import state_machine
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 
 Patch = Callable[[object, str, Any], None]
 """A function with the signature of `setattr`."""
@@ -95,7 +95,7 @@ def _without_settle(patch: Patch) -> None:
 
 
 def _without_reset(patch: Patch) -> None:
-    patch(Session, "_reset", lambda *args: [])
+    patch(SyncStateMachine, "_reset", lambda *args: [])
 
 
 def _waiting_for_more_learners_than_live(patch: Patch) -> None:
@@ -103,15 +103,15 @@ def _waiting_for_more_learners_than_live(patch: Patch) -> None:
 
 
 def _superseding_an_open_contribution(patch: Patch) -> None:
-    original = Session._is_able
+    original = SyncStateMachine._is_able
 
-    def is_able(self: Session, books: Any) -> bool:
+    def is_able(self: SyncStateMachine, books: Any) -> bool:
         open_one, books.open = books.open, None
         able = original(self, books)
         books.open = open_one
         return able
 
-    patch(Session, "_is_able", is_able)
+    patch(SyncStateMachine, "_is_able", is_able)
 
 
 def _subtracting_before_the_version_is_applied(patch: Patch) -> None:
@@ -133,15 +133,15 @@ def _pruning_payloads_on_merge(patch: Patch) -> None:
 
 
 def _pruning_checkpoint_early(patch: Patch) -> None:
-    original = retention.let_go
+    original = retention.prune
 
-    def let_go(index: Any, fragment: int, head: int, **kwargs: Any) -> None:
+    def prune(index: Any, fragment: int, head: int, **kwargs: Any) -> None:
         original(index, fragment, head, **kwargs)
         first = retention.keep_from(index, fragment, head, **kwargs)
         if first:
             index.drop_references(retention._state_owner(fragment, first))
 
-    patch(retention, "let_go", let_go)
+    patch(retention, "prune", prune)
 
 
 def _without_the_fsync(patch: Patch) -> None:
@@ -194,11 +194,11 @@ def _answering_for_the_home_broker(patch: Patch) -> None:
 
 
 def _keeping_states_that_were_replaced(patch: Patch) -> None:
-    patch(Keeper, "keep", lambda self, held: setattr(self, "held", held))
+    patch(HeadState, "keep", lambda self, held: setattr(self, "held", held))
 
 
 def _assuming_an_update_chain_exists(patch: Patch) -> None:
-    patch(retention, "has_way", lambda *args: True)
+    patch(retention, "has_update_chain", lambda *args: True)
 
 
 MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {

@@ -10,13 +10,13 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from isles.ops.simulation.mutations import without
-from isles.ops.simulation.simulator import FaultWorld, Report
+from isles.ops.simulation.simulator import Report, Simulator
 
 
 def run_seed(seed: int, missing_rule: str = "") -> Report:
     """Run one seed. `missing_rule` optionally names a mutation from `isles.ops.simulation.mutations`."""
     with without(missing_rule) if missing_rule else nullcontext(), _deferred_gc():
-        return FaultWorld(seed).run()
+        return Simulator(seed).run()
 
 
 def explore(seeds: Iterable[int], *, num_jobs: int, missing_rule: str = "") -> Iterator[Report]:

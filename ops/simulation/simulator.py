@@ -62,7 +62,7 @@ BLOBS_CORRUPTED: Final = (1, 3)
 """Range of the number of blobs corrupted by one bit rot fault."""
 
 
-def inject_network_fault(simulator: FaultWorld, kind: NetworkFault) -> None:
+def inject_network_fault(simulator: Simulator, kind: NetworkFault) -> None:
     """Start a network fault at a random region or process."""
     rng = simulator.rng
     names = [slot.name for slot in simulator.slots] + ["outer-a", "outer-b"]
@@ -74,7 +74,7 @@ def inject_network_fault(simulator: FaultWorld, kind: NetworkFault) -> None:
     simulator.timeline.trace(f"FAULT {window}")
 
 
-def kill_learner(simulator: FaultWorld) -> None:
+def kill_learner(simulator: Simulator) -> None:
     """Kill a random learner. It restarts soon, from a checkpoint of any age or from none."""
     learners = simulator.learners()
     if learners:
@@ -83,7 +83,7 @@ def kill_learner(simulator: FaultWorld) -> None:
         simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_outer(simulator: FaultWorld) -> None:
+def kill_outer(simulator: Simulator) -> None:
     """Kill a random outer, losing all its in-memory state."""
     outers = simulator.outers()
     if outers:
@@ -92,7 +92,7 @@ def kill_outer(simulator: FaultWorld) -> None:
         simulator.kill(process, simulator.timeline.now + simulator.rng.uniform(*DEATH_SECONDS))
 
 
-def kill_broker(simulator: FaultWorld) -> None:
+def kill_broker(simulator: Simulator) -> None:
     """Kill the broker between events, inside a transaction, or between a commit and its replies."""
     if simulator.machine.broker.is_up:
         crash = simulator.rng.choice(CRASHES)
@@ -100,7 +100,7 @@ def kill_broker(simulator: FaultWorld) -> None:
         simulator.machine.kill(crash)
 
 
-def fail_power(simulator: FaultWorld) -> None:
+def fail_power(simulator: Simulator) -> None:
     """Cut power to the broker's host, often during disk operations."""
     after = None
     if simulator.machine.broker.is_up and simulator.rng.random() < TORN_CHANCE:
@@ -111,7 +111,7 @@ def fail_power(simulator: FaultWorld) -> None:
     simulator.machine.fail_power(after)
 
 
-def black_out(simulator: FaultWorld) -> None:
+def black_out(simulator: Simulator) -> None:
     """Stop all processes and hosts at once."""
     simulator.timeline.trace("FAULT blackout")
     processes: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
@@ -122,7 +122,7 @@ def black_out(simulator: FaultWorld) -> None:
     simulator.machine.fail_power(None)
 
 
-def freeze(simulator: FaultWorld) -> None:
+def freeze(simulator: Simulator) -> None:
     """Suspend a random process, possibly until long after its lease expires."""
     rng = simulator.rng
     until = simulator.timeline.now + rng.uniform(*FREEZE_SECONDS)
@@ -135,7 +135,7 @@ def freeze(simulator: FaultWorld) -> None:
         simulator.freeze(process, until)
 
 
-def leave_zombie(simulator: FaultWorld) -> None:
+def leave_zombie(simulator: Simulator) -> None:
     """Suspend a random process and start a replacement. The original later resumes as a zombie."""
     rng = simulator.rng
     candidates: list[Process[Any]] = [*simulator.learners(), *simulator.outers()]
@@ -148,21 +148,21 @@ def leave_zombie(simulator: FaultWorld) -> None:
         simulator.replace(process, simulator.timeline.now + rng.uniform(0.0, 3.0))
 
 
-def slow_disk(simulator: FaultWorld) -> None:
+def slow_disk(simulator: Simulator) -> None:
     """Temporarily slow down the broker's disk."""
     until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
     simulator.timeline.trace(f"FAULT slow disk until {until:.1f}")
     simulator.machine.slow_disk(SLOW_DISK_SECONDS * simulator.rng.random(), until)
 
 
-def fill_disk(simulator: FaultWorld) -> None:
+def fill_disk(simulator: Simulator) -> None:
     """Temporarily leave the broker's disk without free space."""
     until = simulator.timeline.now + simulator.rng.uniform(*FAULT_WINDOW_SECONDS)
     simulator.timeline.trace(f"FAULT full disk until {until:.1f}")
     simulator.machine.fill_disk(until)
 
 
-def corrupt(simulator: FaultWorld) -> None:
+def corrupt(simulator: Simulator) -> None:
     """Corrupt a few blobs on the broker's disk, whether or not the broker is running."""
     for _ in range(simulator.rng.randint(*BLOBS_CORRUPTED)):
         found = simulator.machine.corrupt()
@@ -170,7 +170,7 @@ def corrupt(simulator: FaultWorld) -> None:
             simulator.timeline.trace(f"FAULT bit rot: {found}")
 
 
-def kill_relay(simulator: FaultWorld) -> None:
+def kill_relay(simulator: Simulator) -> None:
     """Kill a random relay, or cut its power immediately or during disk operations."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT kill {relay.name}")
@@ -184,7 +184,7 @@ def kill_relay(simulator: FaultWorld) -> None:
             relay.fail_power(simulator.rng.randint(0, 6))
 
 
-def freeze_relay(simulator: FaultWorld) -> None:
+def freeze_relay(simulator: Simulator) -> None:
     """Suspend a random relay."""
     relay = simulator.rng.choice(simulator.relays.machines)
     until = simulator.timeline.now + simulator.rng.uniform(*FREEZE_SECONDS)
@@ -192,7 +192,7 @@ def freeze_relay(simulator: FaultWorld) -> None:
     relay.freeze(until)
 
 
-def cut_relay(simulator: FaultWorld) -> None:
+def cut_relay(simulator: Simulator) -> None:
     """Partition a random relay from the home broker. Its learners can still reach it."""
     relay = simulator.rng.choice(simulator.relays.machines)
     window = FaultWindow("partition", relay.name, simulator.timeline.now + simulator.rng.uniform(*CUT_SECONDS))
@@ -200,28 +200,28 @@ def cut_relay(simulator: FaultWorld) -> None:
     simulator.timeline.trace(f"FAULT {window}")
 
 
-def lose_relay_disk(simulator: FaultWorld) -> None:
+def lose_relay_disk(simulator: Simulator) -> None:
     """Restart a random relay with an empty outbox and cache."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT {relay.name} loses its disk")
     relay.lose_disk()
 
 
-def roll_back_relay_disk(simulator: FaultWorld) -> None:
+def roll_back_relay_disk(simulator: Simulator) -> None:
     """Restart a random relay from an old disk backup, with already answered offers and a stale cache."""
     relay = simulator.rng.choice(simulator.relays.machines)
     simulator.timeline.trace(f"FAULT {relay.name} has an old copy of its disk")
     relay.roll_back_disk()
 
 
-def corrupt_relay_blob(simulator: FaultWorld) -> None:
+def corrupt_relay_blob(simulator: Simulator) -> None:
     """Corrupt a blob on a random relay's disk."""
     found = simulator.rng.choice(simulator.relays.machines).corrupt()
     if found:
         simulator.timeline.trace(f"FAULT bit rot at a relay: {found}")
 
 
-RELAY_INJECTORS: Final[dict[RelayFault, Callable[[FaultWorld], None]]] = {
+RELAY_INJECTORS: Final[dict[RelayFault, Callable[[Simulator], None]]] = {
     "kill relay": kill_relay,
     "freeze relay": freeze_relay,
     "cut relay": cut_relay,
@@ -229,7 +229,7 @@ RELAY_INJECTORS: Final[dict[RelayFault, Callable[[FaultWorld], None]]] = {
     "old disk of relay": roll_back_relay_disk,
     "rot at relay": corrupt_relay_blob,
 }
-PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[FaultWorld], None]]] = {
+PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Simulator], None]]] = {
     "kill learner": kill_learner,
     "kill outer": kill_outer,
     "kill broker": kill_broker,
@@ -243,19 +243,19 @@ PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[FaultWorld], None]]] = {
 }
 
 
-def estimate_drain_versions(simulator: FaultWorld, num_learners: int) -> int:
+def estimate_drain_versions(simulator: Simulator, num_learners: int) -> int:
     """Estimate the versions committed while `num_learners` drain, allowing for follow-up contributions."""
-    return num_learners * (3 * simulator.drawn.record.sync.num_fragments // 2)
+    return num_learners * (3 * simulator.scenario.record.sync.num_fragments // 2)
 
 
-def drain_excess_learner(simulator: FaultWorld) -> None:
+def drain_excess_learner(simulator: Simulator) -> None:
     """Drain the longest-running learner if too many are training. Used in the fault phase."""
     training = _training(simulator)
-    if len(training) > simulator.drawn.num_learners_max:
+    if len(training) > simulator.scenario.num_learners_max:
         _drain(simulator, training[0])
 
 
-def drain_next_learner(simulator: FaultWorld) -> None:
+def drain_next_learner(simulator: Simulator) -> None:
     """Drain the next learner that has had a contribution merged in the fault-free phase.
 
     The remaining learners must be able to reach `VERSIONS_MIN`, so the last one leaves only once it is reached.
@@ -270,29 +270,29 @@ def drain_next_learner(simulator: FaultWorld) -> None:
         _drain(simulator, ready)
 
 
-def _training(simulator: FaultWorld) -> list[Process[LearnerActor]]:
+def _training(simulator: Simulator) -> list[Process[LearnerActor]]:
     return [one for one in simulator.learners() if not one.actor.session.is_draining]
 
 
-def _drain(simulator: FaultWorld, learner: Process[LearnerActor]) -> None:
+def _drain(simulator: Simulator, learner: Process[LearnerActor]) -> None:
     simulator.timeline.trace(f"{learner.name} drains")
     learner.actor.drain(learner.clock.at(simulator.timeline.now))
     learner.delivery.flush(learner)
 
 
-def all_learners_merged(simulator: FaultWorld) -> bool:
+def all_learners_merged(simulator: Simulator) -> bool:
     """Return whether every learner has left or had a contribution merged in the fault-free phase."""
     return len(simulator.invariants.merged_by.union(one.learner for one in simulator.departed)) == len(simulator.slots)
 
 
-def is_over(simulator: FaultWorld) -> bool:
+def is_over(simulator: Simulator) -> bool:
     """Return whether all learners have left and nothing is open, pending or unmerged."""
     if len(simulator.departed) < len(simulator.slots) or not simulator.relays.are_empty:
         return False
     return not any(simulator.machine.broker.index.num_pending().values()) and all(
         learner.account(fragment).quantised(UP_QUANTUM).is_zero
         for learner in simulator.departed
-        for fragment in range(simulator.drawn.record.sync.num_fragments)
+        for fragment in range(simulator.scenario.record.sync.num_fragments)
     )
 
 
@@ -347,13 +347,13 @@ class Report:
     simulated_seconds: float
 
 
-class FaultWorld:
+class Simulator:
     """Simulates the run of one seed."""
 
     def __init__(self, seed: int, *, note: Callable[[str], None] | None = None) -> None:
         """Set up the run. `note`, if given, is called with one trace line per event."""
         self.rng = rng = random.Random(seed)
-        self.drawn = Scenario.draw(seed, rng)
+        self.scenario = Scenario.draw(seed, rng)
         self.timeline = timeline = Timeline(note)
         self.network = Network(rng)
         self.num_faults = self.num_losses = self.num_restored = 0
@@ -363,7 +363,7 @@ class FaultWorld:
         self.departed: list[LearnerActor] = []
         """Learners that left with no open or unmerged work."""
         self.machine = BrokerMachine(
-            self.drawn,
+            self.scenario,
             timeline,
             rng,
             self._draw_clock,
@@ -372,14 +372,14 @@ class FaultWorld:
             lambda: self.delivery.flush_broker(),  # noqa: PLW0108 - self.delivery is assigned below
         )
         self.invariants = self.machine.invariants
-        credit = CreditChecker(self.drawn.routing.chunk_bytes, self.drawn.routing.credit_chunks)
+        credit = CreditChecker(self.scenario.routing.chunk_bytes, self.scenario.routing.credit_chunks)
         self.delivery = Delivery(timeline, self.network, self.machine, credit)
-        self.relays = Relays(self.drawn.relays, self.delivery, rng, self._draw_clock, self._draw_token)
+        self.relays = Relays(self.scenario.relays, self.delivery, rng, self._draw_clock, self._draw_token)
         self._deliveries = [self.delivery, *self.relays.deliveries]
         self.slots = [self._draw_slot(index) for index in range(LEARNERS_MAX)]
         for name, region in (("outer-a", REGIONS[0]), ("outer-b", REGIONS[1])):
             timeline.plan(rng.random(), self._start_outer, name, region)
-        self._num_faulty = VERSIONS_MIN - estimate_drain_versions(self, self.drawn.num_learners_max)
+        self._num_faulty = VERSIONS_MIN - estimate_drain_versions(self, self.scenario.num_learners_max)
         """Number of versions to commit in the fault phase. The rest follow after it."""
         num_early = rng.randint(*LEARNERS_EARLY)
         for slot in self.slots:
@@ -393,14 +393,14 @@ class FaultWorld:
 
     def _draw_slot(self, index: int) -> LearnerSlot:
         step_seconds = self.rng.uniform(*STEP_SECONDS)
-        poll_seconds = step_seconds * (self.drawn.poll_steps - 0.5)
+        poll_seconds = step_seconds * (self.scenario.poll_steps - 0.5)
         return LearnerSlot(f"l{index}", index, REGIONS[index % len(REGIONS)], step_seconds, poll_seconds)
 
     def _draw_token(self) -> str:
         return f"{self.rng.getrandbits(64):016x}"
 
     def _draw_clock(self) -> Clock:
-        return Clock.draw(self.rng, is_skewed="clocks" in self.drawn.faults.kinds)
+        return Clock.draw(self.rng, is_skewed="clocks" in self.scenario.faults.kinds)
 
     def _increment(self, item_id: ItemId, fragment: int) -> int:
         key = item_id, fragment
@@ -409,7 +409,7 @@ class FaultWorld:
         return self._increments[key]
 
     def _is_poisoned(self, item_id: ItemId, outer: str) -> bool:
-        if "poison" not in self.drawn.faults.kinds:
+        if "poison" not in self.scenario.faults.kinds:
             return False
         key = item_id, outer
         if key not in self._poisoned:
@@ -437,7 +437,7 @@ class FaultWorld:
             fault = _describe_failure(error)
             self.timeline.trace(f"INVARIANT VIOLATED: {fault}")
         return Report(
-            self.drawn.seed,
+            self.scenario.seed,
             self.timeline.digest,
             fault,
             self.invariants.num_versions_all,
@@ -478,7 +478,9 @@ class FaultWorld:
         return [process for delivery in self._deliveries for process in delivery.processes.values()]
 
     def _is_fault_phase_done(self) -> bool:
-        return self.invariants.num_versions_all >= self._num_faulty and self.num_faults >= self.drawn.faults.num_faults
+        return (
+            self.invariants.num_versions_all >= self._num_faulty and self.num_faults >= self.scenario.faults.num_faults
+        )
 
     # ------------------------------------------------------------------------------------------------------- learners
 
@@ -502,7 +504,7 @@ class FaultWorld:
             slot.name,
             slot.index,
             self._draw_token(),
-            self.drawn.record.sync,
+            self.scenario.record.sync,
             self._increment,
             checkpoint,
             offered=self.invariants.offered,
@@ -539,12 +541,12 @@ class FaultWorld:
         if self.timeline.now >= timers.heartbeat_at:
             timers.heartbeat_at = self.timeline.now + HEARTBEAT_SECONDS
             actor.heartbeat(now)
-        bases = [books.base for books in actor.session.books]
+        bases = [books.base for books in actor.session.fragments]
         if actor.session.is_draining:
             actor.boundary(now)
         else:
             actor.step(now)
-        self.invariants.check_bases(bases, actor.session.books)
+        self.invariants.check_bases(bases, actor.session.fragments)
         if actor.session.is_ready and self.rng.random() < CHECKPOINT_CHANCE and not process.is_zombie:
             slot.checkpoints.append(actor.capture_checkpoint())
             del slot.checkpoints[:-CHECKPOINTS_KEPT]
@@ -601,7 +603,7 @@ class FaultWorld:
         actor = OuterActor(
             name,
             self._draw_token(),
-            self.drawn.outer,
+            self.scenario.outer,
             self._is_poisoned,
             self._draw_token,
             lambda: self.rng.random() < LATE_CHANCE,
@@ -643,11 +645,11 @@ class FaultWorld:
     def _schedule_fault(self) -> None:
         """Schedule the next fault by both time and version count, so fast and slow runs get as many faults."""
         self._next_fault_at = self.timeline.now + self.rng.expovariate(1 / GAP_SECONDS)
-        gap_versions = self._num_faulty / self.drawn.faults.num_faults
+        gap_versions = self._num_faulty / self.scenario.faults.num_faults
         self._next_fault_version = self.invariants.num_versions_all + self.rng.expovariate(1 / gap_versions)
 
     def _maybe_inject_fault(self) -> None:
-        if self._is_fault_free or self.num_faults >= self.drawn.faults.num_faults:
+        if self._is_fault_free or self.num_faults >= self.scenario.faults.num_faults:
             return
         self.timeline.plan(self.timeline.now + FAULT_TICK_SECONDS, self._maybe_inject_fault)
         if self.timeline.now >= self._next_fault_at or self.invariants.num_versions_all >= self._next_fault_version:
@@ -655,7 +657,7 @@ class FaultWorld:
             self._inject_fault()
 
     def _inject_fault(self) -> None:
-        kind = self.drawn.faults.next_kind(self.rng)
+        kind = self.scenario.faults.next_kind(self.rng)
         self.num_faults += 1
         if kind in PROCESS_INJECTORS:
             PROCESS_INJECTORS[kind](self)

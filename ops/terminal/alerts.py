@@ -11,7 +11,7 @@ SHOWN_MAX: Final = 4
 """Maximum alert lines in the live display. `isles status` shows all."""
 
 
-def concern_lines(status: Status, *, num_max: int | None = None) -> list[str]:
+def alert_lines(status: Status, *, num_max: int | None = None) -> list[str]:
     """Return the active alerts with their durations. A missing quorum comes first."""
     lines = [_line(one, status) for one in status.warnings]
     live = sum(learner.is_live for learner in status.learners)

@@ -22,7 +22,7 @@ from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import bits_down, bits_up
 from isles.ops.monitor.logs import LoggedWarning
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.alerts import SHOWN_MAX, concern_lines
+from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.format import (
     amount,
@@ -218,7 +218,7 @@ def progress_line(view: View) -> str:
         parts.append(f"{counted(sum(relay.is_live for relay in status.relays), 'relay')} linked")
     if view.num_restarts:
         parts.append(counted(view.num_restarts, "restart"))
-    if alerts := concern_lines(status):
+    if alerts := alert_lines(status):
         parts.append(f"{counted(len(alerts), 'warning')}: {', '.join(line.partition(':')[0] for line in alerts)}")
     return ", ".join(parts if view.phase == "training" else [phase, *parts])
 
@@ -253,7 +253,7 @@ def render(view: View, now: float) -> RenderableType:
     if view.faults is not None:
         parts.append(_faults(view.faults, now))
     if view.status is not None:
-        parts += [_alert(line) for line in concern_lines(view.status, num_max=SHOWN_MAX)]
+        parts += [_alert(line) for line in alert_lines(view.status, num_max=SHOWN_MAX)]
     if view.warned is not None:
         parts.append(_warning(view, view.warned, now))
     for seconds, text in list(view.events)[-EVENTS_SHOWN:]:

@@ -41,7 +41,7 @@ class Encoded:
     blob: BlobRef
 
 
-def produce(merge: Merge, start: CachedState, states: StateStore) -> UncommittedVersion | str:
+def compute_version(merge: Merge, start: CachedState, states: StateStore) -> UncommittedVersion | str:
     """Compute the version after `start` and cache its state, or return the failure reason.
 
     Raises StoreError if the scratch file is unreadable or corrupt, and UsageError if it cannot be written.

@@ -61,7 +61,7 @@ class NumpyBackend:
         return parameters_digest(state.parameters), optimizer_digest(state)
 
 
-class Adder:
+class DeltaDecoder:
     """Decodes payloads and passes the deltas to a sink in order.
 
     Buffers are reused because allocating a fragment of fresh memory takes longer than decoding.
@@ -90,7 +90,7 @@ class Adder:
         return memory
 
 
-class TensorMerge(Adder):
+class TensorMerge(DeltaDecoder):
     """NumPy implementation of `isles.outer.merge.interface.Merge`."""
 
     def __init__(self, recipe: Recipe, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
@@ -108,7 +108,7 @@ class TensorMerge(Adder):
             return str(error)
 
 
-class TensorPeaks(Adder):
+class TensorPeaks(DeltaDecoder):
     """NumPy implementation of `isles.outer.merge.interface.Peaks`."""
 
     def __init__(self, num_values: int) -> None:

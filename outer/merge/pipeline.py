@@ -8,7 +8,7 @@ from functools import partial
 
 from isles.outer.concurrency import Release
 from isles.outer.context import OuterContext, SharedResources
-from isles.outer.merge.compute import CachedState, UncommittedVersion, produce
+from isles.outer.merge.compute import CachedState, UncommittedVersion, compute_version
 from isles.outer.merge.interface import Merge, MergeBackend, PayloadSink, Peaks
 from isles.outer.merge.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.rounds.events import Plan
@@ -49,7 +49,7 @@ class MergePipeline:
         self._start_state = start
         self._sync = sync
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._backend = backend
         self._then = then
         self._prefetcher: PayloadPrefetcher | None = None
@@ -61,7 +61,7 @@ class MergePipeline:
 
     def begin(self) -> None:
         """Queue the merge for a permit."""
-        self._stock.merges.join(self._start)
+        self._resources.merges.join(self._start)
 
     def cancel(self) -> None:
         """Suppress the callback and release any computed state."""
@@ -69,7 +69,7 @@ class MergePipeline:
             return
         self._end()
         if self._version is not None:
-            self._stock.states.drop(self._version.held.slot)
+            self._resources.states.drop(self._version.held.slot)
 
     def _start(self, release: Release) -> None:
         if self._is_over:
@@ -86,7 +86,7 @@ class MergePipeline:
             [contribution.blob for contribution in contributions],
             self._context,
             bytes_max=self._backend.payload_bytes_max,
-            find=lambda index: self._stock.payloads.get(contributions[index].id),
+            find=lambda index: self._resources.payloads.get(contributions[index].id),
             then=then,
         )
         self._prefetcher.start()
@@ -95,8 +95,10 @@ class MergePipeline:
         if failure is not None:
             self._fail_without(failure)
             return
-        self._stock.states.share(self._start_state.slot)  # until the worker thread has read it
-        self._context.work(partial(produce, merge, self._start_state, self._stock.states), self._handle_version)
+        self._resources.states.share(self._start_state.slot)  # until the worker thread has read it
+        self._context.work(
+            partial(compute_version, merge, self._start_state, self._resources.states), self._handle_version
+        )
 
     def _fail_without(self, failure: PrefetchFailure) -> None:
         kind = "payload" if failure.is_unreadable else "lost"
@@ -104,10 +106,10 @@ class MergePipeline:
         self._fail(Failure(rejection.reason, (rejection,) if failure.is_lost else ()))
 
     def _handle_version(self, version: UncommittedVersion | str) -> None:
-        self._stock.states.drop(self._start_state.slot)
+        self._resources.states.drop(self._start_state.slot)
         if self._is_over:
             if isinstance(version, UncommittedVersion):
-                self._stock.states.drop(version.held.slot)
+                self._resources.states.drop(version.held.slot)
             return
         if isinstance(version, str):
             peaks = self._backend.start_peaks()
@@ -145,7 +147,7 @@ class MergePipeline:
 
     def _end(self) -> None:
         self._is_over = True
-        self._stock.states.drop(self._start_state.slot)
+        self._resources.states.drop(self._start_state.slot)
         if self._prefetcher is not None:
             self._prefetcher.cancel()
             self._prefetcher = None

@@ -81,7 +81,7 @@ class Rejoined:
 
 
 @value
-class Hinted:
+class Notified:
     """The broker sent a notification that the fragment may have changed."""
 
     version: int | None = None
@@ -147,7 +147,7 @@ class TimerFired:
 
 
 Event = (
-    LeaseGranted | LeaseLost | Rejoined | Hinted | Listed | PayloadScreened | ScreeningDeferred | Merged
+    LeaseGranted | LeaseLost | Rejoined | Notified | Listed | PayloadScreened | ScreeningDeferred | Merged
     | MergeFailed | RequestFailed | TimerFired | Committed | Stale | Fenced | Settled
 )  # fmt: skip
 """Inputs of the state machine. The last four are unmodified broker replies."""

@@ -16,15 +16,15 @@ from isles.outer.rounds.weights import (
     staleness_discount,
     token_weight,
 )
-from isles.outer.screening.outliers import Judgement
+from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
 from isles.proto.run_record import SyncSettings
 
-ACCEPT_ALL: Final = Judgement()
+ACCEPT_ALL: Final = OutlierDecision()
 
 
-def make_recipe(
+def make_merge_record(
     contributions: Sequence[Contribution],
     learners: Sequence[LearnerInfo],
     sync: SyncSettings,
@@ -35,7 +35,7 @@ def make_recipe(
     averages: Averages,
     grace_seconds: float,
     waited_seconds: float,
-    judgement: Judgement = ACCEPT_ALL,
+    decision: OutlierDecision = ACCEPT_ALL,
 ) -> Recipe:
     """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
@@ -48,7 +48,7 @@ def make_recipe(
     known = by_name(learners)
     merged = sorted(contributions, key=lambda contribution: contribution.id)
     weights = [
-        min(token_weight(contribution, known.get(contribution.id.learner)), judgement.weight_max)
+        min(token_weight(contribution, known.get(contribution.id.learner)), decision.weight_max)
         for contribution in merged
     ]
     behind = [head_version - contribution.base_version for contribution in merged]
@@ -65,14 +65,14 @@ def make_recipe(
         _merge_input(
             contribution,
             weight * discount,
-            clip=judgement.clips.get(contribution.id, 1.0),
+            clip=decision.clips.get(contribution.id, 1.0),
         )
         for contribution, weight, discount in zip(merged, weights, discounts, strict=True)
     )
     part = (
         len(contributions) / num_learners
         if is_buffers
-        else fraction(contributions, learners, rate_factor=judgement.rate_factor)
+        else fraction(contributions, learners, rate_factor=decision.rate_factor)
     )
     part *= mean_discount(weights, discounts)
     return Recipe(
@@ -84,7 +84,7 @@ def make_recipe(
         averages=averages,
         grace_seconds=grace_seconds,
         waited_seconds=waited_seconds,
-        conduct=judgement.conduct,
+        conduct=decision.conduct,
     )
 
 

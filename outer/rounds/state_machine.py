@@ -24,7 +24,6 @@ from isles.outer.rounds.events import (
     Event,
     FetchPayloads,
     ForgetPayloads,
-    Hinted,
     Instruction,
     LeaseGranted,
     LeaseLost,
@@ -34,6 +33,7 @@ from isles.outer.rounds.events import (
     Merge,
     Merged,
     MergeFailed,
+    Notified,
     PayloadScreened,
     Plan,
     RejectContributions,
@@ -44,10 +44,10 @@ from isles.outer.rounds.events import (
     TimerFired,
 )
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
-from isles.outer.rounds.merge_record import clipped, make_recipe
+from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
-from isles.outer.screening.outliers import USUAL, Candidate, Judgement, Limits, detect_round_outliers
+from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,
@@ -153,7 +153,7 @@ class State(StrEnum):
     COMMITTING = "committing"
 
 
-class Rounds:
+class RoundStateMachine:
     """Runs the successive rounds of one fragment. Takes events and returns instructions."""
 
     def __init__(
@@ -164,7 +164,7 @@ class Rounds:
         *,
         is_buffers: bool = False,
         list_seconds: float = LIST_SECONDS,
-        limits: Limits = USUAL,
+        limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
     ) -> None:
         """Start in standby. Merging pauses below `num_required` live learners, which only fragment 0 logs."""
@@ -236,7 +236,7 @@ class Rounds:
 
     def _dispatch(self, event: Event, now: float) -> list[Instruction]:
         match event:
-            case Hinted():
+            case Notified():
                 # The commit reply already covers versions that this outer committed.
                 version, is_committing = event.version, self.state is State.COMMITTING
                 is_ours = version is not None and (is_committing or version <= self._version_min)
@@ -428,10 +428,12 @@ class Rounds:
             self.state = State.COLLECTING
         return self._advance(now)
 
-    def _merge(self, contributions: tuple[Contribution, ...], decision: Judgement, now: float) -> list[Instruction]:
+    def _merge(
+        self, contributions: tuple[Contribution, ...], decision: OutlierDecision, now: float
+    ) -> list[Instruction]:
         assert self._head is not None
         progress = fragment_progress(self._head, self.budget, self.sync.num_fragments)
-        recipe = make_recipe(
+        recipe = make_merge_record(
             contributions,
             self._expected({contribution.id.learner for contribution in contributions}),
             self.sync,
@@ -441,7 +443,7 @@ class Rounds:
             averages=self._averages,
             grace_seconds=self._grace_seconds,
             waited_seconds=now - self._opened_at,
-            judgement=decision,
+            decision=decision,
         )
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

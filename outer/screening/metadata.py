@@ -17,7 +17,7 @@ NOT_FINITE: Final = "not finite"
 """Marks a rejection reason as caused by NaN or infinity, in which case the learner's optimizer is also suspect."""
 
 
-def screen_books(
+def screen_metadata(
     contribution: Contribution,
     *,
     head_version: int,

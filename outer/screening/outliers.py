@@ -104,7 +104,7 @@ class Candidate:
         return rate if math.isfinite(rate) else 0.0
 
 
-USUAL: Final = Limits()
+DEFAULT_LIMITS: Final = Limits()
 
 
 class RejectionReason(NamedTuple):
@@ -124,7 +124,7 @@ def reason_of(contribution_id: ContributionId, fault: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class OutlierDecision:
     """The outcome of outlier detection for one round. The default accepts all candidates unchanged."""
 
     faults: Mapping[ContributionId, RejectionReason] = field(default_factory=dict)
@@ -147,7 +147,7 @@ class Judgement:
         )
 
 
-def judge(
+def detect_outliers(
     candidates: Sequence[Candidate],
     past: Conduct,
     limits: Limits,
@@ -155,7 +155,7 @@ def judge(
     unix: float,
     usual_count: float = 0.0,
     is_buffers: bool = False,
-) -> Judgement:
+) -> OutlierDecision:
     """Decide which of a round's candidates, one per learner, to clip or reject.
 
     `past` holds the head's screening statistics and `unix` is the broker's time. `usual_count` is the median token
@@ -195,7 +195,7 @@ def judge(
             faults[name] = fault
         elif one.norm and baseline and clip_factor and one.norm > clip_factor * baseline:
             clips[name] = clip_factor * baseline / one.norm
-    return Judgement(
+    return OutlierDecision(
         faults,
         clips,
         weight_max=limits.weight_factor * weight or math.inf,
@@ -251,7 +251,7 @@ def detect_round_outliers(
     limits: Limits,
     *,
     is_buffers: bool = False,
-) -> Judgement:
+) -> OutlierDecision:
     """Run outlier detection for the round on `head`, using only data from a listing."""
     past = head.recipe.conduct if head.recipe is not None else EMPTY_STATS
     if not past.seen_unix:
@@ -260,14 +260,16 @@ def detect_round_outliers(
     present = [info for info in learners if info.is_live] or learners
     unix = max((info.last_seen_unix for info in present), default=past.seen_unix)
     usual_count = median_of_known(info.tokens for info in present)
-    decision = judge(candidates, past, limits, unix=unix, usual_count=usual_count, is_buffers=is_buffers)
+    decision = detect_outliers(candidates, past, limits, unix=unix, usual_count=usual_count, is_buffers=is_buffers)
     if decision.faults:
         return decision
-    return replace(decision, conduct=next_conduct(past, candidates, decision, version=head.version + 1, unix=unix))
+    return replace(
+        decision, conduct=next_screening_stats(past, candidates, decision, version=head.version + 1, unix=unix)
+    )
 
 
-def next_conduct(
-    past: Conduct, merged: Sequence[Candidate], decision: Judgement, *, version: Version, unix: float
+def next_screening_stats(
+    past: Conduct, merged: Sequence[Candidate], decision: OutlierDecision, *, version: Version, unix: float
 ) -> Conduct:
     """Compute the screening statistics to store in the merge record of `version`.
 

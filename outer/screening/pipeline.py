@@ -9,7 +9,7 @@ from isles.outer.concurrency import Release
 from isles.outer.context import OuterContext, SharedResources, Unavailable
 from isles.outer.merge.interface import MergeBackend, Screening
 from isles.outer.rounds import events
-from isles.outer.screening.metadata import screen_books
+from isles.outer.screening.metadata import screen_metadata
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.ids import ContributionId
@@ -39,7 +39,7 @@ class ScreeningPipeline:
         self._sync, self._past = record.sync, record.past_sync
         self._slices = slices
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._logger = logger
         self._backend = backend
         self._emit = emit
@@ -51,19 +51,19 @@ class ScreeningPipeline:
         contributions = tuple(contributions)
         self._wanted.update(contribution.id for contribution in contributions)
         for contribution in contributions:
-            reason = screen_books(
+            reason = screen_metadata(
                 contribution, head_version=head_version, slices=self._slices, sync=self._sync, past=self._past
             )
             if reason:
                 self._emit(events.PayloadScreened(contribution.id, reason, "books"))
             else:
-                self._stock.screenings.join(partial(self._fetch, contribution), contribution.blob.size_bytes)
+                self._resources.screenings.join(partial(self._fetch, contribution), contribution.blob.size_bytes)
 
     def forget(self, ids: Iterable[ContributionId]) -> None:
         """Discard contributions that this outer will not merge."""
         for contribution_id in ids:
             self._wanted.discard(contribution_id)
-            self._stock.payloads.drop(contribution_id)
+            self._resources.payloads.drop(contribution_id)
 
     def _fetch(self, contribution: Contribution, release: Release) -> None:
         if contribution.id not in self._wanted:
@@ -98,6 +98,6 @@ class ScreeningPipeline:
         self, contribution_id: ContributionId, payload: Payload, release: Release, found: Screening
     ) -> None:
         if not found.reason and contribution_id in self._wanted:
-            self._stock.payloads.put(contribution_id, payload)
+            self._resources.payloads.put(contribution_id, payload)
         release()
         self._emit(events.PayloadScreened(contribution_id, *found))

@@ -55,7 +55,7 @@ class Checkpointer:
         """Version of the newest stored checkpoint, or None if not yet known."""
         self._fragment = fragment
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._backend = backend
         self._logger = logger
         self._versions_max = versions_max
@@ -98,7 +98,7 @@ class Checkpointer:
         """Queue a checkpoint under this lease epoch. It captures the head at the time it starts."""
         if self._attempt is None:
             self._attempt = _Attempt(epoch)
-            self._stock.checkpoints.join(partial(self._start, self._attempt))
+            self._resources.checkpoints.join(partial(self._start, self._attempt))
 
     def drop(self) -> None:
         """Cancel the current checkpoint after losing the lease. The next lease holder writes its own."""
@@ -113,7 +113,7 @@ class Checkpointer:
                 self._attempt = None
             return
         attempt.release, attempt.version = release, held.point.version
-        attempt.slot, attempt.began_at = self._stock.states.share(held.slot), self._context.now()
+        attempt.slot, attempt.began_at = self._resources.states.share(held.slot), self._context.now()
         self._store_next(attempt, list(PARTS))
 
     def _store_next(self, attempt: _Attempt, parts: list[str]) -> None:
@@ -122,12 +122,12 @@ class Checkpointer:
         if not parts:
             self._confirm(attempt)
             return
-        slot = self._stock.states.share(attempt.slot)
-        call = partial(encode_part, self._stock.states, slot, parts[0], self._backend)
+        slot = self._resources.states.share(attempt.slot)
+        call = partial(encode_part, self._resources.states, slot, parts[0], self._backend)
         self._context.work_in_background(call, partial(self._handle_encoded, attempt, attempt.slot, parts))
 
     def _handle_encoded(self, attempt: _Attempt, slot: Slot, parts: list[str], encoded: Encoded | None) -> None:
-        self._stock.states.drop(slot)
+        self._resources.states.drop(slot)
         if attempt is not self._attempt:
             return
         if encoded is None:
@@ -186,5 +186,5 @@ class Checkpointer:
     def _end(self, attempt: _Attempt) -> None:
         self._attempt = None
         if attempt.slot is not None:
-            self._stock.states.drop(attempt.slot)
+            self._resources.states.drop(attempt.slot)
         attempt.release()

@@ -16,7 +16,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 
 
-class Keeper:
+class HeadState:
     """The newest cached state known to be committed, and any running recovery of a newer one."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Keeper:
         self._fragment = fragment
         self._record = record
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._backend = backend
         self._logger = logger
         self._then = then
@@ -65,17 +65,17 @@ class Keeper:
             recovery,
             self._fragment,
             self._context,
-            self._stock,
+            self._resources,
             self._backend,
             partial(self._handle_restored, head, checkpoint, self._context.now()),
         )
         self._driver = driver
-        self._stock.recoveries.join(partial(self._start, driver))
+        self._resources.recoveries.join(partial(self._start, driver))
 
     def keep(self, held: CachedState) -> None:
         """Replace the head state and take ownership of the new slot."""
         if self.held is not None:
-            self._stock.states.drop(self.held.slot)
+            self._resources.states.drop(self.held.slot)
         self.held = held
 
     def cancel(self) -> None:
@@ -89,7 +89,7 @@ class Keeper:
         self.cancel()
         held, self.held = self.held, None
         if held is not None:
-            self._stock.states.drop(held.slot)
+            self._resources.states.drop(held.slot)
 
     def _start(self, driver: RecoveryDriver, release: Release) -> None:
         if driver is not self._driver:

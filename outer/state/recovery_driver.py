@@ -58,7 +58,7 @@ class RecoveryDriver:
         self.recovery = recovery
         self._fragment = fragment
         self._context = context
-        self._stock = resources
+        self._resources = resources
         self._backend = backend
         self._then = then
         self._state: State | None = None
@@ -69,7 +69,7 @@ class RecoveryDriver:
     def start(self, slot: Slot | None) -> None:
         """Start recovery, from the state in `slot` if it is usable. The caller keeps its reference."""
         if slot is not None and self.recovery.is_from_held:
-            call = partial(self._stock.states.read, self._stock.states.share(slot))
+            call = partial(self._resources.states.read, self._resources.states.share(slot))
             self._context.work(call, partial(self._handle_held, slot))
         else:
             self._execute(self.recovery.start())
@@ -83,7 +83,7 @@ class RecoveryDriver:
             self._prefetcher.cancel()
 
     def _handle_held(self, slot: Slot, state: State) -> None:
-        self._stock.states.drop(slot)
+        self._resources.states.drop(slot)
         if not self._is_over:
             self._state = state
             self._execute(self.recovery.start())
@@ -215,11 +215,11 @@ class RecoveryDriver:
             self._then(RecoveryResult(None, reason, is_lost))
             return
         then = partial(self._handle_slot, point, reason, is_lost)
-        self._context.work(partial(self._stock.states.put, state), then)
+        self._context.work(partial(self._resources.states.put, state), then)
 
     def _handle_slot(self, point: StatePoint, reason: str, is_lost: bool, slot: Slot) -> None:
         if self._is_over:
-            self._stock.states.drop(slot)
+            self._resources.states.drop(slot)
             return
         self.cancel()
         self._then(RecoveryResult(CachedState(point, slot), reason, is_lost))

@@ -52,7 +52,7 @@ class HistorySource(Protocol):
 
 
 @dataclass(frozen=True)
-class Stretch:
+class VersionRange:
     """The replayable versions of a fragment, from the state at `start` through version `last`."""
 
     fragment: int
@@ -105,7 +105,7 @@ class _PrunedError(IslesError):
     """A version was pruned during replay."""
 
 
-def find_stretch(history: HistorySource, fragment: int, *, to_version: int | None = None) -> Stretch:
+def find_replay_range(history: HistorySource, fragment: int, *, to_version: int | None = None) -> VersionRange:
     """Return a fragment's longest replayable range that ends at the head, or at `to_version` if that is earlier.
 
     Raises UsageError if there is no such range or `to_version` precedes it.
@@ -125,7 +125,7 @@ def find_stretch(history: HistorySource, fragment: int, *, to_version: int | Non
             f"version {to_version} of fragment {fragment} has been pruned. Only versions "
             f"{start.version}..{last} can be replayed. To replay a whole run, raise broker.versions_kept"
         )
-    return Stretch(fragment, start, last if to_version is None else min(last, to_version), to_version)
+    return VersionRange(fragment, start, last if to_version is None else min(last, to_version), to_version)
 
 
 def _oldest_kept(history: HistorySource, fragment: int) -> int:
@@ -163,7 +163,7 @@ class Replay:
     def __post_init__(self) -> None:
         self._manifest = Manifest.from_text(self.record.manifest)
 
-    def run(self, version_range: Stretch) -> Replayed:
+    def run(self, version_range: VersionRange) -> Replayed:
         """Recompute a range until its end or the first difference.
 
         If a running broker prunes the versions, replay restarts from the checkpoint that replaced them. Raises
@@ -174,7 +174,7 @@ class Replay:
                 return self._run(version_range)
             except _PrunedError:
                 try:
-                    version_range = find_stretch(
+                    version_range = find_replay_range(
                         self.history, version_range.fragment, to_version=version_range.to_version
                     )
                 except UsageError as error:
@@ -185,11 +185,11 @@ class Replay:
         return self._outrun(version_range, text)
 
     @staticmethod
-    def _outrun(version_range: Stretch, text: str) -> Replayed:
+    def _outrun(version_range: VersionRange, text: str) -> Replayed:
         start = version_range.start.version
         return Replayed(version_range.fragment, start, start, Difference(version_range.last, "outrun", text))
 
-    def _run(self, version_range: Stretch) -> Replayed:
+    def _run(self, version_range: VersionRange) -> Replayed:
         fragment, before = version_range.fragment, version_range.start
         version = before.version
         try:

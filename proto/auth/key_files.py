@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, KeyPair, Part, validated
-from isles.proto.config.loader import TOML_FAULTS
+from isles.proto.config.loader import TOML_ERRORS
 from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
-from isles.proto.runtime.atomic_files import write_whole
+from isles.proto.runtime.atomic_files import atomic_write
 
 KEY_FILE_BYTES_MAX: Final = 16 << 10
 """Maximum size of a key file. Valid ones are under 1 KB."""
@@ -106,7 +106,7 @@ def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: st
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
     try:
         values = tomllib.loads(data.decode())
-    except TOML_FAULTS:
+    except TOML_ERRORS:
         raise ConfigError(f"Invalid {what} {path}: it is not TOML. {remedy}") from None
     if kind := _other_kind(model, values):
         raise ConfigError(f"Invalid {what} {path}: it is {kind}. {remedy}")
@@ -189,7 +189,7 @@ def _pair_lines(pair: KeyPair) -> list[str]:
 
 def _write(path: Path, lines: list[str], mode: int) -> None:
     try:
-        write_whole(path, "\n".join(lines) + "\n", mode=mode)
+        atomic_write(path, "\n".join(lines) + "\n", mode=mode)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written ({error.strerror}). Check the folder and its owner.") from None
 

@@ -11,8 +11,8 @@ from isles.proto.client.protocol import (
     Client,
     Fetched,
     FetchFailed,
-    Hinted,
     Instruction,
+    Notified,
     Refused,
     Send,
     Welcomed,
@@ -24,7 +24,7 @@ from isles.proto.transport.interface import ClientTransport
 
 _Event = TypeVar("_Event", Welcomed, Answered)
 
-News = Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
+ClientEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
 
 POLL_SECONDS_MAX: Final = 1.0
 """Maximum duration of one poll, which bounds the time to react to a stop request."""
@@ -59,7 +59,7 @@ class Connection:
         self.client = Client(hello, prove)
         self._transport = transport
         self._clock = clock
-        self._events: list[News] = []
+        self._events: list[ClientEvent] = []
         self._dropped = Dropped()
         self._last_hint: Hint | None = None
         self._status_request: Send | None = None
@@ -90,7 +90,7 @@ class Connection:
         """Start downloading a blob of at most `bytes_max` bytes. `poll` later returns Fetched or FetchFailed."""
         self._execute(self.client.fetch(blob, self._clock.now(), bytes_max=bytes_max))
 
-    def poll(self, timeout_seconds: float) -> list[News]:
+    def poll(self, timeout_seconds: float) -> list[ClientEvent]:
         """Return pending events, waiting up to `timeout_seconds` for the first, or until `wake`.
 
         Once refused, every call returns the Refused event, because a caller that missed it would wait forever.
@@ -206,14 +206,14 @@ class Connection:
             is_wanted = self.client.is_asking(AskStatus)
             self._is_sent = not is_wanted or self._transport.send(request.channel, pack(request.message))
 
-    def _count_gap(self, event: News) -> None:
-        if isinstance(event, Hinted):
+    def _count_gap(self, event: ClientEvent) -> None:
+        if isinstance(event, Notified):
             last, self._last_hint = self._last_hint, event.hint
             if last is not None and last.broker_incarnation == event.hint.broker_incarnation:
                 self._dropped.hints += max(0, event.hint.seq - last.seq - 1)
 
 
-def raise_if_refused(event: News, address: str) -> None:
+def raise_if_refused(event: ClientEvent, address: str) -> None:
     """Raise the matching RefusedError if the event is a refusal."""
     if isinstance(event, Refused):
         raise refusal_error(event.code)(f"The broker at {address} refused this process ({event.code}): {event.text}")

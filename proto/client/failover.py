@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-LOOK_SECONDS: Final = 60.0
+PROBE_INTERVAL_SECONDS: Final = 60.0
 """Interval between relay probes after failover. Each costs a handshake, and failing back a minute late is cheap."""
 PROBE_TIMEOUT_SECONDS: Final = 10.0
 """Timeout of a relay probe: connection setup plus one WAN round trip."""
@@ -18,15 +18,15 @@ PAUSE_SECONDS: Final = 1.0
 """A longer gap between polls means that this process was busy, and does not count as peer silence."""
 
 
-class Way(StrEnum):
+class RouteKind(StrEnum):
     """The peer that a client connects to."""
 
     RELAY = "relay"
     HOME = "home"
 
     @property
-    def other(self) -> Way:
-        return Way.HOME if self is Way.RELAY else Way.RELAY
+    def other(self) -> RouteKind:
+        return RouteKind.HOME if self is RouteKind.RELAY else RouteKind.RELAY
 
 
 class RouteSelector:
@@ -34,7 +34,7 @@ class RouteSelector:
 
     def __init__(self, timeout_seconds: float, now: float) -> None:
         """Start on the relay, which may be silent for up to `timeout_seconds`."""
-        self.active = Way.RELAY
+        self.active = RouteKind.RELAY
         self._timeout_seconds = timeout_seconds
         self._heard_at = self._polled_at = now
         self._probe_at = 0.0
@@ -61,10 +61,10 @@ class RouteSelector:
         """Return whether to probe the inactive route now."""
         if self._is_denied or self.silent_seconds(now) > self._timeout_seconds:
             return True
-        if self.active is Way.RELAY or now < self._probe_at:
+        if self.active is RouteKind.RELAY or now < self._probe_at:
             return False
         if now >= self._probe_at + PROBE_TIMEOUT_SECONDS:
-            self._probe_at = now + LOOK_SECONDS
+            self._probe_at = now + PROBE_INTERVAL_SECONDS
             return False
         return True
 
@@ -72,4 +72,4 @@ class RouteSelector:
         """Switch to the inactive route, which has answered a probe."""
         self.active = self.active.other
         self._heard_at, self._is_denied = now, False
-        self._probe_at = now + LOOK_SECONDS
+        self._probe_at = now + PROBE_INTERVAL_SECONDS

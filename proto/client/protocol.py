@@ -102,7 +102,7 @@ class FetchFailed:
 
 
 @value
-class Hinted:
+class Notified:
     """Event: the broker published a notification."""
 
     hint: Hint
@@ -116,7 +116,7 @@ class Refused:
     text: str
 
 
-Instruction = Send | Welcomed | Answered | Fetched | FetchFailed | Hinted | Refused
+Instruction = Send | Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
 
 FAILURE_REPLIES: Final = frozenset({Error, Fenced, RetryAfter})
 """Reply types that may concern the client, its session or a download instead of a pending request."""
@@ -259,7 +259,7 @@ class Client:
     def _dispatch(self, message: Message, now: float, payload: bytes | memoryview | None) -> list[Instruction]:
         match message:
             case Hint():
-                return [Hinted(message)]
+                return [Notified(message)]
             case Chunk():
                 return self._handle_chunk(message, payload or b"", now)
             case Credit():

@@ -10,8 +10,8 @@ from typing import Final
 from isles.proto.auth.key_files import KeyWatch, read_client_key
 from isles.proto.auth.keys import ClientKey
 from isles.proto.auth.proofs import Prover
-from isles.proto.client.connection import Connection, News
-from isles.proto.client.failover import Way
+from isles.proto.client.connection import ClientEvent, Connection
+from isles.proto.client.failover import RouteKind
 from isles.proto.messages import Hello, Message
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.failover import FailoverTransport
@@ -54,17 +54,19 @@ class Route:
         """
         clock = clock or SystemClock()
         if self.relay is None:
-            return Connection(hello, self._dial(Way.HOME), clock)
+            return Connection(hello, self._dial(RouteKind.HOME), clock)
         prove = None if self.key is None else _FileProver(read_client_key(self.key)).prove
         if self.broker is None:
-            return Connection(hello, self._dial(Way.RELAY), clock, prove=prove)
+            return Connection(hello, self._dial(RouteKind.RELAY), clock, prove=prove)
         failover = FailoverTransport(self._dial, self.relay_timeout_seconds, clock)
-        return _FailoverConnection(hello, failover, clock, prove, {Way.RELAY: self.relay, Way.HOME: self.broker}, tell)
+        return _FailoverConnection(
+            hello, failover, clock, prove, {RouteKind.RELAY: self.relay, RouteKind.HOME: self.broker}, tell
+        )
 
-    def _dial(self, kind: Way) -> ClientTransport:
+    def _dial(self, kind: RouteKind) -> ClientTransport:
         from isles.proto.transport.dial import dial, dial_relay
 
-        if kind is Way.RELAY:
+        if kind is RouteKind.RELAY:
             return dial_relay(self.relay or "", self.key)
         return dial(self.broker or "", self.key)
 
@@ -78,7 +80,7 @@ class _FailoverConnection(Connection):
         failover: FailoverTransport,
         clock: Clock,
         prove: Callable[[Message, str], Message] | None,
-        addresses: Mapping[Way, str],
+        addresses: Mapping[RouteKind, str],
         tell: Callable[[str, float], None] | None,
     ) -> None:
         super().__init__(hello, failover, clock, prove=prove)
@@ -96,7 +98,7 @@ class _FailoverConnection(Connection):
         self._is_sessionless = False
         super().start()
 
-    def poll(self, timeout_seconds: float) -> list[News]:
+    def poll(self, timeout_seconds: float) -> list[ClientEvent]:
         events = super().poll(timeout_seconds)
         silent_seconds = self._failover.take_change()
         if silent_seconds is not None and not self.client.is_refused:

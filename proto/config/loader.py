@@ -42,7 +42,7 @@ RENAMED_SETTINGS: Final[Mapping[str, str]] = {
 """Documented key -> key of the model field. Both are accepted; digests, logs and written files use the field's key."""
 CONFIG_BYTES_MAX: Final = 1 << 20
 """Size limit of a settings file. All settings with comments take under 20 KB."""
-TOML_FAULTS: Final = (ValueError, RecursionError)
+TOML_ERRORS: Final = (ValueError, RecursionError)
 """Exceptions raised by invalid TOML, including huge numbers and deep nesting."""
 HUGE: Final = 2**53
 """Bounds this large only reflect the wire format and are left out of messages."""
@@ -96,14 +96,14 @@ class RunSettings(BaseModel):
         return Budget(tokens=self.tokens or DEFAULT_TOKENS)
 
 
-class FreeSettings(BaseModel):
+class CustomTaskSettings(BaseModel):
     """The `task` section of a custom task. Accepts any key; the task validates it."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 
 
 @dataclass(frozen=True, slots=True)
-class Stated:
+class Override:
     """An explicitly set value, with a description of its source for error messages."""
 
     key: str
@@ -125,7 +125,7 @@ class Config:
     """The resolved sections of one process."""
 
     sections: Mapping[str, BaseModel]
-    stated: Mapping[str, Stated]
+    stated: Mapping[str, Override]
     """Explicit overrides by dotted field key, each from the source with the highest precedence."""
 
     def section(self, name: str, model: type[_Section]) -> _Section:
@@ -148,10 +148,10 @@ def resolve(
     models: Mapping[str, type[BaseModel]],
     *,
     known: Iterable[str] = (),
-    earlier: Iterable[Stated] = (),
+    earlier: Iterable[Override] = (),
     file: Path | None = None,
     environment: Mapping[str, str] | None = None,
-    flags: Iterable[Stated] = (),
+    flags: Iterable[Override] = (),
 ) -> Config:
     """Merge and validate settings from all sources.
 
@@ -165,7 +165,7 @@ def resolve(
         *_from_environment(environment or {}, models),
         *flags,
     ]
-    stated: dict[str, Stated] = {}
+    stated: dict[str, Override] = {}
     for one in map(_with_field_key, given):
         _check_key(one, models)
         stated[one.key] = one
@@ -174,13 +174,13 @@ def resolve(
     return Config(sections, {key: one for key, one in stated.items() if key.partition(".")[0] in wanted})
 
 
-def from_assignment(text: str) -> Stated:
+def from_assignment(text: str) -> Override:
     """Parse `section.key=value`, allowing dashes in the key. Raises ConfigError for any other form."""
     key, equals, value = text.partition("=")
     key = key.strip()
     if not equals or "." not in key:
         raise ConfigError(f"--set {text}: write it as section.key=value, for example sync.interval_steps=24")
-    return Stated(key.replace("-", "_"), value.strip(), f"--set {text}")
+    return Override(key.replace("-", "_"), value.strip(), f"--set {text}")
 
 
 def parse_count(text: str) -> int | None:
@@ -268,7 +268,7 @@ def _range(schema: Mapping[str, Any]) -> str:
 # --------------------------------------------------------------------------------------------------------- the sources
 
 
-def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Stated]:
+def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Override]:
     try:
         with path.open("rb") as file:
             data = file.read(CONFIG_BYTES_MAX + 1)
@@ -278,7 +278,7 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Stated
         raise ConfigError(f"{path} is not a settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
     try:
         tree = tomllib.loads(data.decode())
-    except TOML_FAULTS as error:
+    except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     stated = []
     for section, table in tree.items():
@@ -287,13 +287,13 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Stated
             raise ConfigError(f"{path}: there is no section [{section}]; {hint}")
         if not isinstance(table, dict):
             raise ConfigError(f"{path}: {section} is a section: write [{section}] and its settings below it")
-        given = [Stated(f"{section}.{name}", value, str(path), is_text=False) for name, value in table.items()]
+        given = [Override(f"{section}.{name}", value, str(path), is_text=False) for name, value in table.items()]
         stated += [one for one in given if one.key not in FORMER_SETTINGS]
     _check_aliases(stated)
     return stated
 
 
-def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[BaseModel]]) -> list[Stated]:
+def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[BaseModel]]) -> list[Override]:
     stated = []
     for variable in sorted(environment):
         if not variable.startswith(VARIABLE_PREFIX):
@@ -308,16 +308,16 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
             raise ConfigError(f"the variable {variable} is not a known setting: {hint}")
         # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
         if environment[variable] or (section != "task" and _may_be_empty(property_schema(model, name))):
-            stated.append(Stated(key, environment[variable], f"the variable {variable}"))
+            stated.append(Override(key, environment[variable], f"the variable {variable}"))
     _check_aliases(stated)
     return stated
 
 
-def _with_field_key(one: Stated) -> Stated:
+def _with_field_key(one: Override) -> Override:
     return replace(one, key=RENAMED_SETTINGS[one.key], alias=one.key) if one.key in RENAMED_SETTINGS else one
 
 
-def _check_aliases(layer: Iterable[Stated]) -> None:
+def _check_aliases(layer: Iterable[Override]) -> None:
     """Reject conflicting values for both spellings of a setting in one layer, where neither has precedence."""
     given = {one.key: one for one in layer}
     for new, old in RENAMED_SETTINGS.items():
@@ -343,7 +343,7 @@ def _takes(model: type[BaseModel], name: str) -> bool:
     return name in model.model_fields or model.model_config.get("extra") == "allow"
 
 
-def _check_key(one: Stated, models: Mapping[str, type[BaseModel]]) -> None:
+def _check_key(one: Override, models: Mapping[str, type[BaseModel]]) -> None:
     section, _, name = one.key.partition(".")
     model = models.get(section)
     if model is None:
@@ -363,7 +363,7 @@ def _did_you_mean(text: str, known: Iterable[str], otherwise: str) -> str:
 # ------------------------------------------------------------------------------------------------------ the validation
 
 
-def _build(name: str, model: type[BaseModel], stated: Mapping[str, Stated]) -> BaseModel:
+def _build(name: str, model: type[BaseModel], stated: Mapping[str, Override]) -> BaseModel:
     overrides = {key.partition(".")[2]: one for key, one in stated.items() if key.partition(".")[0] == name}
     for field, one in overrides.items():
         _check_type(one, model, field)
@@ -396,18 +396,18 @@ def _normalise(value: Any, model: type[BaseModel], field: str) -> Any:
     return value
 
 
-def _scalar(one: Stated) -> Any:
+def _scalar(one: Override) -> Any:
     """Parse an untyped value as a TOML scalar, falling back to a string."""
     if not one.is_text:
         return one.value
     try:
         value = tomllib.loads(f"value = {one.value}")["value"]
-    except TOML_FAULTS:
+    except TOML_ERRORS:
         return one.value
     return value if isinstance(value, bool | int | float | str) else one.value
 
 
-def _check_type(one: Stated, model: type[BaseModel], field: str) -> None:
+def _check_type(one: Override, model: type[BaseModel], field: str) -> None:
     """Reject TOML values of the wrong type, such as `steps = true` or `steps = "8"`, instead of coercing them."""
     if one.is_text:
         return
@@ -425,7 +425,7 @@ def _check_type(one: Stated, model: type[BaseModel], field: str) -> None:
 
 
 def _error_message(
-    name: str, model: type[BaseModel], location: tuple[int | str, ...], text: str, overrides: Mapping[str, Stated]
+    name: str, model: type[BaseModel], location: tuple[int | str, ...], text: str, overrides: Mapping[str, Override]
 ) -> str:
     text = text.removeprefix("Value error, ")
     if not location:

@@ -185,7 +185,7 @@ def times_of(section: str, settings: BaseModel) -> dict[str, float]:
     }
 
 
-def cue_doubt(sync: SyncSettings) -> str:
+def grace_window_warning(sync: SyncSettings) -> str:
     """Return a warning if learners cannot answer a sync request within the grace window, else an empty string.
 
     A learner answers at its next step boundary, up to one inner step later. The window lasts at most overlap_steps *
@@ -204,12 +204,12 @@ def cue_doubt(sync: SyncSettings) -> str:
     )
 
 
-def times_told(limits: Limits) -> dict[str, float]:
+def broker_timeouts(limits: Limits) -> dict[str, float]:
     """Return the durations in the broker's advertised limits, in seconds."""
     return times_of("broker", limits)
 
 
-def faults(seconds: Mapping[str, float], relations: Iterable[Relation] = RELATIONS) -> list[str]:
+def timeout_errors(seconds: Mapping[str, float], relations: Iterable[Relation] = RELATIONS) -> list[str]:
     """Return an error message for each required relation that is violated."""
     return [one.describe_violation(seconds) for one in relations if one.is_required and not one.is_satisfied(seconds)]
 
@@ -220,7 +220,7 @@ def check_times(seconds: Mapping[str, float], logger: _Logger | None = None) -> 
     Raises ConfigError naming both settings of the first required relation that is violated.
     """
     known = {**CONSTANTS, **seconds}
-    if wrong := faults(known):
+    if wrong := timeout_errors(known):
         raise ConfigError(wrong[0])
     if logger is None:
         return

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 
-def write_whole(path: Path, content: str | bytes, *, mode: int | None = None, is_durable: bool = True) -> None:
+def atomic_write(path: Path, content: str | bytes, *, mode: int | None = None, is_durable: bool = True) -> None:
     """Write a file atomically: readers see either the old or the new content.
 
     `mode` sets the permissions from creation; None uses the umask. `is_durable=False` skips fsync. A path must have
@@ -25,16 +25,16 @@ def write_whole(path: Path, content: str | bytes, *, mode: int | None = None, is
 
 
 @contextmanager
-def replacing(path: Path, *, has_rivals: bool = False, is_durable: bool = True) -> Iterator[Path]:
+def replacing(path: Path, *, is_concurrent: bool = False, is_durable: bool = True) -> Iterator[Path]:
     """Yield an unused temporary path next to `path`, and rename it to `path` on success.
 
     An exception leaves `path` unchanged. By default the temporary name is fixed, so the next write removes leftovers of
     a crash. Set `is_concurrent` if other programs may write `path` or own files next to it: the name is then random,
     and a device or pipe is never replaced. Raises OSError.
     """
-    if has_rivals and path.exists() and not path.is_file():
+    if is_concurrent and path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "the destination is not a regular file")
-    partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp" if has_rivals else f"{path.name}.tmp")
+    partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp" if is_concurrent else f"{path.name}.tmp")
     partial.unlink(missing_ok=True)
     try:
         yield partial

@@ -183,7 +183,8 @@ class Backlog:
         handshaking = [
             conn_id for conn_id in mute if self.has_keys and self.connections[conn_id].counts.sent <= GREETED_BYTES_MAX
         ]
-        return handshaking, [conn_id for conn_id in mute if conn_id not in set(handshaking)]
+        excluded = set(handshaking)
+        return handshaking, [conn_id for conn_id in mute if conn_id not in excluded]
 
     def _over_key_limit(self) -> Iterable[ConnectionId]:
         """Yield the newest connections of keys that exceed their limit."""

@@ -196,7 +196,7 @@ def _finish(coroutine: Coroutine[Any, Any, None]) -> None:
     raise AssertionError("The ZAP authenticator suspended, but there is no event loop to resume it.")
 
 
-def show_key(socket: zmq.Socket[bytes], key: ClientKey | KeyPair, broker: str) -> None:
+def configure_curve_client(socket: zmq.Socket[bytes], key: ClientKey | KeyPair, broker: str) -> None:
     """Set a client socket's CURVE key pair and pin the broker's public key. Call before connecting."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, broker.encode())
     socket.setsockopt(zmq.CURVE_PUBLICKEY, key.public.encode())
@@ -257,7 +257,7 @@ def _connect_unauthorised(
     socket.setsockopt(zmq.IPV6, 1)
     socket.setsockopt(zmq.RECONNECT_IVL, TRY_AGAIN_MILLISECONDS)
     if broker is not None:
-        show_key(socket, generate_pair(), broker)
+        configure_curve_client(socket, generate_pair(), broker)
     monitor = Monitor(context, socket)
     socket.connect(address.of(channel))
     return socket, monitor

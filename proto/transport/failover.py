@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from isles.proto.client.failover import RouteSelector, Way
+from isles.proto.client.failover import RouteKind, RouteSelector
 from isles.proto.errors import MessageError
 from isles.proto.messages import COUNT_MAX, AskStatus, Channel, Status, pack, unpack
 from isles.proto.runtime.clock import Clock
@@ -24,7 +24,7 @@ from matching one of the client's own requests.
 class FailoverTransport:
     """Uses the active route and probes the other when needed. Only `wake` is thread-safe."""
 
-    def __init__(self, dial: Callable[[Way], ClientTransport], timeout_seconds: float, clock: Clock) -> None:
+    def __init__(self, dial: Callable[[RouteKind], ClientTransport], timeout_seconds: float, clock: Clock) -> None:
         """Connect to the relay. `dial` is called each time a route is needed, and its errors propagate."""
         self._dial = dial
         self._clock = clock
@@ -40,7 +40,7 @@ class FailoverTransport:
         denial = self._transport.denial
         if denial is None or self._other is None:
             return None
-        home = self._other if self.selector.active is Way.RELAY else self._transport
+        home = self._other if self.selector.active is RouteKind.RELAY else self._transport
         return home.denial
 
     def take_change(self) -> float | None:

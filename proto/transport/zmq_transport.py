@@ -26,8 +26,8 @@ from isles.proto.transport.curve_auth import (
     Monitor,
     Probe,
     check_pair,
+    configure_curve_client,
     run_auth_self_test,
-    show_key,
 )
 from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
@@ -98,7 +98,7 @@ class ZmqClient(Sockets):
             socket.setsockopt(zmq.SUBSCRIBE, b"")
         broker_key = self._handshake.broker_key
         if self._key is not None and broker_key is not None:
-            show_key(socket, self._key, broker_key)
+            configure_curve_client(socket, self._key, broker_key)
         monitor = self._monitors[channel] = Monitor(self._context, socket)
         self._poller.register(monitor.socket, zmq.POLLIN)
         socket.connect(self.address.of(channel))

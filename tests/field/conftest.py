@@ -13,9 +13,9 @@ from isles.brokers.settings import BrokerSettings
 from isles.ops.settings import section_models
 from isles.outer import service as outer
 from isles.outer.settings import OuterSettings
-from isles.proto.config.loader import Config, Stated, resolve
+from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.observability.logs import ListLogger
-from isles.workers.training import evaluator, trainer
+from isles.workers.training import evaluator, worker
 
 
 class StopAfter(threading.Event):
@@ -63,7 +63,7 @@ def configure(tmp_path: Path) -> Callable[..., Config]:
             "task.heads": "1", "task.context": "16", "task.batch_size": "2",
         }  # fmt: skip
         values |= {key.replace("__", "."): value for key, value in settings.items()}
-        return resolve(section_models(), flags=[Stated(key, value, "the test") for key, value in values.items()])
+        return resolve(section_models(), flags=[Override(key, value, "the test") for key, value in values.items()])
 
     return make
 
@@ -76,7 +76,7 @@ def serve() -> Callable[..., int]:
         stop = StopAfter(when) if isinstance(when, int) else when
         match role:
             case "worker":
-                return trainer.serve(config, logger=log, should_stop=stop)
+                return worker.serve(config, logger=log, should_stop=stop)
             case "evaluator":
                 return evaluator.serve(config, logger=log, should_stop=stop)
         return outer.serve(config.section("outer", OuterSettings), logger=log, should_stop=stop)

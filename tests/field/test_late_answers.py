@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 import pytest
 
 from isles.brokers.core.events import MessageArrived, Send
-from isles.ops.doctor.link import Link
-from isles.ops.monitor.status_poller import StatusWatch
+from isles.ops.doctor.link import LinkProbe
+from isles.ops.monitor.status_poller import StatusPoller
 from isles.proto.client.connection import Connection
-from isles.proto.client.failover import Way
+from isles.proto.client.failover import RouteKind
 from isles.proto.client.route import Route
 from isles.proto.errors import UnreachableError
 from isles.proto.messages import AskStatus, Channel, Hello, Hint, Status, pack, unpack
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 from isles.workers.comm.run_record import read_run_record
-from support.broker_harness import Stage
+from support.broker_harness import BrokerHarness
 
 HINT = pack(Hint(broker_incarnation="ee" * 8, seq=1, kind="beat"))
 TIMEOUT_SECONDS = 20.0
@@ -37,7 +37,7 @@ class SlowBroker:
     hint_seconds: float = 1000.0
     """Between two hints."""
     clock: ManualClock = field(default_factory=ManualClock)
-    stage: Stage = field(default_factory=Stage)
+    stage: BrokerHarness = field(default_factory=BrokerHarness)
     num_asked: int = 0
     denial: str | None = None
     _is_free_at: float = 0.0
@@ -83,7 +83,7 @@ class SlowRoute(Route):
 
     transport: ClientTransport | None = None
 
-    def _dial(self, way: Way) -> ClientTransport:
+    def _dial(self, way: RouteKind) -> ClientTransport:
         assert self.transport is not None
         return self.transport
 
@@ -94,11 +94,13 @@ def read_record(broker: SlowBroker) -> None:
 
 
 def watch(broker: SlowBroker) -> None:
-    assert StatusWatch(broker, clock=broker.clock).wait(TIMEOUT_SECONDS, address="tcp://there:7700").uptime_seconds >= 0
+    assert (
+        StatusPoller(broker, clock=broker.clock).wait(TIMEOUT_SECONDS, address="tcp://there:7700").uptime_seconds >= 0
+    )
 
 
 def examine(broker: SlowBroker) -> None:
-    assert Link(broker, TIMEOUT_SECONDS, clock=broker.clock)._first_status() is not None
+    assert LinkProbe(broker, TIMEOUT_SECONDS, clock=broker.clock)._first_status() is not None
 
 
 def ask(broker: SlowBroker) -> None:
@@ -157,7 +159,7 @@ def test_a_broker_that_is_never_reached_is_given_up_in_time() -> None:
 @pytest.mark.parametrize("answer_seconds", [0.8, 3.0, 6.0])
 def test_a_watch_asks_a_slow_broker_its_next_question_after_the_answer(answer_seconds: float) -> None:
     broker = SlowBroker(answer_seconds=answer_seconds, hint_seconds=0.05)
-    seen = StatusWatch(broker, every_seconds=0.5, clock=broker.clock)
+    seen = StatusPoller(broker, every_seconds=0.5, clock=broker.clock)
     num_seen = 0
     while broker.clock.now() < 50 * answer_seconds:
         num_seen += seen.poll(0.1)

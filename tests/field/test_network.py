@@ -45,7 +45,7 @@ PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
 PATIENCE_SECONDS = 20.0
 """Bound of a wait; nothing passes because of it."""
 NOBODY = "tcp://127.0.0.1:1"
-HINT = "is it running there, and do"
+HINT = "Check that it is running and that its three ports"
 
 LISTENERS = {
     "ops/chaos/proxy.py": "the links that stand in for a bad network",
@@ -117,7 +117,7 @@ def test_a_command_that_reaches_nobody_says_where_and_what_to_check(
 ) -> None:
     assert main.run([*arguments, "--broker", NOBODY, "--timeout", "0.2"]) == UnreachableError.exit_code
     [line] = capsys.readouterr().err.splitlines()
-    assert f"no broker answered at {NOBODY} within 0.2 s: {HINT}" in line
+    assert f"No broker answered at {NOBODY} within 0.2 s. {HINT}" in line
 
 
 def test_a_command_with_much_patience_for_a_model_has_less_for_nobody_at_all(
@@ -142,7 +142,7 @@ def test_a_process_that_reaches_nobody_says_where_and_what_to_check(
     config = configure(NOBODY, **{f"{role}__join_timeout_seconds": "0.2"})
     with pytest.raises(UnreachableError) as found:
         serve(role, config, 1000, ListLogger())
-    assert f"no broker answered at {NOBODY} within 0.2 s: {HINT}" in str(found.value)
+    assert f"No broker answered at {NOBODY} within 0.2 s. {HINT}" in str(found.value)
 
 
 def test_a_process_that_is_let_in_logs_the_address_that_it_used(
@@ -223,7 +223,7 @@ def test_a_refusal_says_which_broker_it_comes_from_and_repeats_its_words(wait: s
     connection = Connection(Hello(role="outer", id="x", incarnation="ab" * 8), broker.connect(), ManualClock())
     with pytest.raises(RefusedError) as found:
         WAITS[wait](connection)
-    assert f"the broker at tcp://there:7700 refused this process (run): {refusal.text}" in str(found.value)
+    assert f"The broker at tcp://there:7700 refused this process (run): {refusal.text}" in str(found.value)
 
 
 @pytest.mark.parametrize("wait", [name for name in WAITS if "welcome" not in name and "blob" not in name])
@@ -233,7 +233,7 @@ def test_a_fence_says_which_broker_it_comes_from_and_who_is_meant(wait: str) -> 
     connection.wait_for_welcome(1.0, address="tcp://there:7700")
     with pytest.raises(RefusedError) as found:
         WAITS[wait](connection)
-    assert "the broker at tcp://there:7700 refused this process (fenced): " in str(found.value)
+    assert "The broker at tcp://there:7700 refused this process (fenced): " in str(found.value)
     assert "worker us-0" in str(found.value)
 
 

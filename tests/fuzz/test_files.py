@@ -25,7 +25,7 @@ from isles.proto.auth.key_files import (
     write_client_key,
 )
 from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey
-from isles.proto.config.loader import FreeSettings, Stated, resolve
+from isles.proto.config.loader import CustomTaskSettings, Override, resolve
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, UsageError
 from isles.proto.ids import ContributionId
@@ -34,7 +34,7 @@ from isles.proto.messages import Contribution, Message, Offer, VersionInfo, Vers
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import RunRecord, SyncSettings
 from isles.workers.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, write_checkpoint
-from isles.workers.sync.fragment_state import FragmentBooks, OpenContribution
+from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Spoiler
@@ -183,8 +183,8 @@ def test_no_text_is_a_bomb(kind: str, bomb: int, tmp_path: Path, check_sentence:
 
 @pytest.mark.parametrize("text", ["9" * 5000, "0x" + "f" * 9000, "[" * 50_000, "{a=" * 9000, "nan", "\0", "\ud800"])
 def test_a_flag_or_variable_is_no_bomb(text: str, check_sentence: Check) -> None:
-    for models, key in ((MODELS, "sync.interval_steps"), ({"task": FreeSettings}, "task.x")):
-        stated = [Stated(key, text, "--x")]
+    for models, key in ((MODELS, "sync.interval_steps"), ({"task": CustomTaskSettings}, "task.x")):
+        stated = [Override(key, text, "--x")]
         complaint(lambda models=models, stated=stated: resolve(models, flags=stated), check_sentence)  # type: ignore[misc]
 
 
@@ -274,7 +274,7 @@ OPEN = ContributionId("us-0", 0, "ab" * 8, 3)
 @pytest.fixture
 def checkpoint(tmp_path: Path) -> Path:
     """The folder of a good one."""
-    books = (FragmentBooks(0, base=4, open=OpenContribution(OPEN, 20, 2, 1.5)), FragmentBooks(1, base=5))
+    books = (FragmentSyncState(0, base=4, open=OpenContribution(OPEN, 20, 2, 1.5)), FragmentSyncState(1, base=5))
     made = Checkpoint(
         learner="us-0", run="toy", manifest_digest="d" * 64, incarnation="ab" * 8, num_steps=12, tokens=480,
         cursor={3: 17}, books=books, thetas={0: torch.ones(2), 1: torch.zeros(3)},

@@ -41,7 +41,7 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.run_record import RunRecord
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Spoiler
@@ -71,9 +71,9 @@ KEYS: dict[str, tuple[str, KeyRole]] = {
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)
 
 
-def open_run(run_record: RunRecord) -> Stage:
+def open_run(run_record: RunRecord) -> BrokerHarness:
     allowed = AllowList(keys=tuple(AllowedKey(name=n, role=r, public=letter * 40) for letter, (n, r) in KEYS.items()))
-    stage = Stage(SETTINGS, allowed=allowed)
+    stage = BrokerHarness(SETTINGS, allowed=allowed)
     admin = stage.member("operator", "admin", key="a" * 40)
     admin.join()
     for data in PARAMETERS:
@@ -90,7 +90,7 @@ class Hostile:
     """One process with a key that is let in: says anything in any session that it ever saw, forges the others'."""
 
     def __init__(
-        self, stage: Stage, letter: str, spoiler: Spoiler, known: list[Any], samples: tuple[Message, ...]
+        self, stage: BrokerHarness, letter: str, spoiler: Spoiler, known: list[Any], samples: tuple[Message, ...]
     ) -> None:
         self.stage, self.letter, self.spoiler, self.known, self.samples = stage, letter, spoiler, known, samples
         self.num_incarnations = 0
@@ -165,7 +165,7 @@ def offer_of(name: ContributionId, data: bytes, base: int) -> Offer:
 class Honest:
     """A worker and an outer that do their work: one contribution, one version, and so on."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: BrokerHarness) -> None:
         self.stage = stage
         self.worker = stage.member("worker", "honest", "ab" * 8, key="h" * 40)
         self.outer = stage.member("outer", "outer", "cd" * 8, key="o" * 40)
@@ -194,7 +194,7 @@ class Honest:
         assert isinstance(self.finish(self.worker, offer_of(name, data, self.version - 1), data), Merged)
         assert self.fetch(blob_of(update)) == update
 
-    def finish(self, member: Member, ask: Message, data: bytes) -> Message:
+    def finish(self, member: FakeClient, ask: Message, data: bytes) -> Message:
         """Sends, while the disk takes its time; the last answer."""
         before = len(self.stage.sent)
         member.send(ask, data)
@@ -224,17 +224,17 @@ class Honest:
         return data
 
 
-def check_bounds(stage: Stage) -> None:
-    """What docs/concepts/broker.md promises of the memory, by the orders that really wait, not by the books alone."""
+def check_bounds(stage: BrokerHarness) -> None:
+    """What docs/concepts/security.md promises of the memory, by the orders that really wait, not by the books alone."""
     state, settings = stage.router.state, stage.settings
     each_way = max(settings.flight_bytes_max // 2, len(KEYS) * settings.chunk_bytes)
     assert sum(len(one.payload) for one in stage.waiting if isinstance(one, WriteChunk)) <= each_way
     assert sum(one.num_bytes for one in stage.waiting if isinstance(one, ReadChunk)) <= each_way
-    assert state.uploads.flight.total <= each_way
-    assert state.downloads.flight.total <= each_way
+    assert state.uploads.memory.total <= each_way
+    assert state.downloads.memory.total <= each_way
     for name, _ in KEYS.values():
         assert sum(one.key_name == name for one in state.sessions) <= settings.sessions_per_key_max
-        assert state.membership.num_awake_of(name) <= settings.learners_per_key_max
+        assert state.membership.num_active_of(name) <= settings.learners_per_key_max
         assert state.uploads._num_of_key(name) <= settings.uploads_per_key_max
         assert state.downloads._num_of_key(name) <= settings.downloads_per_key_max
     assert len(state.sessions._by_identity) == len(state.sessions._by_token)
@@ -271,7 +271,7 @@ def play(seed: int, num_acts: int, run_record: RunRecord, spoiler: Spoiler, samp
     stage.advance(SETTINGS.session_idle_seconds + SETTINGS.upload_idle_seconds)
     stage.work()
     state = stage.router.state
-    assert (state.uploads.flight.total, state.downloads.flight.total) == (0, 0), "everything is given back"
+    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "everything is given back"
     assert list(state.sessions) == []
 
 
@@ -298,7 +298,7 @@ def test_a_fetch_that_is_begun_again_and_again_orders_no_more_than_its_share(run
     for _ in range(500):
         worker.say(Fetch(transfer=1, digest=blob_of(PARAMETERS[0]).digest, credit_chunks=1024), channel=Channel.BULK)
         worker.say(Credit(transfer=1, offset=len(PARAMETERS[0])), channel=Channel.BULK)
-    assert sum(one.num_bytes for one in stage.waiting) <= stage.router.state.downloads.flight.share_bytes
+    assert sum(one.num_bytes for one in stage.waiting) <= stage.router.state.downloads.memory.share_bytes
 
 
 def test_credit_for_what_was_not_sent_is_none(run_record: RunRecord) -> None:

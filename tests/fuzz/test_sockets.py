@@ -25,7 +25,7 @@ from isles.proto.client.protocol import Answered
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve_auth import show_key
+from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Target:
         dialled = self.context.socket(zmq.XSUB if channel is Channel.EVENTS else zmq.DEALER)
         dialled.linger = 0
         dialled.sndtimeo = 5000
-        show_key(dialled, self.hostile_key, self.hostile_key.broker[0])
+        configure_curve_client(dialled, self.hostile_key, self.hostile_key.broker[0])
         dialled.connect(self.address.of(channel))
         return dialled
 

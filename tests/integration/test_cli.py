@@ -118,7 +118,7 @@ def test_the_version_is_told(tmp_path: Path) -> None:
         (["worker", "--treads", "3"], {}, "No such option '--treads'"),
         (["worker", "--threads", "x"], {}, "the flag --threads: worker.threads = 'x' must be a whole number from 0 to"),
         (["worker", "--device", "abacus"], {}, "must be one of auto, cpu, cuda, mps"),
-        (["worker", "--broker", "localhost"], {}, "is no broker address"),
+        (["worker", "--broker", "localhost"], {}, "is not a valid broker address"),
         (["worker", "--config", "none.toml"], {}, "none.toml cannot be read: No such file"),
         (["worker"], {"ISLES_WORKER__THREDS": "3"}, "did you mean ISLES_WORKER__THREADS?"),
         (["broker"], {"ISLES_WORKERS__X": "3"}, "the variable ISLES_WORKERS__X is not a known setting"),
@@ -139,17 +139,17 @@ def test_the_version_is_told(tmp_path: Path) -> None:
             "worker.step_seconds = '-1' must be a number of at least 0",
         ),
         (["up", "--set", "worker.us-0.pace=1"], {}, "there is no setting worker.pace"),
-        (["up", "--task", "foo"], {}, "task = 'foo' names no task: write `gpt` or `module:function`"),
+        (["up", "--task", "foo"], {}, "task = 'foo' is not a valid task name. Use `gpt` or `module:function`"),
         (["up", "--task", "nomod:fn"], {}, "task nomod:fn: there is no module nomod"),
         (["worker", "--task", "nomod:fn"], {}, "task nomod:fn: there is no module nomod"),
         (["export", "--output", "x"], {}, "give either --broker or --run-dir"),
         (["export", "--output", "x", "--run-dir", "none"], {}, "none is not a run folder"),
         (["sample"], {}, "there is no file runs/demo/model.safetensors"),
-        (["history"], {}, "name either a run folder or a broker"),
-        (["history", "none"], {}, "none is no run folder: it has no store"),
+        (["history"], {}, "Pass either a run folder or a broker"),
+        (["history", "none"], {}, "none is not a run folder: it has no store"),
         (["history", "none", "--last", "0"], {}, "Invalid value for '--last'"),
-        (["replay"], {}, "name either a run folder or a broker"),
-        (["replay", "none"], {}, "none is no run folder: it has no store"),
+        (["replay"], {}, "Pass either a run folder or a broker"),
+        (["replay", "none"], {}, "none is not a run folder: it has no store"),
         (["change", "--set", "sync.quorum=3"], {}, "Missing option '--store'"),
         (["change", "--store", "none"], {}, "No run found in none"),
         (["change", "--store", "none", "--set", "run.seed=3"], {}, "run.seed cannot be changed"),
@@ -173,7 +173,7 @@ def test_a_mistake_of_the_person_at_the_keyboard_is_one_sentence_and_exit_code_2
 def test_a_broker_that_does_not_answer_is_exit_code_5(tmp_path: Path) -> None:
     result = isles("status", "--broker", "tcp://127.0.0.1:1", "--timeout", "0.3", cwd=tmp_path)
     assert result.returncode == 5
-    assert "no broker answered at tcp://127.0.0.1:1 within 0.3 s" in complaint(result)
+    assert "No broker answered at tcp://127.0.0.1:1 within 0.3 s" in complaint(result)
 
 
 def test_a_file_that_is_no_model_is_refused_by_sample(tmp_path: Path) -> None:

@@ -236,7 +236,7 @@ def test_a_name_that_stands_for_nothing_is_said_first(capsys: pytest.CaptureFixt
 
 def test_an_address_that_is_none_is_refused_in_one_sentence(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["doctor", "--broker", "http://somewhere"]) == 2
-    assert "write tcp://HOST:PORT" in capsys.readouterr().err
+    assert "Use tcp://HOST:PORT" in capsys.readouterr().err
 
 
 # ------------------------------------------------------------------------------------------------------------ with keys

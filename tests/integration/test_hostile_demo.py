@@ -17,8 +17,8 @@ from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
 from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync.delta import Account
-from isles.workers.sync.events import TakeAccount
+from isles.workers.sync.delta import PendingDelta
+from isles.workers.sync.events import SubmitDelta
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
@@ -62,8 +62,8 @@ def test_a_lie_is_about_the_work_that_was_done_and_its_learner_knows_the_truth(p
     lies = {}
     for attack in ("sign-flipped", "scaled x100", "random"):
         liar = program.Liar(attack, seed=1)
-        take = TakeAccount(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
-        sent = liar.encode_account(Encode(take, Account(anchor), anchor - work), flat, SyncSettings(codec_up=codec))
+        take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
+        sent = liar.encode_delta(Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec))
         lies[attack] = decode(sent.payload, num_values=count)
         assert torch.allclose(liar.decode(sent.payload, num_values=count), work, atol=0.1)
     assert torch.allclose(lies["sign-flipped"], -work, atol=0.1)

@@ -22,8 +22,8 @@ from isles.proto.messages import AskHeads, Hello, Role
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
-from isles.workers.comm.run_record import asking_for_id
-from isles.workers.training.identity import IDENTITY_NAME, Claim, claim_given
+from isles.workers.comm.run_record import requesting_id
+from isles.workers.training.identity import IDENTITY_NAME, IdentityLock, lock_assigned_id
 
 WAIT_SECONDS = 30.0
 """Bound of every wait here; nothing takes a tenth of it unless it is broken."""
@@ -79,7 +79,7 @@ class House:
         return connection
 
     def ask_for_id(self, incarnation: str) -> Any:
-        return asking_for_id(
+        return requesting_id(
             Route(self.address, self.key("service")),
             "local",
             WAIT_SECONDS,
@@ -124,7 +124,7 @@ def closing() -> Iterator[Closing]:
 
 def test_workers_that_share_a_key_and_a_volume_get_an_id_each_and_keep_it(house: House, tmp_path: Path) -> None:
     volume = tmp_path / "checkpoints"
-    first, second = claim_given(volume, house.ask_for_id), claim_given(volume, house.ask_for_id)
+    first, second = lock_assigned_id(volume, house.ask_for_id), lock_assigned_id(volume, house.ask_for_id)
     assert {first.name, second.name} == {"service-1", "service-2"}
     assert first.folder != second.folder
     for claim in (first, second):
@@ -135,11 +135,11 @@ def test_workers_that_share_a_key_and_a_volume_get_an_id_each_and_keep_it(house:
     def never(incarnation: str) -> Any:
         raise AssertionError("an id is kept")
 
-    again = [claim_given(volume, never) for _ in range(2)]
+    again = [lock_assigned_id(volume, never) for _ in range(2)]
     assert [(claim.name, claim.rejoin, claim.folder) for claim in again] == [
         (claim.name, claim.rejoin, claim.folder) for claim in (first, second)
     ]
-    third = claim_given(volume, house.ask_for_id)
+    third = lock_assigned_id(volume, house.ask_for_id)
     assert third.name == "service-3"
     for claim in (*again, third):
         claim.close()
@@ -178,10 +178,10 @@ def test_an_operator_pardons_by_the_command_line(
     wait_for(closing(house.connect("us-1")), Welcomed)
     reach = ("--broker", house.address, "--key")
     assert isles(["pardon", "us-1", *reach, str(house.key("admin"))]) == 0
-    assert "us-1 is welcome again" in capsys.readouterr().out
+    assert "us-1 is no longer quarantined" in capsys.readouterr().out
     for arguments, code, words in (
         (["nobody", *reach, str(house.key("admin"))], 2, "no learner nobody"),
-        (["../x", *reach, str(house.key("admin"))], 2, "no name of a learner"),
+        (["../x", *reach, str(house.key("admin"))], 2, "not a valid learner ID"),
         (["us-1", *reach, str(house.key("us-1"))], RefusedError.exit_code, "has the role worker"),
     ):
         assert isles(["pardon", *arguments]) == code
@@ -205,8 +205,8 @@ def test_an_identity_that_is_damaged_is_named_with_the_remedy(tmp_path: Path) ->
     slot.mkdir()
     for damage in (b"", b"{", b'{"id": "../../etc", "rejoin": "ab"}', b"\xff" * 5000):
         (slot / IDENTITY_NAME).write_bytes(damage)
-        with pytest.raises(UsageError, match="delete the folder"):
-            claim_given(tmp_path, lambda _: pytest.fail("it has one"))
+        with pytest.raises(UsageError, match="Delete the folder"):
+            lock_assigned_id(tmp_path, lambda _: pytest.fail("it has one"))
 
 
 def test_a_worker_that_gets_no_id_lets_go_of_its_slot(tmp_path: Path) -> None:
@@ -215,12 +215,12 @@ def test_a_worker_that_gets_no_id_lets_go_of_its_slot(tmp_path: Path) -> None:
 
     for _ in range(2):
         with pytest.raises(RefusedError):
-            claim_given(tmp_path, refuse)
+            lock_assigned_id(tmp_path, refuse)
     assert [path.name for path in tmp_path.iterdir()] == ["_given-1"]
 
 
 def test_what_is_kept_is_readable_by_its_owner_alone(house: House, tmp_path: Path) -> None:
-    with claim_given(tmp_path / "volume", house.ask_for_id) as claim:
+    with lock_assigned_id(tmp_path / "volume", house.ask_for_id) as claim:
         assert claim.folder is not None
         path = claim.folder / IDENTITY_NAME
         assert path.stat().st_mode & 0o077 == 0
@@ -228,6 +228,6 @@ def test_what_is_kept_is_readable_by_its_owner_alone(house: House, tmp_path: Pat
 
 
 def test_without_a_folder_nothing_is_kept(house: House) -> None:
-    claims: list[Claim] = [claim_given(None, house.ask_for_id) for _ in range(2)]
+    claims: list[IdentityLock] = [lock_assigned_id(None, house.ask_for_id) for _ in range(2)]
     assert [claim.folder for claim in claims] == [None, None]
     assert claims[0].name != claims[1].name

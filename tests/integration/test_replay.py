@@ -49,7 +49,7 @@ def check_damage(run: Any) -> None:
     with flipped_byte(update):
         assert "its update cannot be read" in unreadable(run)
     with changed_entry(index, "ingredients", ingredients, flipped_weight(ingredients)):
-        assert "its recipe is not the one that was committed" in differing(run)
+        assert "its merge record differs from the committed one" in differing(run)
     with changed_entry(index, "info", info, b"\xc1" + info[1:]):
         result = run.isles("replay", run.run_dir)
         assert result.returncode == 6

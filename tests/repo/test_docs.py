@@ -19,13 +19,13 @@ import pytest
 
 from isles.ops.cli.chaos_options import read_file
 from isles.ops.cli.main import isles
-from isles.ops.cli.options import stated_flags
+from isles.ops.cli.options import flag_overrides
 from isles.ops.launcher import launch
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.settings import section_models
-from isles.proto.config.loader import RENAMED_SETTINGS, Stated, from_assignment, resolve, variable_name
+from isles.proto.config.loader import RENAMED_SETTINGS, Override, from_assignment, resolve, variable_name
 from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
 
@@ -222,7 +222,7 @@ def test_every_settings_file_and_every_plan_in_the_docs_is_accepted(snippet: Sni
     resolve(section_models(has_own_task=has_own_task), file=file)
 
 
-def typed(words: list[str]) -> list[Stated]:
+def typed(words: list[str]) -> list[Override]:
     """Parse an `isles` command line and return its settings."""
     top = click.Context(isles, info_name="isles")
     if words[1:2] in (["--help"], ["--version"]):
@@ -236,7 +236,7 @@ def typed(words: list[str]) -> list[Stated]:
         command, rest = found, rest[1:]
     context = command.make_context(words[1], rest, parent=top)
     assignments = [from_assignment(text) for text in context.params.get("assignments") or ()]
-    return [*stated_flags(command.params, context.params), *assignments]
+    return [*flag_overrides(command.params, context.params), *assignments]
 
 
 def test_every_isles_command_in_the_docs_is_accepted() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Stated, resolve, variable_name
+from isles.proto.config.loader import Override, resolve, variable_name
 from isles.proto.errors import ConfigError
 
 OTHER_TOML_FILES = {"cases.toml", "event_texts.toml", "pyproject.toml"}
@@ -69,4 +69,4 @@ def test_every_default_survives_the_file_that_is_written_for_it(tmp_path: Path) 
 def test_an_unknown_key_is_nowhere_accepted() -> None:
     for section in section_models():
         with pytest.raises(ConfigError, match="no_such_setting"):
-            resolve(section_models(), flags=[Stated(f"{section}.no_such_setting", "1", "a test")])
+            resolve(section_models(), flags=[Override(f"{section}.no_such_setting", "1", "a test")])

@@ -28,7 +28,7 @@ from isles.ops.simulation.faults import (
 )
 from isles.ops.simulation.mutations import MUTATIONS
 from isles.ops.simulation.seeds import run_seed
-from isles.ops.simulation.simulator import FaultWorld, Report
+from isles.ops.simulation.simulator import Report, Simulator
 
 SEEDS_PER_BLOCK = 5
 BLOCKS = 8
@@ -121,7 +121,7 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
 
 
 def test_two_seeds_make_two_histories() -> None:
-    simulators = [FaultWorld(seed) for seed in (1, 2)]
+    simulators = [Simulator(seed) for seed in (1, 2)]
     for simulator in simulators:
         for _ in range(200):
             simulator.advance()
@@ -139,4 +139,6 @@ def test_each_seed_leaves_some_kinds_of_faults_out_and_each_kind_is_left_out_by_
 @pytest.mark.parametrize("rule", MUTATIONS)
 def test_a_run_without_a_rule_breaks_a_law(rule: str) -> None:
     seeds = (QUICK_SEEDS[rule], *range(SEEDS_PER_MUTATION))
-    assert any(run_seed(seed, rule).fault for seed in seeds)
+    fault = next(filter(None, (run_seed(seed, rule).fault for seed in seeds)), "")
+    assert fault
+    assert not any(name in fault for name in ("AttributeError", "NameError", "TypeError")), "the mutation is stale"

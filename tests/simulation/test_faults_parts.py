@@ -79,7 +79,7 @@ def test_a_blob_that_rots_is_noticed_when_it_is_read_or_doubted() -> None:
         assert disk.is_corrupt(BLOB.digest)
         if how == "flip":
             assert blobs.read(BLOB, 0, 11) != DATA, "an unchanged modification time skips verification"
-            blobs.doubt(BLOB.digest)
+            blobs.mark_suspect(BLOB.digest)
         seen.add(how)
         for reader in (blobs, FolderBlobs(FOLDER, disk)):
             with pytest.raises((PayloadError, MissingBlobError)):

@@ -10,7 +10,7 @@ import pytest
 from isles.brokers.core.membership import Membership
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.outer.rounds import events
-from isles.outer.rounds.state_machine import Rounds
+from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -78,7 +78,7 @@ def head(names: Collection[str]) -> VersionInfo:
     return VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, recipe=recipe)
 
 
-def decisions(rounds: Rounds, listing: Listing, now: float) -> list[events.Instruction]:
+def decisions(rounds: RoundStateMachine, listing: Listing, now: float) -> list[events.Instruction]:
     """Return an outer's instructions for a listing, until it merges or has nothing to wait for."""
     out = rounds.handle(events.LeaseGranted(1), now)
     out += rounds.handle(events.Listed(listing), now)
@@ -106,7 +106,7 @@ def test_an_outer_decides_the_same_as_if_it_were_told_of_everybody(first_seed: i
             pending = tuple(contribution(name, chance) for name in sorted(contributors))
             listing = Listing(head=head(world.names[::2]), pending=pending, learners=everybody)
             whole, short = (
-                decisions(Rounds(0, sync, Budget(rounds=100), num_required=num_required), one, world.now)
+                decisions(RoundStateMachine(0, sync, Budget(rounds=100), num_required=num_required), one, world.now)
                 for one in (listing, listing.changed(learners=told))
             )
             assert short == whole, f"seed {seed}"

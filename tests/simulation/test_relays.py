@@ -20,7 +20,7 @@ from isles.ops.simulation.network import LAN, Network
 from isles.ops.simulation.nodes.process import Clock, Process
 from isles.ops.simulation.relay_scenario import SITES, RelayScenario
 from isles.ops.simulation.scenario import Scenario
-from isles.ops.simulation.simulator import RELAY_INJECTORS, FaultWorld
+from isles.ops.simulation.simulator import RELAY_INJECTORS, Simulator
 from isles.proto.client.protocol import Send
 from isles.proto.messages import Channel, Done, Hint, Message
 from support.broker_harness import blob_of
@@ -49,9 +49,9 @@ def test_a_seed_without_relays_has_none_of_their_faults() -> None:
             assert not scenario.faults.kinds & set(RELAY_FAULTS)
 
 
-def run(seed: int) -> tuple[FaultWorld, list[str]]:
+def run(seed: int) -> tuple[Simulator, list[str]]:
     history: list[str] = []
-    simulator = FaultWorld(seed, note=history.append)
+    simulator = Simulator(seed, note=history.append)
     assert not simulator.run().fault
     return simulator, history
 
@@ -138,7 +138,7 @@ def test_a_disk_that_is_put_back_has_what_was_copied_and_nothing_else() -> None:
 
 
 def test_rot_at_a_relay_leaves_alone_what_is_being_written() -> None:
-    [machine, *_] = FaultWorld(WITH_RELAYS_IN_TWO_REGIONS).relays.machines
+    [machine, *_] = Simulator(WITH_RELAYS_IN_TWO_REGIONS).relays.machines
     whole, partial = b"whole", b"half written"
     blobs = FolderBlobs(FOLDER, machine._files)
     blobs.write(1, 0, whole)

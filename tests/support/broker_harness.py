@@ -38,7 +38,7 @@ def blob_of(data: bytes) -> BlobRef:
 
 
 @dataclass
-class Stage:
+class BrokerHarness:
     """An in-memory broker that records its messages, notifications and logs."""
 
     settings: RoutingSettings = field(default_factory=RoutingSettings)
@@ -126,16 +126,16 @@ class Stage:
         """Return the names of the logged events, in order."""
         return [log.event for log in self.logs]
 
-    def member(self, role: Role, name: str, incarnation: str = "aa" * 8, *, key: str = "") -> Member:
+    def member(self, role: Role, name: str, incarnation: str = "aa" * 8, *, key: str = "") -> FakeClient:
         """Create a client that has not joined yet."""
-        return Member(self, role, name, incarnation, key=key)
+        return FakeClient(self, role, name, incarnation, key=key)
 
 
 @dataclass
-class Member:
+class FakeClient:
     """One incarnation of one client."""
 
-    stage: Stage
+    stage: BrokerHarness
     role: Role
     id: str
     incarnation: str

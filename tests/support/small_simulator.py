@@ -332,7 +332,7 @@ class SmallSimulator:
         raise AssertionError(timeout_message)
 
     def _is_drained(self) -> bool:
-        is_settled = all(books.open is None for one in self.learners.values() for books in one.session.books)
+        is_settled = all(books.open is None for one in self.learners.values() for books in one.session.fragments)
         return is_settled and not any(self.broker.index.num_pending().values()) and self._is_all_work_merged()
 
     def _is_all_work_merged(self) -> bool:

@@ -13,8 +13,8 @@ from isles.proto.digests import digest_of
 from isles.proto.manifest import codecs_of
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.delta import Account
-from isles.workers.sync.events import TakeAccount
+from isles.workers.sync.delta import PendingDelta
+from isles.workers.sync.events import SubmitDelta
 from isles.workers.tensors.flat import FlatModel
 
 
@@ -22,8 +22,8 @@ from isles.workers.tensors.flat import FlatModel
 class Encode:
     """Command to encode a pending delta and offer it to the broker."""
 
-    take: TakeAccount
-    delta: Account[torch.Tensor]
+    take: SubmitDelta
+    delta: PendingDelta[torch.Tensor]
     """A snapshot of the pending delta."""
     theta: torch.Tensor
     """A private copy of the live parameters, [num_values] float32 on the host. Overwritten with the delta."""
@@ -37,7 +37,7 @@ class Encoded:
     payload: bytes
 
 
-def encode_account(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
     """Encode a pending delta. Return None if it decodes to zeros and need not be sent.
 
     A zero delta of parameters is still sent if it represents tokens. Progress counts every token in each fragment, so a
@@ -57,7 +57,7 @@ def encode_account(command: Encode, flat: FlatModel, sync: SyncSettings) -> Enco
 
 
 def contribution_in(
-    out: torch.Tensor, delta: Account[torch.Tensor], theta: torch.Tensor, first: int, last: int
+    out: torch.Tensor, delta: PendingDelta[torch.Tensor], theta: torch.Tensor, first: int, last: int
 ) -> None:
     """Write `delta.contribution(theta)[first:last]`, bit for bit, into the same range of `out`.
 
@@ -68,7 +68,7 @@ def contribution_in(
         part += delta.residual[first:last]
 
 
-def _contribution(take: TakeAccount, codec: CodecName, payload: bytes) -> Contribution:
+def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contribution:
     return Contribution(
         id=take.id,
         base_version=take.base_version,

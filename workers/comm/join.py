@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from isles.proto.client.connection import Connection, News, raise_if_refused
-from isles.proto.client.protocol import Answered, Hinted, Welcomed, as_error
+from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
 from isles.proto.codec.torch_codec import encode
-from isles.proto.config.timeouts import check_times, times_of, times_told
+from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
 from isles.proto.errors import FencedError, ManifestError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.manifest import Manifest
@@ -26,11 +26,11 @@ from isles.workers.checkpoint import origin_of
 from isles.workers.comm.global_parameters import PARAMETERS_CODEC, parameters_digest
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors
 
-LOOK_AGAIN_SECONDS: Final = 2.0
+RUN_POLL_SECONDS: Final = 2.0
 """Poll interval while waiting for a run to start, in case the notification is lost."""
 
 FIRST_VERSION_TRIES_MAX: Final = 3
@@ -178,8 +178,8 @@ class Joiner:
 
     def _wait_for_start(self) -> None:
         """Wait for another worker's INIT, or until the next poll is due."""
-        until = min(self._deadline, self._clock.now() + LOOK_AGAIN_SECONDS)
-        self._poll_until(lambda event: isinstance(event, Hinted) and event.hint.kind == "initialised", until)
+        until = min(self._deadline, self._clock.now() + RUN_POLL_SECONDS)
+        self._poll_until(lambda event: isinstance(event, Notified) and event.hint.kind == "initialised", until)
         if self._clock.now() >= self._deadline:
             raise UnreachableError(
                 f"The broker at {self._address} has no run yet, and no worker started one within "
@@ -187,7 +187,7 @@ class Joiner:
                 "that has a budget."
             )
 
-    def _wait_until(self, is_wanted: Callable[[News], bool], what: str) -> News:
+    def _wait_until(self, is_wanted: Callable[[ClientEvent], bool], what: str) -> ClientEvent:
         event = self._poll_until(is_wanted, self._deadline)
         if event is None:
             raise UnreachableError(
@@ -196,7 +196,7 @@ class Joiner:
             )
         return event
 
-    def _poll_until(self, is_wanted: Callable[[News], bool], until: float) -> News | None:
+    def _poll_until(self, is_wanted: Callable[[ClientEvent], bool], until: float) -> ClientEvent | None:
         while (left := until - self._clock.now()) > 0:
             if self._should_stop():
                 raise UnreachableError(f"stopped before the broker at {self._address} admitted this worker")
@@ -221,7 +221,7 @@ def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -
 
     Raises ConfigError if they are incompatible.
     """
-    told = times_of("sync", joined.record.sync) | times_told(joined.welcome.limits)
+    told = times_of("sync", joined.record.sync) | broker_timeouts(joined.welcome.limits)
     named = {f"worker.{name}_seconds": seconds for name, seconds in own.items()}
     check_times(told | named | {"learner.lost_seconds": LOST_SECONDS}, log)
 
@@ -252,7 +252,7 @@ def _text_of(reply: Message) -> str:
     return f"{error.code}: {error.text}"
 
 
-def is_current(session: Session, heads: Mapping[int, int]) -> bool:
+def is_current(session: SyncStateMachine, heads: Mapping[int, int]) -> bool:
     """Return whether training may begin. A resumed deterministic run applies newer versions at fixed steps."""
     if not session.is_ready or session.sync.is_deterministic:
         return session.is_ready

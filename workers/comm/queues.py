@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync.events import Cued, Event, StepTimesReported, VersionArrived
+from isles.workers.sync.events import Event, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.tensors.fork_safety import abandon_after_fork
 
 
@@ -28,7 +28,7 @@ class Mailbox:
         self.open_fragments: set[int] = set()
         """Fragments with an open contribution, where a sync request has no effect. Set by the training thread."""
         self._arrivals: dict[int, VersionArrived] = {}
-        self._sync_requests: dict[int, Cued] = {}
+        self._sync_requests: dict[int, SyncRequested] = {}
         self._step_times: StepTimesReported | None = None
         self.failure: Exception | None = None
         """The fatal error, if any."""
@@ -48,7 +48,7 @@ class Mailbox:
             self._arrivals[arrival.fragment] = arrival
             self._condition.notify_all()
 
-    def sync_request(self, sync_request: Cued) -> None:
+    def sync_request(self, sync_request: SyncRequested) -> None:
         """Queue a sync request, replacing the fragment's previous one."""
         with self._condition:
             self._sync_requests[sync_request.fragment] = sync_request

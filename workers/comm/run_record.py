@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
-from isles.proto.client.connection import Connection, News, raise_if_refused
+from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Welcomed, as_error
 from isles.proto.client.route import Route
 from isles.proto.config.loader import Config, RunSettings
@@ -162,7 +162,7 @@ def read_run_record(
     """
     address, connection = route.address, connect(route, "operator", "reader", clock=clock)
 
-    def read(event: News) -> Status | None:
+    def read(event: ClientEvent) -> Status | None:
         if not isinstance(event, Answered):
             return None
         if isinstance(event.reply, Status):
@@ -181,7 +181,7 @@ def read_run_record(
 
 
 @contextmanager
-def asking_for_id(
+def requesting_id(
     route: Route,
     region: str,
     timeout_seconds: float,
@@ -216,14 +216,14 @@ def say_hello(
     """
     connection.start()
 
-    def read(event: News) -> Welcome | None:
+    def read(event: ClientEvent) -> Welcome | None:
         return event.welcome if isinstance(event, Welcomed) else None
 
     return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop)
 
 
 def _wait_for(
-    read: Callable[[News], _Answer | None],
+    read: Callable[[ClientEvent], _Answer | None],
     connection: Connection,
     timeout_seconds: float,
     *,

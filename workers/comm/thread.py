@@ -19,8 +19,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
-from isles.proto.client.connection import Connection, News
-from isles.proto.client.protocol import Answered, Hinted, Refused, Welcomed
+from isles.proto.client.connection import ClientEvent, Connection
+from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
 from isles.proto.errors import IslesError, NonFiniteError, RangeError, RefusedError, refusal_error
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -47,7 +47,7 @@ from isles.proto.messages import (
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import Clock
-from isles.workers.comm.delta_encoding import Encode, Encoded, encode_account
+from isles.workers.comm.delta_encoding import Encode, Encoded, encode_delta
 from isles.workers.comm.queues import (
     Command,
     DropPayload,
@@ -59,7 +59,7 @@ from isles.workers.comm.queues import (
 )
 from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import Cued, PayloadEncoded, PayloadFailed, StepTimesReported, VersionArrived
+from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.sync.progress_estimate import Estimate
 from isles.workers.sync.state_machine import NOT_FINITE
 from isles.workers.tensors.flat import FlatModel
@@ -81,7 +81,7 @@ OFFER_AGAIN_CODES: Final = frozenset({"damaged", "internal", "not-initialised", 
 """Error codes for which the offer is not at fault."""
 
 
-class Courier:
+class CommThread:
     """A learner's network thread. Other threads use `start`, `stop`, `submit` and the public attributes."""
 
     def __init__(
@@ -130,9 +130,9 @@ class Courier:
         self._clock = clock
         self._log = log
         self._commands: SimpleQueue[Command] = SimpleQueue()
-        self._arrived: deque[News] = deque()
+        self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
-        self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"courier-{learner}-work")
+        self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
         self._versions = VersionBuilder(connection, flat.num_values, log, deltas.held, own=flat.gather, work=self._work)
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
@@ -146,7 +146,7 @@ class Courier:
         self._last_seq: int | None = None
         self._lost_at: float | None = None
         self._is_stopping = False
-        self._thread = threading.Thread(target=self._run, name=f"courier-{learner}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"comm_thread-{learner}", daemon=True)
 
     # ---------------------------------------------------------------------------------------------- for other threads
 
@@ -256,7 +256,7 @@ class Courier:
 
     def _make_payload(self, command: Encode) -> Encoded | None:
         try:
-            return encode_account(command, self._flat, self._sync)
+            return encode_delta(command, self._flat, self._sync)
         finally:
             self._deltas.release(command.take.id)
 
@@ -281,11 +281,11 @@ class Courier:
 
     # ------------------------------------------------------------------------------------------------ connection events
 
-    def _handle(self, event: News) -> None:
+    def _handle(self, event: ClientEvent) -> None:
         for built in self._versions.handle(event):
             self._deliver(built)
         match event:
-            case Hinted(hint=hint):
+            case Notified(hint=hint):
                 self._handle_notification(hint)
             case Welcomed(welcome=welcome):
                 self._handle_welcome(welcome)
@@ -313,7 +313,7 @@ class Courier:
         if hint.fragment >= len(self._flat.num_values):
             return
         if hint.kind == "contribution" and hint.learner != self._learner:
-            self.mailbox.sync_request(Cued(hint.fragment, hint.version))
+            self.mailbox.sync_request(SyncRequested(hint.fragment, hint.version))
         is_newer = hint.kind in ("contribution", "version") and hint.version > self._versions.version(hint.fragment)
         if is_newer or hint.kind == "settled":
             self._versions.want(hint.fragment)

@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeVar
 
 import torch
 
-from isles.proto.client.connection import Connection, News
+from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import PayloadError
@@ -147,13 +147,13 @@ class VersionBuilder:
         base = None if track.held is None or track.needs_checkpoint else track.held.version
         self._connection.ask(AskVersion(fragment=fragment, base_version=base))
 
-    def handle(self, event: News) -> list[BuiltVersion]:
+    def handle(self, event: ClientEvent) -> list[BuiltVersion]:
         """Handle one connection event and return the versions that it completes."""
         found = self._dispatch(event)
         self._start_chains()
         return found
 
-    def _dispatch(self, event: News) -> list[BuiltVersion]:
+    def _dispatch(self, event: ClientEvent) -> list[BuiltVersion]:
         match event:
             case Answered(ask=AskVersion() as ask, reply=reply):
                 return self._handle_reply(self._tracks[ask.fragment], ask, reply)

@@ -62,7 +62,7 @@ Change = Subtract[V] | Replace[V]
 
 
 @dataclass(slots=True)
-class Account(Generic[V]):
+class PendingDelta(Generic[V]):
     """The anchor and residual of one fragment; the live parameters `theta` stay with their model.
 
     A `snapshot` shares the vectors, since no method changes one.
@@ -82,13 +82,13 @@ class Account(Generic[V]):
     """The contribution to subtract once a version contains it."""
 
     @classmethod
-    def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> Account[V]:
+    def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:
         """Create a pending delta with the run's apply rule and accounting."""
         return cls(anchor, residual, sync.apply_rule, sync.blend_alpha, sync.books, version)
 
-    def snapshot(self) -> Account[V]:
+    def snapshot(self) -> PendingDelta[V]:
         """Return a shallow copy."""
-        return Account(self.anchor, self.residual, self.rule, self.alpha, self.books, self.version, self.open)
+        return PendingDelta(self.anchor, self.residual, self.rule, self.alpha, self.books, self.version, self.open)
 
     def contribution(self, theta: V) -> V:
         """Return U, the content of a contribution made now."""

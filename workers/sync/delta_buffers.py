@@ -26,7 +26,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.run_record import SyncSettings
 from isles.workers.comm.version_builder import CachedVersion
-from isles.workers.sync.delta import Account, Replace
+from isles.workers.sync.delta import PendingDelta, Replace
 from isles.workers.tensors.flat import FlatModel, FlatViews
 
 WAIT_SECONDS: Final = 60.0
@@ -63,7 +63,7 @@ class DeltaBuffers:
         """Whether an exception left a delta partly updated and unusable."""
         self._flat = flat
         self._sync = sync
-        self._deltas: dict[int, Account[torch.Tensor]] = {}
+        self._deltas: dict[int, PendingDelta[torch.Tensor]] = {}
         self._locks = [_FragmentLock(fragment) for fragment, _ in enumerate(flat.num_values)]
         self._readers: dict[int, object] = {}
         """Fragment -> the reader that shares its vectors."""
@@ -89,7 +89,7 @@ class DeltaBuffers:
         own: ContributionId | None = None,
     ) -> None:
         """Create a fragment's delta. `own` is the contribution that remains to be subtracted."""
-        delta = Account.under(self._sync, anchor, residual, version)
+        delta = PendingDelta.under(self._sync, anchor, residual, version)
         if self._flat.fragments[fragment].is_buffers:  # buffer changes that other rules defer would go stale
             delta.rule = "rebase"
         delta.open = own
@@ -122,7 +122,7 @@ class DeltaBuffers:
                 del self._readers[named.fragment]
 
     def _residual_on(
-        self, delta: Account[torch.Tensor], newer: torch.Tensor, own: bytes | None, *, is_read: bool
+        self, delta: PendingDelta[torch.Tensor], newer: torch.Tensor, own: bytes | None, *, is_read: bool
     ) -> torch.Tensor:
         """Compute `delta.residual_on(newer, decoded)` bit for bit, reusing the anchor unless it has a reader."""
         out = torch.empty_like(newer) if is_read else delta.anchor
@@ -141,7 +141,7 @@ class DeltaBuffers:
 
     # ------------------------------------------------------------------------------------------- the training thread
 
-    def borrow(self, named: ContributionId) -> Account[torch.Tensor]:
+    def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""
         with self._locks[named.fragment]:
             delta = self._deltas[named.fragment]
@@ -170,7 +170,7 @@ class DeltaBuffers:
             self._corrections.pop(fragment, None)
             self._flat.scatter(fragment, self._deltas[fragment].reset().values)
 
-    def snapshots(self) -> dict[int, Account[torch.Tensor]]:
+    def snapshots(self) -> dict[int, PendingDelta[torch.Tensor]]:
         """Return fragment -> snapshot. The vectors are never modified afterwards."""
         found = {}
         for fragment in self:
@@ -179,7 +179,7 @@ class DeltaBuffers:
                 found[fragment] = self._deltas[fragment].snapshot()
         return found
 
-    def _follow_in_buckets(self, fragment: int, delta: Account[torch.Tensor]) -> None:
+    def _follow_in_buckets(self, fragment: int, delta: PendingDelta[torch.Tensor]) -> None:
         """Apply the element-wise rule one bucket at a time, to bound temporary memory."""
         residual = delta.residual
         out = torch.empty_like(delta.anchor) if residual is None or fragment in self._readers else residual

@@ -13,7 +13,7 @@ INTERVAL_FACTOR_MAX: Final = 8
 """Largest multiple of H. Bounds staleness, and keeps a near-zero step time from suppressing all contributions."""
 
 
-def paced_interval(interval_steps: int, *, typical_seconds: float, own_seconds: float) -> int:
+def scaled_interval(interval_steps: int, *, typical_seconds: float, own_seconds: float) -> int:
     """Return clamp(round(H * typical / own), 1, INTERVAL_FACTOR_MAX * H), in inner steps.
 
     The times are per inner step, of the median learner and of this one. Return H if either is 0 (unknown).

@@ -29,7 +29,7 @@ class Boundary:
 
 
 @value
-class Cued:
+class SyncRequested:
     """A round of `fragment` on head `version` is open."""
 
     fragment: int
@@ -103,7 +103,7 @@ Answer = Expired | Merged | Rejected | Fenced
 Event = (
     StepTaken
     | Boundary
-    | Cued
+    | SyncRequested
     | StepTimesReported
     | VersionArrived
     | PayloadEncoded
@@ -118,7 +118,7 @@ Event = (
 
 
 @value
-class TakeAccount:
+class SubmitDelta:
     """Snapshot and encode the fragment's delta, report PayloadEncoded, and offer the same bytes until answered."""
 
     fragment: int
@@ -193,7 +193,7 @@ class Stop:
     text: str
 
 
-Instruction = TakeAccount | ApplyVersion | Reset | AskVersion | ForgetPayload | Await | Log | Stop
+Instruction = SubmitDelta | ApplyVersion | Reset | AskVersion | ForgetPayload | Await | Log | Stop
 
 
 def log_reset(learner: str, fragment: int, tokens: int, reason: str) -> Log:

@@ -15,7 +15,7 @@ from isles.proto.runtime.clock import Clock
 from isles.workers.checkpoint import Checkpoint
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import DropPayload, FetchVersion, Mailbox
-from isles.workers.comm.thread import Courier
+from isles.workers.comm.thread import CommThread
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import (
     ApplyVersion,
@@ -31,13 +31,13 @@ from isles.workers.sync.events import (
     PayloadFailed,
     Reset,
     Stop,
-    TakeAccount,
+    SubmitDelta,
 )
-from isles.workers.sync.state_machine import NOT_FINITE, Session
+from isles.workers.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import BufferSlot
 from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
-from isles.workers.tensors.snapshots import Copies
+from isles.workers.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait for a due version in a deterministic run; far longer than a healthy round."""
@@ -53,7 +53,7 @@ class SyncExecutor:
 
     def __init__(
         self,
-        session: Session,
+        session: SyncStateMachine,
         flat: FlatModel,
         optimizer: Optimizer,
         buffers: Mapping[str, BufferSlot],
@@ -70,8 +70,8 @@ class SyncExecutor:
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
-        self.accounts = DeltaBuffers(flat, session.sync)
-        self.copies = Copies(flat, optimizer, clock)
+        self.deltas = DeltaBuffers(flat, session.sync)
+        self.snapshots = Snapshotter(flat, optimizer, clock)
         self.shadows = OptimizerParamCopies(optimizer)
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
@@ -79,27 +79,27 @@ class SyncExecutor:
         self._is_scanning = False
         self.is_inconsistent = False
         """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
-        self._comm_thread: Courier
+        self._comm_thread: CommThread
         self._mailbox: Mailbox
 
     @property
-    def courier(self) -> Courier:
+    def comm_thread(self) -> CommThread:
         """The communication thread. It is set after the checkpoint is restored."""
         return self._comm_thread
 
-    @courier.setter
-    def courier(self, courier: Courier) -> None:
-        self._comm_thread, self._mailbox = courier, courier.mailbox
+    @comm_thread.setter
+    def comm_thread(self, comm_thread: CommThread) -> None:
+        self._comm_thread, self._mailbox = comm_thread, comm_thread.mailbox
 
     def start(self) -> None:
         """Install the optimizer hooks."""
-        self.copies.start()
+        self.snapshots.start()
         self.shadows.start()
 
     def close(self) -> None:
         """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
         self.shadows.close()
-        self.copies.close()
+        self.snapshots.close()
 
     # ----------------------------------------------------------------------------------------------------------- events
 
@@ -184,7 +184,7 @@ class SyncExecutor:
         is_non_finite = False
         for one in instructions:
             match one:
-                case TakeAccount():
+                case SubmitDelta():
                     self._submit_delta(one)
                 case ApplyVersion():
                     self._apply(one)
@@ -207,32 +207,32 @@ class SyncExecutor:
         if is_non_finite:
             self._reset_non_finite()
 
-    def _submit_delta(self, instruction: TakeAccount) -> None:
+    def _submit_delta(self, instruction: SubmitDelta) -> None:
         """Copy the live parameters to the host and queue them for encoding. This is the only copy made.
 
         Where possible another thread makes it, before the parameters next change.
         """
-        delta = self.accounts.borrow(instruction.id)
+        delta = self.deltas.borrow(instruction.id)
         self._encoding.add(instruction.id)
         self._mailbox.open_fragments.add(instruction.fragment)
-        self.copies.take(
+        self.snapshots.take(
             instruction.fragment, lambda theta: self._comm_thread.submit(Encode(instruction, delta, theta))
         )
 
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the anchor, which the communication thread has already advanced."""
-        self.copies.finish()
+        self.snapshots.finish()
         with self.shadows.following(self._flat.parameters(instruction.fragment)):
-            unneeded = self.accounts.follow(instruction.fragment, is_own=instruction.subtract is not None)
-        self.copies.free_in_background(instruction.fragment, unneeded)
+            unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
+        self.snapshots.free_in_background(instruction.fragment, unneeded)
 
     def _reset(self, instruction: Reset) -> None:
         self._comm_thread.estimate = None  # it counts the work that is discarded here
-        self.copies.finish()
+        self.snapshots.finish()
         parameters = self._flat.parameters(instruction.fragment)
         is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
         with self.shadows.following(parameters):
-            self.accounts.reset(instruction.fragment)
+            self.deltas.reset(instruction.fragment)
         if is_non_finite:
             self.shadows.forget(parameters)
 
@@ -241,7 +241,7 @@ class SyncExecutor:
         if self._is_scanning:
             return
         self._is_scanning = True
-        for fragment in self.accounts:
+        for fragment in self.deltas:
             if not self._flat.is_finite(fragment):
                 self.dispatch(FragmentNonFinite(fragment, NON_FINITE_REASON))
         self.dispatch(Boundary())
@@ -258,7 +258,7 @@ class SyncExecutor:
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
-    def cut(
+    def capture_checkpoint(
         self, learner: str, incarnation: str, run: str, manifest_digest: str, tokens: int, *, is_last: bool = False
     ) -> Checkpoint | None:
         """Copy the learner's state. Return None while a payload is being encoded; retry at the next boundary.
@@ -273,14 +273,14 @@ class SyncExecutor:
             self._wait(deadline, "this worker to encode a payload")
             self.dispatch_events()
         self._session.hold_contributions(is_held=bool(self._encoding))
-        accounts = {} if self._encoding else self.accounts.snapshots()
-        if self._encoding or self.accounts.is_inconsistent:
+        deltas = {} if self._encoding else self.deltas.snapshots()
+        if self._encoding or self.deltas.is_inconsistent:
             return None
-        states = self._session.checkpoint_books()
+        states = self._session.checkpoint_states()
         opened = [one.open.id for one in states if one.open is not None and one.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
-        for fragment in accounts:
+        for fragment in deltas:
             for kept, found in zip((lives, lags), self._flat.rounded(fragment), strict=True):
                 kept.update(found)
         return Checkpoint(
@@ -292,11 +292,11 @@ class SyncExecutor:
             tokens=tokens,
             cursor=dict(self._session.cursor),
             books=states,
-            thetas={fragment: self._flat.gather(fragment) for fragment in accounts},
-            anchors={fragment: delta.anchor for fragment, delta in accounts.items()},
-            residuals={fragment: one.residual for fragment, one in accounts.items() if one.residual is not None},
-            anchor_versions={fragment: delta.version for fragment, delta in accounts.items()},
-            subtracted=tuple(named.fragment for named in opened if accounts[named.fragment].open != named),
+            thetas={fragment: self._flat.gather(fragment) for fragment in deltas},
+            anchors={fragment: delta.anchor for fragment, delta in deltas.items()},
+            residuals={fragment: one.residual for fragment, one in deltas.items() if one.residual is not None},
+            anchor_versions={fragment: delta.version for fragment, delta in deltas.items()},
+            subtracted=tuple(named.fragment for named in opened if deltas[named.fragment].open != named),
             payloads={named: self._comm_thread.payloads[named] for named in opened},
             lives=lives,
             lags=lags,
@@ -322,12 +322,12 @@ class SyncExecutor:
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:
                 self._buffers[buffer].put(values)
-        for state in self._session.books:
+        for state in self._session.fragments:
             fragment = state.fragment
             if state.base is None:
                 continue
             opened = state.open if fragment not in checkpoint.subtracted else None
-            self.accounts.open(
+            self.deltas.open(
                 fragment,
                 checkpoint.anchors[fragment],
                 checkpoint.residuals.get(fragment),

@@ -13,7 +13,7 @@ from typing import Literal
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged, Row
 from isles.proto.runtime.dataclass import value
-from isles.workers.sync.events import Cued, Event, PayloadEncoded, PayloadFailed, TakeAccount, VersionArrived
+from isles.workers.sync.events import Event, PayloadEncoded, PayloadFailed, SubmitDelta, SyncRequested, VersionArrived
 
 
 @value
@@ -34,7 +34,7 @@ class OpenContribution:
 
 
 @dataclass(slots=True)
-class FragmentBooks:
+class FragmentSyncState:
     """One fragment's sync state, without tensors. Every field is checkpointed."""
 
     fragment: int
@@ -56,14 +56,14 @@ class FragmentBooks:
     since: int | None = None
     """The version on which the oldest unmerged work was done; None = there is none."""
 
-    def open_contribution(self, new_id: ContributionId, *, taken_at: int, cursor: Mapping[int, int]) -> TakeAccount:
+    def open_contribution(self, new_id: ContributionId, *, taken_at: int, cursor: Mapping[int, int]) -> SubmitDelta:
         """Open a contribution of all unmerged work under the given ID."""
         assert self.base is not None, "a fragment without a version has nothing to contribute"
         work = self.tokens, self.steps, self.seconds
         self.open = OpenContribution(new_id, *work, taken_at=taken_at, base=self.base)
         self.clock = 0
         since = None if self.since == self.base else self.since
-        return TakeAccount(self.fragment, new_id, self.base, *work, cursor, since)
+        return SubmitDelta(self.fragment, new_id, self.base, *work, cursor, since)
 
     def subtract(self, closed: OpenContribution) -> None:
         """Subtract a contribution that the applied version contains."""
@@ -131,7 +131,7 @@ class Uncounted:
         self.steps += 1
         self.seconds += seconds
 
-    def move_to(self, states: Iterable[FragmentBooks], pending: Iterable[PendingEvents]) -> None:
+    def move_to(self, states: Iterable[FragmentSyncState], pending: Iterable[PendingEvents]) -> None:
         """Add the recorded steps to every fragment and clear them here."""
         if not self.steps:
             return
@@ -147,14 +147,14 @@ class Uncounted:
         self.tokens, self.steps, self.seconds = 0, 0, 0.0
 
 
-def changes_nothing(event: Event, states: Sequence[FragmentBooks]) -> bool:
+def changes_nothing(event: Event, states: Sequence[FragmentSyncState]) -> bool:
     """Return whether an event adds no work to the next boundary."""
     match event:
         case Merged():
             return True
         case PayloadEncoded(is_zero=is_zero):
             return not is_zero
-        case Cued(fragment=fragment):
+        case SyncRequested(fragment=fragment):
             return not states[fragment].can_contribute
     return False
 
@@ -185,7 +185,7 @@ def is_settled(open_one: OpenContribution | None, arrival: VersionArrived | None
     return is_merged(arrival.row, open_one, arrival.version) or reason_of_rejection(arrival.row, open_one) is not None
 
 
-def compare_at_restart(state: FragmentBooks, row: Row | None) -> Literal["go on", "drop open", "start over"]:
+def compare_at_restart(state: FragmentSyncState, row: Row | None) -> Literal["go on", "drop open", "start over"]:
     """Decide how to resume a checkpointed fragment, given the broker's last contribution status.
 
     Returns:
@@ -214,7 +214,7 @@ def first_clock(fragment: int, num_fragments: int, interval_steps: int) -> int:
     return interval_steps - ceil((fragment + 1) * interval_steps / num_fragments)
 
 
-def initial_states(num_fragments: int, interval_steps: int) -> list[FragmentBooks]:
+def initial_states(num_fragments: int, interval_steps: int) -> list[FragmentSyncState]:
     """Return the fragment states of a new learner."""
     clocks = [first_clock(fragment, num_fragments, interval_steps) for fragment in range(num_fragments)]
-    return [FragmentBooks(fragment, clock=clock) for fragment, clock in enumerate(clocks)]
+    return [FragmentSyncState(fragment, clock=clock) for fragment, clock in enumerate(clocks)]

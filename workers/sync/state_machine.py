@@ -18,14 +18,13 @@ from typing import Final
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.dynamic_interval import paced_interval
+from isles.workers.sync.dynamic_interval import scaled_interval
 from isles.workers.sync.events import (
     Answer,
     ApplyVersion,
     AskVersion,
     Await,
     Boundary,
-    Cued,
     DrainRequested,
     Event,
     ForgetPayload,
@@ -36,7 +35,8 @@ from isles.workers.sync.events import (
     Reset,
     StepTaken,
     StepTimesReported,
-    TakeAccount,
+    SubmitDelta,
+    SyncRequested,
     VersionArrived,
     Welcomed,
     log_applied,
@@ -46,7 +46,7 @@ from isles.workers.sync.events import (
     stop_before_older_store,
 )
 from isles.workers.sync.fragment_state import (
-    FragmentBooks,
+    FragmentSyncState,
     OpenContribution,
     PendingEvents,
     Uncounted,
@@ -63,7 +63,7 @@ NOT_FINITE: Final = "not finite"
 """Marks a reason as NaN or infinity, in which case the inner optimizer's state is discarded too."""
 
 
-class Session:
+class SyncStateMachine:
     """The sync state of all fragments. Change it only through its methods.
 
     `restored`, `anchor_versions`, `cursor` and `num_steps` come from a checkpoint. `has_buffers` adds a last fragment,
@@ -77,7 +77,7 @@ class Session:
         incarnation: str,
         *,
         has_buffers: bool = False,
-        restored: Sequence[FragmentBooks] | None = None,
+        restored: Sequence[FragmentSyncState] | None = None,
         anchor_versions: Mapping[int, int] = MappingProxyType({}),
         cursor: Mapping[int, int] | None = None,
         num_steps: int = 0,
@@ -101,7 +101,7 @@ class Session:
         if restored is None:
             restored = initial_states(count, sync.interval_steps)
         assert [one.fragment for one in restored] == list(range(count)), "one entry per fragment, in order"
-        self._states: tuple[FragmentBooks, ...] = tuple(replace(one) for one in restored)
+        self._states: tuple[FragmentSyncState, ...] = tuple(replace(one) for one in restored)
         self._pending = tuple(PendingEvents() for _ in self._states)
         self._uncounted = Uncounted()
         self._num_quiet = 0
@@ -138,7 +138,7 @@ class Session:
         return self._is_stopped
 
     @property
-    def books(self) -> tuple[FragmentBooks, ...]:
+    def fragments(self) -> tuple[FragmentSyncState, ...]:
         """The state of each fragment. Do not modify it, and read it again after every event."""
         self._uncounted.move_to(self._states, self._pending)
         return self._states
@@ -181,17 +181,17 @@ class Session:
         return sum(state.base or 0 for state in self._trained)
 
     @property
-    def _trained(self) -> Sequence[FragmentBooks]:
+    def _trained(self) -> Sequence[FragmentSyncState]:
         return self._states[: self.sync.num_fragments]
 
     @property
     def is_drained(self) -> bool:
         """Whether the versions held contain all of this learner's work."""
-        return not any(state.open or self._has_work(state) for state in self.books)
+        return not any(state.open or self._has_work(state) for state in self.fragments)
 
-    def checkpoint_books(self) -> tuple[FragmentBooks, ...]:
+    def checkpoint_states(self) -> tuple[FragmentSyncState, ...]:
         """Copy the fragment states for a checkpoint at this boundary."""
-        return tuple(replace(state) for state in self.books)
+        return tuple(replace(state) for state in self.fragments)
 
     # ---------------------------------------------------------------------------------------------------------- events
 
@@ -236,20 +236,22 @@ class Session:
                 return []
             case PayloadEncoded():
                 return self._handle_encoded(event)
-            case Cued() | StepTimesReported() | VersionArrived() | PayloadFailed() | FragmentNonFinite():
+            case SyncRequested() | StepTimesReported() | VersionArrived() | PayloadFailed() | FragmentNonFinite():
                 self._note(event)
                 return []
         return self._handle_answer(event)
 
-    def _note(self, event: Cued | StepTimesReported | VersionArrived | PayloadFailed | FragmentNonFinite) -> None:
+    def _note(
+        self, event: SyncRequested | StepTimesReported | VersionArrived | PayloadFailed | FragmentNonFinite
+    ) -> None:
         """Store an event for the next boundary. A newer version replaces an older one, along with its status."""
         match event:
-            case Cued():
-                base = self.books[event.fragment].base
+            case SyncRequested():
+                base = self.fragments[event.fragment].base
                 if base is None or event.version >= base:
                     self._pending[event.fragment].sync_request = event.version
             case StepTimesReported(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
-                self._interval_steps = paced_interval(
+                self._interval_steps = scaled_interval(
                     self.sync.interval_steps, typical_seconds=typical, own_seconds=own
                 )
             case VersionArrived():
@@ -285,7 +287,7 @@ class Session:
         self._pending[state.fragment].is_zero = True
         return self._close(state)
 
-    def _handle_expired(self, state: FragmentBooks, head: int) -> list[Instruction]:
+    def _handle_expired(self, state: FragmentSyncState, head: int) -> list[Instruction]:
         """Close an expired contribution. Its work stays in the delta and is offered again from a newer base."""
         state.hold = head
         state.clock = max(state.clock, self._interval_steps)
@@ -299,7 +301,7 @@ class Session:
         rows = {row.id.fragment: row for row in welcome.rows}
         heads = {head.fragment: head.version for head in welcome.heads}
         instructions: list[Instruction] = []
-        for state in self.books:
+        for state in self.fragments:
             head = heads.get(state.fragment, 0)
             newest = max(state.base or 0, self._anchor_versions.get(state.fragment, 0))
             if newest > head:
@@ -310,7 +312,7 @@ class Session:
             self._cursor[shard] = max(position, self._cursor.get(shard, 0))
         return instructions
 
-    def _restart(self, state: FragmentBooks, row: Row | None) -> list[Instruction]:
+    def _restart(self, state: FragmentSyncState, row: Row | None) -> list[Instruction]:
         verdict = compare_at_restart(state, row)
         instructions = [] if verdict == "go on" else self._close(state)
         if verdict == "start over":
@@ -330,7 +332,7 @@ class Session:
 
     def _cross_freely(self) -> list[Instruction]:
         instructions: list[Instruction] = []
-        for state, pending in zip(self.books, self._pending, strict=True):
+        for state, pending in zip(self.fragments, self._pending, strict=True):
             if pending.has_some:
                 instructions += self._process_pending(state)
         instructions += self._contribute()
@@ -347,7 +349,7 @@ class Session:
                 longest = max(longest, state.clock)
         return 0 if self._is_draining else max(0, self._interval_steps - 1 - longest)
 
-    def _process_pending(self, state: FragmentBooks) -> list[Instruction]:
+    def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
         pending = self._pending[state.fragment]
         if (failure := pending.failure) is not None:
@@ -374,7 +376,7 @@ class Session:
         pending.arrived = None
         return instructions
 
-    def _apply(self, state: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
+    def _apply(self, state: FragmentSyncState, arrival: VersionArrived) -> list[Instruction]:
         """Apply a version, and subtract the open contribution if the version contains it."""
         closed = state.open if is_merged(arrival.row, state.open, arrival.version) else None
         subtract = closed.id if closed is not None and closed.has_payload else None
@@ -389,7 +391,7 @@ class Session:
         self._hold(state, arrival)
         return [*instructions, log_applied(self.learner, state.fragment, arrival.version, base)]
 
-    def _adopt_head(self, state: FragmentBooks, arrival: VersionArrived) -> list[Instruction]:
+    def _adopt_head(self, state: FragmentSyncState, arrival: VersionArrived) -> list[Instruction]:
         """Adopt the head. An earlier incarnation's pending contribution becomes open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
@@ -401,7 +403,7 @@ class Session:
         return [Reset(state.fragment, arrival.version)]
 
     def _fail(
-        self, state: FragmentBooks, reason: str, is_not_finite: bool, *, is_stored: bool = True
+        self, state: FragmentSyncState, reason: str, is_not_finite: bool, *, is_stored: bool = True
     ) -> list[Instruction]:
         """Close a contribution that will never be merged, and discard its work unless a reset already did."""
         assert state.open is not None
@@ -411,7 +413,7 @@ class Session:
         instructions = self._close(state)
         return [*self._reset(state, reason, is_not_finite), *instructions] if has_payload else instructions
 
-    def _reset(self, state: FragmentBooks, reason: str, is_not_finite: bool) -> list[Instruction]:
+    def _reset(self, state: FragmentSyncState, reason: str, is_not_finite: bool) -> list[Instruction]:
         """Discard the unmerged work and set the parameters to the anchor, the newest received version.
 
         An open contribution may still be merged, but then has nothing to subtract from the delta.
@@ -428,7 +430,7 @@ class Session:
             self._hold(state, arrival)
         return [Reset(state.fragment, version, is_not_finite), log]
 
-    def _hold(self, state: FragmentBooks, arrival: VersionArrived) -> None:
+    def _hold(self, state: FragmentSyncState, arrival: VersionArrived) -> None:
         """Make the arrived version the base."""
         state.base, state.tokens_total = arrival.version, arrival.tokens_total
         pending = self._pending[state.fragment]
@@ -443,8 +445,8 @@ class Session:
         # Wait for the first WELCOME: it drops open contributions that the broker has not recorded.
         if not self._is_joined or (self._is_holding_back and not self._is_draining):
             return []
-        urgent: list[FragmentBooks] = []
-        due: list[FragmentBooks] = []
+        urgent: list[FragmentSyncState] = []
+        due: list[FragmentSyncState] = []
         for state in self._states:
             is_urgent = self._is_urgent(state)
             if (is_urgent or state.clock >= self._interval_steps) and self._is_able(state):
@@ -453,28 +455,28 @@ class Session:
         due = due[: ceil(len(self._states) / self._interval_steps)]
         return [self._submit_delta(state) for state in (*urgent, *due)]
 
-    def _is_able(self, state: FragmentBooks) -> bool:
+    def _is_able(self, state: FragmentSyncState) -> bool:
         return state.can_contribute and self._has_work(state)
 
-    def _has_work(self, state: FragmentBooks) -> bool:
+    def _has_work(self, state: FragmentSyncState) -> bool:
         has_some = state.tokens > 0 or (self._is_draining and self._is_exact_drain)
         return has_some and not self._pending[state.fragment].is_zero
 
-    def _is_urgent(self, state: FragmentBooks) -> bool:
+    def _is_urgent(self, state: FragmentSyncState) -> bool:
         is_requested = self._pending[state.fragment].sync_request is not None and self.sync.has_cues
         return self._is_draining or (is_requested and not self.sync.is_deterministic)
 
-    def _submit_delta(self, state: FragmentBooks) -> TakeAccount:
+    def _submit_delta(self, state: FragmentSyncState) -> SubmitDelta:
         self._num_contributions += 1
         new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
         self._pending[state.fragment].sync_request = None
         return state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
 
-    def _opened(self, named: ContributionId) -> FragmentBooks | None:
+    def _opened(self, named: ContributionId) -> FragmentSyncState | None:
         """Return the fragment state in which this contribution is open, or None if the ID is stale."""
-        return next((state for state in self.books if state.open is not None and state.open.id == named), None)
+        return next((state for state in self.fragments if state.open is not None and state.open.id == named), None)
 
-    def _close(self, state: FragmentBooks) -> list[Instruction]:
+    def _close(self, state: FragmentSyncState) -> list[Instruction]:
         closed, state.open = state.open, None
         pending = self._pending[state.fragment]
         pending.rejection = pending.failure = None
@@ -484,21 +486,21 @@ class Session:
 
     def _cross_in_order(self) -> list[Instruction]:
         """Process a boundary deterministically: each version is applied at a fixed step, which waits for it."""
-        instructions = [one for state in self.books for one in self._process_pending(state)]
+        instructions = [one for state in self.fragments for one in self._process_pending(state)]
         if not any(isinstance(one, Await) for one in instructions):
             instructions += self._contribute()
             if self.sync.overlap_steps == 0:
                 instructions += [Await(state.fragment) for state in self._states if self._must_wait(state)]
         return instructions
 
-    def _waits(self, state: FragmentBooks) -> bool:
+    def _waits(self, state: FragmentSyncState) -> bool:
         return self.sync.is_deterministic and not self._is_draining and state.open is not None
 
-    def _is_early(self, state: FragmentBooks) -> bool:
+    def _is_early(self, state: FragmentSyncState) -> bool:
         """Return whether fewer than `overlap_steps` have passed since the contribution."""
         return self._waits(state) and self._num_steps < state.due_step(self.sync.overlap_steps)
 
-    def _must_wait(self, state: FragmentBooks) -> bool:
+    def _must_wait(self, state: FragmentSyncState) -> bool:
         """Return whether `overlap_steps` have passed and the contribution is still unresolved."""
         is_due = self._waits(state) and not self._is_early(state)
         return is_due and not is_settled(state.open, self._pending[state.fragment].arrived)

@@ -281,7 +281,7 @@ class ImageClassificationTask(PretrainedTask):
             with Image.open(prompt) as image:
                 pixels = self._pixels([ImageOps.exif_transpose(image).convert("RGB")])
         except OSError as error:
-            raise UsageError(f"Cannot read {prompt!r} as an image. Pass an image file as --prompt.") from error
+            raise UsageError(f"Cannot read {prompt!r} ({error}). Pass an image file as --prompt.") from error
         probability, label = _logits(model, pixels)[0].softmax(dim=0).max(dim=0)
         return f": {self._classes[int(label)]} ({float(probability):.0%})"
 

@@ -107,7 +107,7 @@ class SnapshotThread:
             del one  # free the fragment now; the next item may be far off
 
 
-class Copies:
+class Snapshotter:
     """Takes a learner's parameter snapshots. Use it only on the training thread."""
 
     def __init__(

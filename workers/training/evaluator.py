@@ -16,9 +16,9 @@ import torch
 from torch import nn
 
 from isles.proto.client.connection import Connection, raise_if_refused
-from isles.proto.client.protocol import Hinted
+from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
-from isles.proto.config.timeouts import check_times, times_of, times_told
+from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError, UsageError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
@@ -307,7 +307,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     connection = connect(settings.route, "evaluator", settings.id, stated=explicit_settings(config))
     try:
         record = _await_record(connection, settings, should_stop.is_set)
-        check_times(times_of("evaluator", settings) | times_told(connection.client.limits), logger)
+        check_times(times_of("evaluator", settings) | broker_timeouts(connection.client.limits), logger)
         logger.info("broker.joined", address=settings.address, run=record.run)
         log_device(device, logger)
         task = make_task(record, task_name(config), own_task_settings(config))
@@ -360,5 +360,5 @@ def _await_start(connection: Connection, address: str, clock: Clock, should_stop
     while (left := until - clock.now()) > 0 and not should_stop():
         for event in connection.poll(left):
             raise_if_refused(event, address)
-            if isinstance(event, Hinted) and event.hint.kind == "initialised":
+            if isinstance(event, Notified) and event.hint.kind == "initialised":
                 return

@@ -24,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
 from isles.proto.errors import UsageError
 from isles.proto.ids import Name, Token, is_name
-from isles.proto.runtime.atomic_files import write_whole
+from isles.proto.runtime.atomic_files import atomic_write
 
 HOST_CHARACTERS_MAX: Final = 48
 """Leaves space for a unique suffix."""
@@ -53,7 +53,7 @@ def new_incarnation() -> str:
     return secrets.token_hex(INCARNATION_BYTES)
 
 
-class Claim:
+class IdentityLock:
     """A learner ID and its checkpoint folder, held until `close` or process exit."""
 
     def __init__(
@@ -81,14 +81,14 @@ class Claim:
             self._descriptor = None
 
 
-def lock_learner_id(name: str, checkpoint_dir: Path | None, *, host: str) -> Claim:
+def lock_learner_id(name: str, checkpoint_dir: Path | None, *, host: str) -> IdentityLock:
     """Lock the learner ID `name`, or one derived from `host` if `name` is empty.
 
     Raises UsageError if another process holds the ID or the folder is not writable.
     """
     base = name or host_name(host)
     if checkpoint_dir is None:
-        return Claim(name or f"{base}-{secrets.token_hex(3)}")
+        return IdentityLock(name or f"{base}-{secrets.token_hex(3)}")
     for number in range(1, 2 if name else SLOTS_MAX):
         candidate = base if number == 1 else f"{base}-{number}"
         lock = _try_lock(candidate, checkpoint_dir / candidate)
@@ -124,14 +124,14 @@ Ask = Callable[[str], AbstractContextManager[Identity]]
 _Kept = TypeVar("_Kept", Identity, Asked)
 
 
-def claim_given(checkpoint_dir: Path | None, ask: Ask) -> Claim:
+def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask) -> IdentityLock:
     """Lock the first free slot of the folder and return its broker-assigned ID, requesting one if needed.
 
     Raises UsageError if the folder or slot is unusable, and any error of `ask`.
     """
     if checkpoint_dir is None:
         with ask(new_incarnation()) as identity:
-            return Claim(identity.id, rejoin=identity.rejoin)
+            return IdentityLock(identity.id, rejoin=identity.rejoin)
     for number in range(1, SLOTS_MAX):
         lock = _try_lock("", checkpoint_dir / f"{SLOT_PREFIX}{number}")
         if lock is None:
@@ -176,7 +176,7 @@ def _keep(part: _Kept, folder: Path) -> _Kept:
     """Write `part` atomically and durably, readable only by the owner."""
     path = folder / IDENTITY_NAME
     try:
-        write_whole(path, part.model_dump_json(), mode=0o600)
+        atomic_write(path, part.model_dump_json(), mode=0o600)
     except OSError as error:
         raise UsageError(f"{path} cannot be written ({error.strerror}). Check the folder and the disk.") from error
     return part
@@ -188,7 +188,7 @@ def host_name(host: str) -> str:
     return name if is_name(name) else "worker"
 
 
-def _try_lock(name: str, folder: Path) -> Claim | None:
+def _try_lock(name: str, folder: Path) -> IdentityLock | None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -205,4 +205,4 @@ def _try_lock(name: str, folder: Path) -> Claim | None:
     except OSError as error:
         if error.errno not in NO_LOCKS:
             raise
-    return Claim(name, folder, descriptor)
+    return IdentityLock(name, folder, descriptor)

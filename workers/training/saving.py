@@ -30,7 +30,7 @@ def save_tensors(parameters: GlobalParameters, output: Path) -> None:
     metadata = {**LAYOUT, METADATA_KEY: json.dumps(describe(parameters), sort_keys=True)}
     try:
         output.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(output, has_rivals=True) as partial:
+        with replacing(output, is_concurrent=True) as partial:
             save_file(tensors, partial, metadata=metadata)
             _sort_metadata(partial)
             partial.chmod(0o666 & ~_umask())  # the library makes files that only their owner can read

@@ -59,7 +59,7 @@ class Trainer:
         clock: Clock,
         sleep: Callable[[float], None] = time.sleep,
         is_deterministic: bool = False,
-        rate_shares: Sequence[float],
+        rate_fractions: Sequence[float],
         epochs: float | None = None,
         is_private: bool = False,
     ) -> None:
@@ -78,7 +78,7 @@ class Trainer:
             clock: Source of time.
             sleep: Waits for the given seconds.
             is_deterministic: Exchange shards at repeatable steps.
-            rate_shares: Each parameter group's fraction of the scheduled learning rate.
+            rate_fractions: Each parameter group's fraction of the scheduled learning rate.
             epochs: The token budget divided by the training set's tokens. An `ExampleSampler` reads further passes
                 only to replace lost work. None sets no limit.
             is_private: Read all of this worker's own data, without leases or cursors at the broker.
@@ -97,7 +97,7 @@ class Trainer:
         self._clock = clock
         self._sleep = sleep
         self._is_deterministic = is_deterministic
-        self._rate_fractions = rate_shares
+        self._rate_fractions = rate_fractions
         self._leases: ShardLeases | None = None
         if isinstance(batches, ExampleSampler) and not is_private:
             self._leases = ShardLeases(

@@ -20,12 +20,12 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.run_record import (
-    asking_for_id,
     data_messages,
     explicit_settings,
     make_task,
     own_task_settings,
     read_run_record,
+    requesting_id,
     shared_task_settings,
     task_name,
 )
@@ -34,7 +34,7 @@ from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, log_device
-from isles.workers.training.identity import Claim, Identity, claim_given, lock_learner_id
+from isles.workers.training.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.run_plan import plan_budget, plan_sync
 from isles.workers.training.step import choose_precision
@@ -66,13 +66,13 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     return 0
 
 
-def _lock_identity(settings: WorkerSettings, should_stop: Event) -> Claim:
+def _lock_identity(settings: WorkerSettings, should_stop: Event) -> IdentityLock:
     """Lock the learner ID: the configured one, a broker-assigned one (with a key), or one from the host name."""
     if settings.id or settings.key is None:
         return lock_learner_id(settings.id, settings.checkpoint_dir, host=socket.gethostname())
 
     def ask(incarnation: str) -> AbstractContextManager[Identity]:
-        return asking_for_id(
+        return requesting_id(
             settings.route,
             settings.region,
             settings.join_timeout_seconds,
@@ -80,7 +80,7 @@ def _lock_identity(settings: WorkerSettings, should_stop: Event) -> Claim:
             should_stop=should_stop.is_set,
         )
 
-    return claim_given(settings.checkpoint_dir, ask)
+    return lock_assigned_id(settings.checkpoint_dir, ask)
 
 
 _Outcome = Literal["done", "unfinished", "another run"]
@@ -94,7 +94,7 @@ class _Worker:
     settings: WorkerSettings
     logger: Logger
     should_stop: Event
-    identity: Claim
+    identity: IdentityLock
     device: torch.device
 
     def work(self) -> None:
@@ -139,7 +139,7 @@ class _Worker:
         batches = task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed)
         model = task.build_model(seed).to(self.device)
         optimizer = task.make_optimizer(model)
-        shares = rate_shares(optimizer)  # before a checkpoint overwrites the rates
+        shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
         with self._make_learner(record, task, model, optimizer, sync, budget) as learner:
             found = learner.record
             if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
@@ -162,7 +162,7 @@ class _Worker:
                 should_stop=self.should_stop.is_set,
                 clock=SystemClock(),
                 is_deterministic=sync.is_deterministic,
-                rate_shares=shares,
+                rate_fractions=shares,
                 epochs=None if is_private else _epochs(task, batches, found.budget),
                 is_private=is_private,
             )
@@ -232,7 +232,7 @@ def _epochs(task: Task, batches: Batches, budget: Budget) -> float | None:
     return budget.tokens / tokens_per_epoch if budget.tokens and tokens_per_epoch else None
 
 
-def rate_shares(optimizer: Optimizer) -> list[float]:
+def rate_fractions(optimizer: Optimizer) -> list[float]:
     """Return each parameter group's learning rate as a fraction of the highest."""
     rates = [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
     highest = max(rates)

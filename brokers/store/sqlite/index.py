@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.brokers.store.errors import store_error
-from isles.brokers.store.index import Commitment, QuarantineState, RunTotals, StoredLearner, StoredLease, StoredRow
+from isles.brokers.store.index import CommitStats, QuarantineState, RunTotals, StoredLearner, StoredLease, StoredRow
 from isles.brokers.store.sqlite.schema import (
     BLOBS,
     FORMAT,
@@ -386,7 +386,7 @@ class SqliteIndex(LearnerTables):
         found = self._one("SELECT fragment, version FROM versions WHERE commit_id = ?", commit_id)
         return None if found is None else (int(found[0]), int(found[1]))
 
-    def put_version(self, info: VersionInfo, stats: Commitment) -> None:
+    def put_version(self, info: VersionInfo, stats: CommitStats) -> None:
         packed, ingredients = encode_version(info)
         update_bytes = info.update.size_bytes if info.update else 0
         self._do(
@@ -403,7 +403,7 @@ class SqliteIndex(LearnerTables):
         if info.version > 0:
             self._add_to_sums(stats, update_bytes)
 
-    def _add_to_sums(self, stats: Commitment, update_bytes: int) -> None:
+    def _add_to_sums(self, stats: CommitStats, update_bytes: int) -> None:
         self._do(
             "INSERT INTO sums VALUES (0, 1, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET rounds = rounds + 1, "
             "participants = participants + excluded.participants, fraction = fraction + excluded.fraction, "

@@ -18,7 +18,7 @@ from isles.ops.simulation.event_queue import Timeline
 
 
 @dataclass
-class World:
+class GoodputSimulator:
     """Simulates one training system under one failure trace."""
 
     scenario: Scenario

@@ -47,7 +47,7 @@ class BrokerActor:
     notifications: list[Hint] = field(default_factory=list)
     num_crashes: int = 0
     is_up: bool = True
-    disk_queue: deque[broker.DiskOrder] = field(default_factory=deque)
+    disk_queue: deque[broker.DiskInstruction] = field(default_factory=deque)
     """Pending disk operations, oldest first."""
 
     def __post_init__(self) -> None:

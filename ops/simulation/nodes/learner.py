@@ -11,8 +11,8 @@ from isles.proto.client.protocol import (
     Client,
     Fetched,
     FetchFailed,
-    Hinted,
     Instruction,
+    Notified,
     Refused,
     Send,
     Welcomed,
@@ -38,9 +38,9 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import SyncSettings
 from isles.workers.sync import events
-from isles.workers.sync.delta import Account
-from isles.workers.sync.fragment_state import FragmentBooks
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.delta import PendingDelta
+from isles.workers.sync.fragment_state import FragmentSyncState
+from isles.workers.sync.state_machine import SyncStateMachine
 
 BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""
@@ -50,10 +50,10 @@ BYTES_MAX = 1 << 20
 class Checkpoint:
     """A consistent snapshot of a learner at a step boundary."""
 
-    books: tuple[FragmentBooks, ...]
+    books: tuple[FragmentSyncState, ...]
     cursor: dict[int, int]
     num_steps: int
-    accounts: dict[int, Account[Pair]]
+    accounts: dict[int, PendingDelta[Pair]]
     theta: dict[int, Pair]
     payloads: dict[ContributionId, bytes]
     worked: dict[int, int]
@@ -80,7 +80,7 @@ class LearnerActor:
 
     def __post_init__(self) -> None:
         kept = self.checkpoint
-        self.session = Session(
+        self.session = SyncStateMachine(
             self.sync,
             self.learner,
             self.incarnation,
@@ -126,7 +126,7 @@ class LearnerActor:
 
     def ask_versions(self, now: float) -> None:
         """Request the latest version of every fragment, regardless of notifications."""
-        for books in self.session.books:
+        for books in self.session.fragments:
             self._ask_version(books.fragment, now)
 
     def heartbeat(self, now: float) -> None:
@@ -163,7 +163,7 @@ class LearnerActor:
 
     def capture_checkpoint(self) -> Checkpoint:
         return Checkpoint(
-            self.session.checkpoint_books(),
+            self.session.checkpoint_states(),
             dict(self.session.cursor),
             self.session.num_steps,
             {fragment: replace(account) for fragment, account in self.accounts.items()},
@@ -186,7 +186,7 @@ class LearnerActor:
 
     def _perform(self, instruction: events.Instruction, now: float) -> None:
         match instruction:
-            case events.TakeAccount():
+            case events.SubmitDelta():
                 self._offer(instruction, now)
             case events.ApplyVersion(fragment, version, subtract):
                 change = self.accounts[fragment].follow(lambda: self.theta[fragment], is_own=subtract is not None)
@@ -213,7 +213,7 @@ class LearnerActor:
         if version is not None:
             self._forget_values_before(fragment, version)
 
-    def _offer(self, instruction: events.TakeAccount, now: float) -> None:
+    def _offer(self, instruction: events.SubmitDelta, now: float) -> None:
         quantised = self.account(instruction.fragment).quantised(UP_QUANTUM)
         self.accounts[instruction.fragment].open = instruction.id
         payload = quantised.encode()
@@ -258,7 +258,7 @@ class LearnerActor:
                     self._handle_complete_replies(now)
                 case FetchFailed(blob):
                     self._drop_update_chains(blob.digest)
-                case Hinted(hint):
+                case Notified(hint):
                     self._handle_notification(hint, now)
                 case Refused(code="fenced"):
                     self._dispatch(Fenced(), now)
@@ -321,7 +321,7 @@ class LearnerActor:
         """Advance the pending delta as a worker's `CommThread` does, independently of the state machine."""
         account = self.accounts.get(fragment)
         if account is None:
-            self.accounts[fragment] = Account.under(self.sync, values, version=version)
+            self.accounts[fragment] = PendingDelta.under(self.sync, values, version=version)
         elif version > account.version:
             merged = row.id if row is not None and row.state == "merged" else None
             payload = self.payloads.get(merged) if merged is not None and merged == account.open else None
@@ -330,7 +330,7 @@ class LearnerActor:
     def _handle_notification(self, hint: Hint, now: float) -> None:
         match hint.kind:
             case "contribution" if self.sync.has_cues and hint.learner != self.learner:
-                self._dispatch(events.Cued(hint.fragment, hint.version), now)
+                self._dispatch(events.SyncRequested(hint.fragment, hint.version), now)
             case "version" | "settled":
                 self._notified.add(hint.fragment)
 

@@ -12,7 +12,7 @@ from isles.ops.simulation.nodes.broker import UNIX_AT_ZERO
 from isles.ops.simulation.values import ItemId, Pair, counted
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
-from isles.proto.client.connection import Connection, News
+from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Client, Instruction, Send
 from isles.proto.errors import RefusedError, StoreError
 from isles.proto.manifest import Manifest
@@ -36,7 +36,7 @@ class _DirectConnection(Connection):
     def pass_time(self) -> None:
         self._execute(self.client.tick(self._clock.now()))
 
-    def poll(self, timeout_seconds: float) -> list[News]:
+    def poll(self, timeout_seconds: float) -> list[ClientEvent]:
         events, self._events = self._events, []
         return events
 
@@ -89,7 +89,7 @@ class _Outer(Outer):
     def open_states(self) -> CountedStates:
         return self._actor.states
 
-    def open_arithmetic(self, fragment: int, record: RunRecord, manifest: Manifest) -> ExactMergeBackend:
+    def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> ExactMergeBackend:
         return ExactMergeBackend(self._actor.rejects)
 
 

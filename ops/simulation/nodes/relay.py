@@ -15,7 +15,15 @@ from typing import Any, Final
 
 from isles.brokers.core import events as broker
 from isles.brokers.relay.core import Relay
-from isles.brokers.relay.events import End, HomeSaid, Instruction, KeepKeys, Recheck, RelayDiskOrder, SendUp
+from isles.brokers.relay.events import (
+    End,
+    Instruction,
+    KeepKeys,
+    Recheck,
+    RelayDiskInstruction,
+    SendUp,
+    UpstreamMessage,
+)
 from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.store import DIGEST_LENGTH, RelayFolder
 from isles.brokers.store.blobs import FolderBlobs
@@ -82,7 +90,7 @@ class RelayMachine:
         self._files = SimulatedFiles(rng)
         self._old_files: dict[str, bytes] = {}
         """The latest disk backup."""
-        self._disk_queue: deque[RelayDiskOrder] = deque()
+        self._disk_queue: deque[RelayDiskInstruction] = deque()
         self._num_planned = 0
         self._disk_free_at = 0.0
         self._num_starts = 0
@@ -150,7 +158,7 @@ class RelayMachine:
         self._do(self._core.handle(event, self._now))
 
     def _deliver_from_home(self, link: int, channel: Channel, message: Message, payload: Any) -> None:
-        self._do(self._core.handle(HomeSaid(link, channel, message, payload), self._now))
+        self._do(self._core.handle(UpstreamMessage(link, channel, message, payload), self._now))
 
     def drop_or_defer(self, later: Callable[..., None], *arguments: Any) -> bool:
         if not self.links:

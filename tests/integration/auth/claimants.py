@@ -81,12 +81,12 @@ def work(address: str, key: str, folder: str, point: str) -> None:
     die_at(point)
 
     def ask(incarnation: str) -> AbstractContextManager[identity.Identity]:
-        return run_record.asking_for_id(
+        return run_record.requesting_id(
             Route(address, Path(key)), "local", WAIT_SECONDS, incarnation=incarnation, should_stop=lambda: False
         )
 
     try:
-        with identity.claim_given(Path(folder), ask) as claimed:
+        with identity.lock_assigned_id(Path(folder), ask) as claimed:
             say(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
             signal.pause()
     except IslesError as error:

@@ -16,7 +16,7 @@ from typing import IO, Any, Final
 import pytest
 
 from isles.ops.admin.key_dir import KeyFolder
-from isles.proto.client.connection import Connection, News
+from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Refused, Welcomed
 from isles.proto.messages import AskStatus, Hello, Message, Role, Status, Welcome
 from isles.proto.runtime.clock import SystemClock
@@ -160,7 +160,7 @@ def wait_for(connection: Connection, kind: type[Any], is_wanted: Callable[[Any],
     """The next news of this kind."""
     clock = SystemClock()
     deadline = clock.now() + WAIT_SECONDS
-    seen: list[News] = []
+    seen: list[ClientEvent] = []
     while clock.now() < deadline:
         for news in connection.poll(0.1):
             if isinstance(news, kind) and is_wanted(news):

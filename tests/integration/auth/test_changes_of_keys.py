@@ -80,7 +80,7 @@ def test_a_key_that_is_revoked_in_the_middle_of_an_upload_leaves_nothing_and_dis
     assert [path.name for path in (house.store / "blobs").iterdir()] == [upload.blob.digest]
     assert isinstance(asking(honest, AskHeads()), Heads)
     carried.rename(house.key("us-1"))
-    assert "does not stand in the allow-list" in denied(house.knock("us-1", "worker", "us-1"))
+    assert "is not in the allow-list" in denied(house.knock("us-1", "worker", "us-1"))
 
 
 def test_what_whoever_is_revoked_still_sends_is_neither_stored_nor_answered_otherwise(
@@ -149,7 +149,7 @@ class Training:
             self.optimizer.step()
             self.optimizer.zero_grad()
             self.learner.step(tokens=10)
-            self.learner._running.courier.mailbox.wait(0.01)
+            self.learner._running.comm_thread.mailbox.wait(0.01)
 
     def for_versions(self, num: int) -> None:
         """Trains until there are so many versions more."""
@@ -159,7 +159,7 @@ class Training:
     @property
     def public(self) -> str:
         """The key with which its sockets are open."""
-        transport: Any = self.learner._running.courier._connection._transport
+        transport: Any = self.learner._running.comm_thread._connection._transport
         return str(transport._key.public)
 
 

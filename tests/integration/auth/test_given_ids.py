@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Stated, resolve
+from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import SilentLogger
 from isles.workers.training.identity import IDENTITY_NAME
@@ -177,7 +177,7 @@ def train(house: House, volume: Path, corpus: Path) -> None:
         "worker.checkpoint_dir": str(volume), "sync.num_fragments": "1", "run.tokens": "1000", "task.layers": "1",
         "task.corpus": str(corpus), "task.width": "16", "task.heads": "1", "task.context": "16", "task.batch_size": "2",
     }  # fmt: skip
-    config = resolve(section_models(), flags=[Stated(key, value, "the test") for key, value in values.items()])
+    config = resolve(section_models(), flags=[Override(key, value, "the test") for key, value in values.items()])
     serve(config, logger=SilentLogger(), should_stop=threading.Event())
 
 
@@ -191,7 +191,7 @@ def test_with_a_token_that_is_damaged_a_worker_ends_with_one_sentence_and_is_nob
         with pytest.raises(RefusedError) as caught:
             train(house, tmp_path / "mine", tmp_path / token)
         text = str(caught.value)
-        assert f"the id {mine['id']} was given to another worker with the key service" in text
+        assert f"The id {mine['id']} was assigned to another worker with the key service" in text
         assert "rejoin token" in text
         assert "an empty checkpoint folder" in text
         assert "\n" not in text
@@ -210,7 +210,7 @@ def test_what_another_run_gave_opens_nothing_that_this_one_has_given_and_is_else
     theirs = [claimants.claim(house, tmp_path / "theirs") for _ in range(2)][1]
     assert mine["id"] in house.learners()
     text = denied(house.knock("service", "worker", mine["id"], rejoin=mine["rejoin"]))
-    assert f"the id {mine['id']} was given to another worker" in text
+    assert f"The id {mine['id']} was assigned to another worker" in text
     other.enter("service", "worker", theirs["id"], rejoin=theirs["rejoin"])
     assert theirs["id"] not in {mine["id"], claimants.claim(other, tmp_path / "another")["id"]}
     denied(other.knock("service", "worker", theirs["id"], rejoin="f0" * 16))

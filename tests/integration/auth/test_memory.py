@@ -22,7 +22,7 @@ from isles.proto.client.connection import Connection
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message, pack
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
-from isles.proto.transport.curve_auth import show_key
+from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def test_connections_of_a_key_beyond_its_number_are_cut_and_another_key_is_not_t
     for _ in range(20):
         one = context.socket(zmq.DEALER)
         one.linger, one.reconnect_ivl = 0, -1
-        show_key(one, key, key.broker[0])
+        configure_curve_client(one, key, key.broker[0])
         one.connect(Address.parse(house.address).control)
         one.send(b"anything")
         dialled.append(one)

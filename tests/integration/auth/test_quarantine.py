@@ -132,7 +132,7 @@ def test_a_learner_that_the_outer_rejects_is_shut_out_until_it_is_pardoned_and_t
     )
     assert isinstance(refused, Refused)
     assert refused.code == "quarantined"
-    assert f"too many contributions of learner {BAD} in a row were rejected" in refused.text
+    assert f"Too many consecutive contributions of learner {BAD} were rejected" in refused.text
     assert "is not finite" in refused.text
     again = house.knock("service", "worker", BAD)
     assert waiting(again, Refused).code == "quarantined", "starting anew does not help"
@@ -142,7 +142,7 @@ def test_a_learner_that_the_outer_rejects_is_shut_out_until_it_is_pardoned_and_t
     assert ("learner.quarantined", BAD) in warned
     reach = ("--broker", house.address, "--key", str(house.key("admin")))
     assert isles(["pardon", BAD, *reach]) == 0
-    assert f"{BAD} is welcome again" in capsys.readouterr().out
+    assert f"{BAD} is no longer quarantined" in capsys.readouterr().out
     better = come("service", BAD)
     assert better.contribute(payload) == "merged"
     assert [said["learner"] for said in house.events("learner.quarantined")] == [BAD]

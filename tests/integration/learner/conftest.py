@@ -97,7 +97,7 @@ class Toy:
         while not is_enough():
             assert time.monotonic() < deadline, "it did not happen"
             self.train(cursor=cursor)
-            self.learner._running.courier.mailbox.wait(0.01)
+            self.learner._running.comm_thread.mailbox.wait(0.01)
 
     def train_to(self, version: int) -> None:
         self.train_until(lambda: self.version >= version)

@@ -50,7 +50,7 @@ class Worker:
             should_stop=lambda: len(self.seen) >= self.stop_after or time.monotonic() > deadline,
             clock=SystemClock(),
             is_deterministic=world.sync.is_deterministic,
-            rate_shares=[1.0],
+            rate_fractions=[1.0],
             epochs=epochs,
             is_private=is_private,
         )

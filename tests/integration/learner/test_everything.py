@@ -84,7 +84,7 @@ def test_a_drained_learner_restarts_with_every_bit_of_a_model_of_everything(
         assert second.learner.num_steps == first.learner.num_steps
         for name, tensor in model.state_dict().items():
             assert torch.equal(other.state_dict()[name], tensor), name
-        flats = [toy.learner._running.performer._flat for toy in (first, second)]
+        flats = [toy.learner._running.executor._flat for toy in (first, second)]
         for fragment in range(4):
             assert torch.equal(*(flat.gather(fragment) for flat in flats)), "exact values, too"
         lags = flats[1].rounded(0)[1] | flats[1].rounded(1)[1] | flats[1].rounded(2)[1]
@@ -118,7 +118,7 @@ def test_frozen_values_that_differ_are_refused_by_name(make_world: Callable[...,
         other = copy.deepcopy(model)
         other.table.data[3] = 3.5
         late = world.make("us-1", model=other)
-        with pytest.raises(ManifestMismatchError, match=r"the frozen tensor 'table' has other values"):
+        with pytest.raises(ManifestMismatchError, match=r"The frozen tensor 'table' has different values"):
             late.learner.start()
 
 

@@ -17,26 +17,25 @@ from torch import nn
 from isles.ops.cli import export
 from isles.ops.cli.export import broker_of, fetch_parameters, read_description, write_parameters
 from isles.ops.launcher.run_dir import RunFolder
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.status_poller import operator_hello
+from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.proto.client.connection import Connection
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.runtime.clock import SystemClock
 
 
 @pytest.fixture
-def reach(world: Any, monkeypatch: pytest.MonkeyPatch) -> Reach:
+def reach(world: Any, monkeypatch: pytest.MonkeyPatch) -> BrokerEndpoint:
     """The way of a command to the broker of this world."""
 
-    def connect(_: Reach) -> Connection:
+    def connect(_: BrokerEndpoint) -> Connection:
         return Connection(operator_hello("operator"), world.transport.connect(), SystemClock())
 
-    monkeypatch.setattr(Reach, "connect", connect)
-    return Reach("memory")
+    monkeypatch.setattr(BrokerEndpoint, "connect", connect)
+    return BrokerEndpoint("memory")
 
 
 def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
-    world: Any, reach: Reach, tmp_path: Path
+    world: Any, reach: BrokerEndpoint, tmp_path: Path
 ) -> None:
     model = nn.ModuleDict({"words": nn.Embedding(8, 6), "head": nn.Linear(6, 8, bias=False), "norm": nn.LayerNorm(6)})
     model.head.weight = model.words.weight
@@ -54,7 +53,7 @@ def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
     assert all(torch.equal(saved[name], one) for name, one in model.state_dict().items())
 
 
-def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: Reach, tmp_path: Path) -> None:
+def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: BrokerEndpoint, tmp_path: Path) -> None:
     toy = world.make()
     toy.learner.start()
     toy.learner.close()
@@ -65,13 +64,15 @@ def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: Re
     assert len(found) == 1
 
 
-def test_an_export_does_not_take_the_place_of_a_device_or_a_pipe(world: Any, reach: Reach, tmp_path: Path) -> None:
+def test_an_export_does_not_take_the_place_of_a_device_or_a_pipe(
+    world: Any, reach: BrokerEndpoint, tmp_path: Path
+) -> None:
     toy = world.make()
     toy.learner.start()
     toy.learner.close()
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with pytest.raises(UsageError, match="pipe cannot be written: what is there is no ordinary file"):
+    with pytest.raises(UsageError, match="pipe cannot be written: the destination is not a regular file"):
         write_parameters(fetch_parameters(reach, 30.0), pipe)
     assert pipe.is_fifo()
 
@@ -93,11 +94,11 @@ def test_an_export_waits_for_another_one_that_has_the_store_of_a_stopped_run(
             pass
 
     @contextmanager
-    def broker_for_a_while(folder: RunFolder, _timeout: float) -> Iterator[Reach]:
+    def temporary_broker(folder: RunFolder, _timeout: float) -> Iterator[BrokerEndpoint]:
         assert folder.is_locked()
-        yield Reach("its own")
+        yield BrokerEndpoint("its own")
 
-    monkeypatch.setattr(Reach, "connect", lambda _: Silence())
-    monkeypatch.setattr(export, "broker_for_a_while", broker_for_a_while)
+    monkeypatch.setattr(BrokerEndpoint, "connect", lambda _: Silence())
+    monkeypatch.setattr(export, "temporary_broker", temporary_broker)
     with other, broker_of(tmp_path, 30.0) as found:
-        assert found == Reach("its own")
+        assert found == BrokerEndpoint("its own")

@@ -58,7 +58,7 @@ def test_a_run_that_nobody_starts_ends_the_wait_with_what_to_do(world: Any) -> N
 
 def test_without_a_broker_joining_ends_with_what_to_check(world: Any) -> None:
     world.kill_broker()
-    with pytest.raises(UnreachableError, match="is it running there"):
+    with pytest.raises(UnreachableError, match="Check that it is running"):
         world.make(join_timeout_seconds=0.1).learner.start()
 
 
@@ -93,7 +93,7 @@ def test_a_learner_that_is_asked_to_stop_does_not_wait_for_a_run_nor_is_it_waite
 def test_another_model_is_refused_with_the_tensor_that_differs(world: Any) -> None:
     first = world.make()
     first.learner.start()
-    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has shape .*; give every learner the same model$"):
+    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has shape .* Give every learner the same model\.$"):
         world.make("us-1", width=9).learner.start()
     first.learner.close()
 
@@ -143,7 +143,7 @@ def test_a_stated_setting_that_is_not_the_runs_is_refused_by_name(world: Any) ->
 def test_a_model_of_another_type_is_refused_with_the_tensor_that_differs(world: Any) -> None:
     first = world.make()
     first.learner.start()
-    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has dtype bfloat16 in the own .* float32"):
+    with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has dtype bfloat16 in the local .* float32"):
         world.make("us-1", dtype=torch.bfloat16).learner.start()
     first.learner.close()
 

@@ -103,7 +103,7 @@ def test_a_learner_with_a_checkpoint_does_not_begin_a_run_on_a_store_that_was_em
     world.kill_broker()
     world.folder = tmp_path / "another"
     world.start_broker()
-    with pytest.raises(RefusedError, match=r"of the run toy.*the old store.*empty checkpoint folder"):
+    with pytest.raises(RefusedError, match=r"belongs to run toy.*the old store.*empty checkpoint folder"):
         world.make(run=run, seed=8, checkpoint_dir=tmp_path / "checkpoint").learner.start()
     status = world.status()
     assert status.run == "", "random weights did not become the model"
@@ -121,7 +121,7 @@ def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(wor
         second.learner.drain(timeout_seconds=0.0)
     assert (saved(tmp_path)["learner"], saved(tmp_path)["num_steps"]) == ("us-0", 3)
     [fields] = [fields for _, event, fields in log.records if event == "checkpoint.failed"]
-    assert "is of learner us-0, this worker has learner us-1" in fields["text"]
+    assert "belongs to learner us-0, but this worker has learner us-1" in fields["text"]
     with world.make("us-0", checkpoint_dir=tmp_path) as again:
         assert again.learner.num_steps == 3
         again.learner.drain(timeout_seconds=0.0)
@@ -131,15 +131,15 @@ def test_a_drain_whose_time_is_over_while_a_payload_is_made_still_leaves_all_wor
     world: Any, tmp_path: Path
 ) -> None:
     with world.make(checkpoint_dir=tmp_path) as toy:
-        released, courier = threading.Event(), toy.learner._running.courier
-        submit = courier._worker.submit
+        released, comm_thread = threading.Event(), toy.learner._running.comm_thread
+        submit = comm_thread._worker.submit
 
         def hold(job: Any) -> Any:
             return submit(lambda: (released.wait(PATIENCE_SECONDS), job())[1])
 
-        courier._worker.submit = hold
+        comm_thread._worker.submit = hold
         toy.train(9)
-        assert toy.learner._running.performer._encoding, "a payload is being made"
+        assert toy.learner._running.executor._encoding, "a payload is being made"
         drain = threading.Thread(target=toy.learner.drain, args=(0.0,))
         drain.start()
         released.set()
@@ -158,14 +158,14 @@ def test_a_learner_that_was_frozen_does_not_go_on_with_data_that_others_have_by_
     thawed = threading.Event()
     with world.make("us-0", num_shards=3) as frozen, world.make("us-1", num_shards=3) as heir:
         frozen.train_until(lambda: len(frozen.learner.shards) == 3)
-        before, courier = set(frozen.learner.shards), frozen.learner._running.courier
-        report = courier._progress
+        before, comm_thread = set(frozen.learner.shards), frozen.learner._running.comm_thread
+        report = comm_thread._progress
 
         def freeze() -> Any:
             assert thawed.wait(PATIENCE_SECONDS)
             return report()
 
-        courier._progress = freeze
+        comm_thread._progress = freeze
         while any(one.is_live for one in world.status().learners if one.learner == "us-0"):
             heir.train()
         heir.learner.request_shards(3 + len(before))

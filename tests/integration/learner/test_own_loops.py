@@ -18,8 +18,8 @@ from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageErr
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
 from isles.workers import Learner
-from isles.workers.comm.thread import Courier
-from isles.workers.tensors.snapshots import Copies
+from isles.workers.comm.thread import CommThread
+from isles.workers.tensors.snapshots import Snapshotter
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:
@@ -44,7 +44,7 @@ def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_c
     def go_on_after_an_error() -> None:
         with toy:
             toy.train_until(lambda: toy.version >= 1)
-            raise_once(monkeypatch, toy.learner._running.performer._flat, "subtract", error)
+            raise_once(monkeypatch, toy.learner._running.executor._flat, "subtract", error)
             with pytest.raises(type(error)):
                 toy.train_until(lambda: False)
             with pytest.raises(UsageError, match="interrupted halfway"):
@@ -58,7 +58,7 @@ def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_c
 def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_world: Callable[..., Any]) -> None:
     toy = make_world().make()
     toy.learner.start()
-    toy.learner._running.courier.mailbox.post(Fenced())
+    toy.learner._running.comm_thread.mailbox.post(Fenced())
     for _ in range(3):
         with pytest.raises(FencedError, match="newer incarnation"):
             toy.train()
@@ -72,15 +72,15 @@ def test_a_checkpoint_that_is_interrupted_while_it_takes_news_ends_a_step_halfwa
 
     def go_on_after_an_interrupt() -> None:
         with toy:
-            performer = toy.learner._running.performer
-            cut = performer.cut
+            executor = toy.learner._running.executor
+            cut = executor.capture_checkpoint
 
             def interrupt(*given: Any, **more: Any) -> Any:
-                if performer._encoding:
-                    raise_once(monkeypatch, performer.courier.mailbox, "take", KeyboardInterrupt())
+                if executor._encoding:
+                    raise_once(monkeypatch, executor.comm_thread.mailbox, "take", KeyboardInterrupt())
                 return cut(*given, **more)
 
-            monkeypatch.setattr(performer, "cut", interrupt)
+            monkeypatch.setattr(executor, "capture_checkpoint", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 toy.train_until(lambda: False)
             toy.train()
@@ -93,10 +93,10 @@ def test_a_copy_that_is_interrupted_right_after_it_was_handed_in_may_be_taken_ag
     make_world: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with make_world().make() as toy:
-        performer = toy.learner._running.performer
-        monkeypatch.setattr(performer.copies._thread, "hand", lambda _: None)
-        toy.train_until(lambda: bool(performer.copies._ordered))
-        raise_once(monkeypatch, performer.courier, "submit", KeyboardInterrupt())
+        executor = toy.learner._running.executor
+        monkeypatch.setattr(executor.snapshots._thread, "hand", lambda _: None)
+        toy.train_until(lambda: bool(executor.snapshots._ordered))
+        raise_once(monkeypatch, executor.comm_thread, "submit", KeyboardInterrupt())
         with pytest.raises(KeyboardInterrupt):
             toy.optimizer.step()
         assert toy.learner.drain()
@@ -110,7 +110,7 @@ def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
     def interrupt_the_wait() -> None:
         with toy:
             toy.train(5)
-            raise_once(monkeypatch, toy.learner._running.courier.mailbox, "wait", KeyboardInterrupt())
+            raise_once(monkeypatch, toy.learner._running.comm_thread.mailbox, "wait", KeyboardInterrupt())
 
     with pytest.raises(KeyboardInterrupt):
         interrupt_the_wait()
@@ -122,12 +122,12 @@ def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
 
 def couriers() -> list[threading.Thread]:
     """They say to the broker that their learner lives."""
-    return [thread for thread in threading.enumerate() if thread.name.startswith("courier-")]
+    return [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread-")]
 
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(Courier, "start"), (Copies, "start"), (Learner, "_take_heads"), (Learner, "request_shards")],
+    [(CommThread, "start"), (Snapshotter, "start"), (Learner, "_await_heads"), (Learner, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_a_start_that_is_interrupted_at_any_moment_leaves_no_courier(
@@ -141,7 +141,7 @@ def test_a_start_that_is_interrupted_at_any_moment_leaves_no_courier(
 
 def test_a_learner_whose_courier_cannot_be_started_hangs_up(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(thread: threading.Thread) -> None:
-        if thread.name.startswith("courier-"):
+        if thread.name.startswith("comm_thread-"):
             raise RuntimeError("can't start new thread")
         start(thread)
 
@@ -160,7 +160,7 @@ def test_who_does_not_wait_for_the_last_copy_leaves_no_courier_either(
     toy = world.make()
     toy.learner.start()
     toy.train()
-    raise_once(monkeypatch, toy.learner._running.performer.copies, "close", KeyboardInterrupt())
+    raise_once(monkeypatch, toy.learner._running.executor.snapshots, "close", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         toy.learner.close()
     assert not couriers()
@@ -176,14 +176,14 @@ def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(world:
 
     with pytest.raises(KeyboardInterrupt):
         interrupt_between_two_steps()
-    with pytest.raises(UsageError, match="make a new Learner"):
+    with pytest.raises(UsageError, match="Create a new Learner"):
         toy.train()
 
 
 def test_a_learner_is_started_once(world: Any) -> None:
     with world.make(drain_timeout_seconds=0.0) as toy:
         for _ in range(2):
-            with pytest.raises(UsageError, match="make a new Learner"):
+            with pytest.raises(UsageError, match="Create a new Learner"):
                 toy.learner.start()
         toy.train()
 
@@ -261,9 +261,9 @@ def replace(toy: Any) -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (follow, "'teacher.weight' is frozen and was changed all the same.*register_buffer"),
-        (unfreeze, "was frozen or not there when the learner started"),
-        (replace, "was frozen or not there when the learner started"),
+        (follow, "'teacher.weight' is frozen and was changed, so it differs.*register_buffer"),
+        (unfreeze, "was frozen or absent when the learner started"),
+        (replace, "was frozen or absent when the learner started"),
     ],
 )
 def test_work_that_no_version_would_contain_ends_the_learner_with_a_sentence(
@@ -341,5 +341,5 @@ def test_an_optimizer_with_other_groups_than_the_checkpoints_is_refused_with_wha
         if groups:
             optimizer.add_param_group(groups.pop())
 
-    with pytest.raises(ConfigError, match=r"does not fit the one of this worker.*same groups and order"):
+    with pytest.raises(ConfigError, match=r"does not match this worker's.*same groups and order"):
         restarted(world, tmp_path, add_group_at_first)

@@ -23,11 +23,11 @@ def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardon
         toy.train_until(judge)
     text = str(caught.value)
     assert caught.value.exit_code == 9
-    assert "too many contributions of learner us-0 in a row were rejected" in text
+    assert "Too many consecutive contributions of learner us-0 were rejected" in text
     assert REASON in text
-    assert "isles pardon us-0" in text
+    assert "isles unquarantine us-0" in text
     assert "\n" not in text
-    with pytest.raises(QuarantinedError, match="isles pardon us-0"), world.make():
+    with pytest.raises(QuarantinedError, match="isles unquarantine us-0"), world.make():
         pytest.fail("it is not let in")
     world.ask(Pardon(learner="us-0"))
     world.start_outer()

@@ -94,7 +94,7 @@ def test_a_checkpoint_of_another_learner_is_refused(world: Any, tmp_path: Path) 
     world.start_outer()
     with world.make(checkpoint_dir=tmp_path) as first:
         first.train()
-    with pytest.raises(ConfigError, match="of learner us-0, this worker has learner us-1"):
+    with pytest.raises(ConfigError, match="belongs to learner us-0, but this worker has learner us-1"):
         world.make("us-1", checkpoint_dir=tmp_path).learner.start()
 
 
@@ -102,7 +102,7 @@ def test_a_checkpoint_of_another_inner_optimizer_is_refused(world: Any, tmp_path
     world.start_outer()
     with world.make(checkpoint_dir=tmp_path) as first:
         first.train()
-    with pytest.raises(ConfigError, match="state of AdamW, this worker trains with SGD"):
+    with pytest.raises(ConfigError, match="state of AdamW, but this worker trains with SGD"):
         world.make(checkpoint_dir=tmp_path, optimizer=torch.optim.SGD).learner.start()
 
 
@@ -122,13 +122,13 @@ def test_a_checkpoint_from_a_moment_of_nan_spoils_no_step_after_the_restart(worl
     folder, kept = tmp_path / "checkpoint", tmp_path / "kept"
     with world.make(checkpoint_dir=folder) as toy:
         toy.train_to(1)
-        toy.train_until(lambda: not toy.learner._running.performer._encoding)  # else there is no checkpoint now
+        toy.train_until(lambda: not toy.learner._running.executor._encoding)  # else there is no checkpoint now
         with torch.no_grad():
             for one in toy.model.parameters():
                 one.fill_(torch.nan)
                 toy.optimizer.state[one]["exp_avg"].fill_(torch.nan)
         toy.learner._writer.wait()
-        toy.learner._cut()
+        toy.learner._checkpoint()
         toy.learner._writer.wait()
         shutil.copytree(folder, kept)
         toy.train_to(toy.version + 3)

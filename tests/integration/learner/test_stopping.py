@@ -75,7 +75,7 @@ def test_a_stop_ends_the_wait_of_a_deterministic_run_for_a_version_that_does_not
         world.kill_outer()
         thread = threading.Thread(target=toy.train, args=(20,))
         thread.start()
-        waiting = toy.learner._running.performer
+        waiting = toy.learner._running.executor
         while not waiting._awaited:
             assert thread.is_alive()
             thread.join(0.01)

@@ -16,7 +16,7 @@ from torch.nn import functional
 from isles.proto.run_record import Budget
 from isles.workers.learner import Learner
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/own-loop.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/training-loop.md"
 TOKENS = 10
 NUM_STEPS = 20
 
@@ -73,12 +73,12 @@ def test_the_guides_trainer_ends_with_the_budget_and_leaves_a_finished_run_alone
 ) -> None:
     monkeypatch.chdir(tmp_path)
     world = make_world()
-    first = run_the_guide(world, "anna")
+    first = run_the_guide(world, "us-0")
     assert first.learner.is_finished
     assert first.learner.tokens == first.learner.num_steps * TOKENS == NUM_STEPS * TOKENS
     first.rate.step()
     assert first.optimizer.param_groups[0]["lr"] == 0.0, "the rate falls with the run's progress, which is complete"
-    late = run_the_guide(world, "bert")
+    late = run_the_guide(world, "eu-0")
     assert late.learner.num_steps == 0
     assert late.learner.versions == first.learner.versions
     assert torch.allclose(late.model.weight, first.model.weight, atol=1e-2)

@@ -187,7 +187,7 @@ def test_no_step_may_follow_a_drain_and_none_may_come_before_the_start(world: An
     with toy:
         toy.learner.drain()
         assert toy.learner.drain()
-        with pytest.raises(UsageError, match="no step may follow"):
+        with pytest.raises(UsageError, match="has left the run"):
             toy.learner.step(tokens=1)
 
 
@@ -202,7 +202,7 @@ def test_an_error_in_the_loop_ends_the_courier_without_a_drain(world: Any) -> No
 
     with pytest.raises(OwnError):
         fail()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("courier")]
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread")]
 
 
 def test_the_time_that_a_learner_takes_from_the_loop_is_counted(world: Any) -> None:

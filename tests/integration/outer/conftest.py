@@ -15,7 +15,7 @@ from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
-from isles.outer.merge.compute import produce
+from isles.outer.merge.compute import compute_version
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import Connection
@@ -68,7 +68,7 @@ class HeldJobs(Executor):
         def work() -> None:
             future.set_result(job(*args, **kwargs))
 
-        if self.is_holding and isinstance(job, partial) and job.func is produce:
+        if self.is_holding and isinstance(job, partial) and job.func is compute_version:
             self._held.append(work)
         else:
             work()

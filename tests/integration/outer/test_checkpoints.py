@@ -140,7 +140,7 @@ def test_one_that_stops_during_a_merge_finishes_it_first(world: Any, learners: A
     jobs.is_holding = True
     learners[0].contribute(world.delta(1))
     world.until(lambda: jobs.num_held > 0)
-    outer._desks[0].stop()
+    outer._drivers[0].stop()
     world.run(1.0)
     jobs.release()
     world.until(lambda: checkpoints(logger) == [1])
@@ -174,8 +174,8 @@ def test_a_checkpoint_under_way_is_dropped_with_the_lease(world: Any, learners: 
     world.until(lambda: "outer.leased" in second.events())
     world.outers.append(outer)
     world.until(lambda: "outer.standing_by" in logger.events())
-    assert not any(desk.is_busy for desk in outer._desks)
-    assert outer._stock.checkpoints.num_started == 0
+    assert not any(driver.is_busy for driver in outer._drivers)
+    assert outer._resources.checkpoints.num_started == 0
     [(message, then)] = held
     ask(message, then)
     world.run(1.0)
@@ -190,9 +190,9 @@ def test_an_outer_without_room_for_states_or_payloads_makes_the_same_versions(wo
             learner.contribute(world.delta(10 * seed + learner.number))
         world.until(lambda: all(merged(learner) for learner in learners))
     world.until(lambda: len(checkpoints(logger)) >= 2)
-    assert outer._stock.states.bytes_in_memory == 0
+    assert outer._resources.states.bytes_in_memory == 0
     num_values = sum(fragment.num_values for fragment in world.manifest.fragments)
-    assert 0 < outer._stock.states.bytes_on_disk <= 12 * num_values
+    assert 0 < outer._resources.states.bytes_on_disk <= 12 * num_values
     leave_out(world, outer)
     _, second, _ = world.outer("second")
     world.until(lambda: len(recoveries(second)) == 1)
@@ -204,9 +204,14 @@ def test_memory_for_states_is_given_back_with_each_version(world: Any, learners:
         merge_one(world, learners[0], seed)
     world.run(1.0)
     first, second = world.manifest.fragments
-    assert outer._stock.states.bytes_in_memory == 12 * first.num_values + 4 * second.num_values
-    assert outer._stock.payloads.bytes_held == 0
-    lines = (outer._stock.screenings, outer._stock.merges, outer._stock.recoveries, outer._stock.checkpoints)
+    assert outer._resources.states.bytes_in_memory == 12 * first.num_values + 4 * second.num_values
+    assert outer._resources.payloads.bytes_held == 0
+    lines = (
+        outer._resources.screenings,
+        outer._resources.merges,
+        outer._resources.recoveries,
+        outer._resources.checkpoints,
+    )
     assert [line.num_started for line in lines] == [0, 0, 0, 0]
 
 
@@ -232,7 +237,9 @@ def test_a_payload_that_is_needed_and_gone_ends_the_outer_with_its_name(how: str
     digest = learners[1].history()[1].recipe.ingredients[0].digest
     spoil(world.store.blobs, digest, how)
     _, logger, _ = world.outer("second")
-    with pytest.raises(StoreError, match="what learner a gave for version 1 of fragment 0: its payload cannot be had"):
+    with pytest.raises(
+        StoreError, match="the contribution of learner a to version 1 of fragment 0: its payload is unavailable"
+    ):
         world.run(60.0)
     assert logger.events().count("recovery.failed") == 2
 
@@ -333,7 +340,7 @@ def test_other_settings_are_taken_over_without_a_restart_and_older_versions_reco
     world.record = world.record.model_copy(update={"sync": sync, "past_sync": (world.record.sync,)})
     with world.store.index.transaction():
         world.store.index.put_value(RUN_RECORD, world.record.model_dump_json().encode())
-    before = first._stock.states
+    before = first._resources.states
     world.restart_broker()
     merge_one(world, learners[0], 2)
     assert recoveries(logger) == [(0, 0), (0, 1)]

@@ -145,7 +145,7 @@ def test_a_payload_that_is_lost_is_rejected_rather_than_waited_for(world: Any, l
     _, logger, _ = world.outer("first")
     world.until(lambda: learners[0].row().state == "rejected")
     assert learners[0].row().id == contribution_id
-    assert "cannot be had" in learners[0].row().reason
+    assert "its payload is unavailable" in learners[0].row().reason
     assert "blob.unavailable" in logger.events()
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from isles.outer.rounds.events import Merge, Plan
 from isles.outer.service import Outer
-from isles.outer.state.replay import Replay, find_stretch
+from isles.outer.state.replay import Replay, find_replay_range
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import codec_named
@@ -101,13 +101,13 @@ def payloads(world: Any) -> dict[str, Vector | bytes]:
 REJECTED = {
     "NaN": "is not finite",
     "infinity": "is not finite",
-    "scaled x100": "times what is usual for 10 steps",
-    "as large as single precision": "times what is usual for 10 steps",
+    "scaled x100": "times the baseline for 10 steps",
+    "as large as single precision": "times the baseline for 10 steps",
     "of another fragment": "values",
     "another codec": "codec int8",
     "cut short": "payload",
     "a flipped bit": "payload",
-    "no payload": "does not begin like a payload",
+    "no payload": "its magic number is wrong",
 }
 
 
@@ -159,7 +159,7 @@ def test_one_that_says_the_opposite_of_the_others_is_rejected(world: Any, hostil
 
     a_round(world, contribute)
     assert hostile.row().state == "rejected"
-    assert "opposed to those of the others, with a cosine of -0." in hostile.row().reason
+    assert "opposes the others in the round, with a cosine of -0." in hostile.row().reason
     assert [world.crew[name].row().state for name in HONEST] == ["merged"] * 4
 
 
@@ -172,7 +172,7 @@ def test_absurd_claims_own_neither_a_round_nor_the_run(world: Any, hostile: Any)
 
     a_round(world, contribute)
     assert hostile.row().state == "rejected"
-    assert "usual in the time that there was" in hostile.row().reason
+    assert "times the median throughput" in hostile.row().reason
     assert hostile.history()[-1].tokens_total == 400
 
 
@@ -240,7 +240,7 @@ def test_versions_with_clipped_deltas_replay_to_the_bit(world: Any, hostile: Any
     versions = hostile.history()
     assert [recipe_clips(info)[HOSTILE] < 1 for info in versions[1:]] == [factor > 1 for factor in factors]
     tape = LiveTape(hostile)
-    replayed = Replay(tape, world.record).run(find_stretch(tape, 0))
+    replayed = Replay(tape, world.record).run(find_replay_range(tape, 0))
     assert (replayed.last, replayed.difference) == (4, None)
 
 
@@ -277,7 +277,7 @@ def test_a_second_outer_decides_the_same_of_what_the_first_one_left(world: Any, 
 def watch_plans(outer: Outer) -> list[Plan]:
     """What the rounds of an outer order to be merged from now on."""
     plans: list[Plan] = []
-    for desk in outer._desks:
+    for desk in outer._drivers:
         handle = desk.rounds.handle
 
         def spy(event: Any, now: float, handle: Any = handle) -> Any:

@@ -18,7 +18,7 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.auth.key_files import client_file
-from isles.proto.client.connection import News
+from isles.proto.client.connection import ClientEvent
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.client.route import Route
 from isles.proto.ids import ContributionId
@@ -139,7 +139,7 @@ class Party:
         self.id, self.incarnation = name, incarnation
         hello = Hello(role=role, id=name, incarnation=incarnation, region="us")
         self.connection = route.connect(hello)
-        self.heard: list[News] = []
+        self.heard: list[ClientEvent] = []
 
     def join(self) -> Welcome:
         return self.connection.wait_for_welcome(WAIT_SECONDS, address="here").welcome
@@ -165,7 +165,7 @@ class Party:
         return self.answer(message)
 
     def fetch(self, blob: BlobRef) -> bytes:
-        def is_it(news: News) -> bool:
+        def is_it(news: ClientEvent) -> bool:
             return isinstance(news, Fetched | FetchFailed) and news.blob == blob and news not in before
 
         before = list(self.heard)

@@ -27,7 +27,7 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)
 
@@ -52,9 +52,9 @@ def settings() -> RoutingSettings:
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> Stage:
+def empty_stage(settings: RoutingSettings) -> BrokerHarness:
     """A broker whose run has no parameters yet."""
-    return Stage(settings)
+    return BrokerHarness(settings)
 
 
 @pytest.fixture
@@ -67,10 +67,10 @@ def first_init(record: RunRecord) -> Init:
 
 
 @pytest.fixture
-def initialise(first_init: Init) -> Callable[[Member], Initialised]:
+def initialise(first_init: Init) -> Callable[[FakeClient], Initialised]:
     """Uploads version 0 and makes the run."""
 
-    def run(worker: Member) -> Initialised:
+    def run(worker: FakeClient) -> Initialised:
         for data in PARAMETERS:
             assert isinstance(worker.send(Upload(blob=blob_of(data)), data), Stored)
         answer = worker.ask(first_init)
@@ -81,7 +81,7 @@ def initialise(first_init: Init) -> Callable[[Member], Initialised]:
 
 
 @pytest.fixture
-def stage(empty_stage: Stage, initialise: Callable[[Member], Initialised]) -> Stage:
+def stage(empty_stage: BrokerHarness, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     """A broker with a run at version 0."""
     founder = empty_stage.member("worker", "founder")
     founder.join()
@@ -90,14 +90,14 @@ def stage(empty_stage: Stage, initialise: Callable[[Member], Initialised]) -> St
 
 
 @pytest.fixture
-def worker(stage: Stage) -> Member:
+def worker(stage: BrokerHarness) -> FakeClient:
     member = stage.member("worker", "us-1", "a1" * 8)
     member.join(region="us")
     return member
 
 
 @pytest.fixture
-def outer(stage: Stage) -> Member:
+def outer(stage: BrokerHarness) -> FakeClient:
     """An outer that holds both fragments with epoch 1."""
     member = stage.member("outer", "outer-1", "b1" * 8)
     member.join()
@@ -112,7 +112,7 @@ def contribute() -> Callable[..., Contribution]:
     """Makes a contribution of a member; its payload is a function of its number."""
 
     def make(
-        member: Member,
+        member: FakeClient,
         number: int,
         *,
         fragment: int = 0,
@@ -136,19 +136,19 @@ def contribute() -> Callable[..., Contribution]:
     return make
 
 
-def payload_of(member: Member, number: int) -> bytes:
+def payload_of(member: FakeClient, number: int) -> bytes:
     return f"delta {number} of {member.id} {member.incarnation} ".encode() * 400
 
 
 @pytest.fixture
-def payload() -> Callable[[Member, int], bytes]:
+def payload() -> Callable[[FakeClient, int], bytes]:
     """The bytes of a member's contribution with that number: several chunks."""
     return payload_of
 
 
 @pytest.fixture
 def offered(
-    worker: Member, contribute: Callable[..., Contribution], payload: Callable[[Member, int], bytes]
+    worker: FakeClient, contribute: Callable[..., Contribution], payload: Callable[[FakeClient, int], bytes]
 ) -> Callable[..., Contribution]:
     """Has the worker's contribution of that number accepted."""
 
@@ -202,7 +202,7 @@ def commit_of() -> Callable[..., Commit]:
 def merge(commit_of: Callable[..., Commit]) -> Callable[..., object]:
     """Uploads a version's update and commits it; the answer."""
 
-    def run(outer: Member, contributions: list[Contribution], *, base: int = 0, **fields: object) -> object:
+    def run(outer: FakeClient, contributions: list[Contribution], *, base: int = 0, **fields: object) -> object:
         update = f"update {base + 1} ".encode()
         outer.send(Upload(blob=blob_of(update)), update)
         commit_id = f"{base + 1:016x}"
@@ -215,7 +215,7 @@ def merge(commit_of: Callable[..., Commit]) -> Callable[..., object]:
 def checkpoint() -> Callable[..., Message]:
     """Uploads the state of a version and says CHECKPOINT; the answer."""
 
-    def run(outer: Member, version: int, *, epoch: int = 1, state: bytes | None = None) -> Message:
+    def run(outer: FakeClient, version: int, *, epoch: int = 1, state: bytes | None = None) -> Message:
         parameters = f"parameters of version {version} ".encode() if state is None else state
         momentum = b"momentum of " + parameters
         for data in (parameters, momentum):
@@ -228,7 +228,7 @@ def checkpoint() -> Callable[..., Message]:
 
 @pytest.fixture
 def advance(
-    outer: Member, offered: Callable[..., Contribution], merge: Callable[..., Message]
+    outer: FakeClient, offered: Callable[..., Contribution], merge: Callable[..., Message]
 ) -> Callable[[int, int], None]:
     """Brings fragment 0 from one version to another."""
 

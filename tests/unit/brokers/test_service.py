@@ -198,7 +198,7 @@ def test_an_address_that_finds_no_room_is_one_sentence(tmp_path: Path, monkeypat
     def refuse(*_: object, **__: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("isles.brokers.service.write_whole", refuse)
+    monkeypatch.setattr("isles.brokers.service.atomic_write", refuse)
     with pytest.raises(StoreFullError, match="is full"):
         _write_address(tmp_path / "address", "tcp://127.0.0.1:7700")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.ops.settings import SECTIONS, UpSettings, parse_workers, section_models
-from isles.proto.config.loader import FreeSettings
+from isles.proto.config.loader import CustomTaskSettings
 
 
 def test_workers_are_numbered_within_their_region() -> None:
@@ -49,5 +49,5 @@ def test_all_sections_are_frozen_and_refuse_unknown_keys() -> None:
 
 def test_only_a_task_of_ones_own_takes_any_key() -> None:
     models = section_models(has_own_task=True)
-    assert models["task"] is FreeSettings
+    assert models["task"] is CustomTaskSettings
     assert set(models) == set(SECTIONS)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from isles.outer.screening.outliers import USUAL, Limits
+from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
 from isles.outer.service import make_hello
 from isles.outer.settings import OuterSettings, default_name
 from isles.proto.ids import is_name
@@ -38,7 +38,7 @@ def test_what_cannot_be_meant_is_refused_with_the_remedy(fields: dict[str, Any],
 def test_each_limit_can_be_lifted() -> None:
     settings = OuterSettings(clip_factor=0, reject_factor=0, weight_factor=0, claim_factor=0, opposition_max=1)
     assert settings.limits == Limits(0.0, 0.0, 0.0, 0.0, 1.0)
-    assert OuterSettings().limits == USUAL
+    assert OuterSettings().limits == DEFAULT_LIMITS
 
 
 @pytest.mark.parametrize("host", ["gpu-7", "GPU-7.cluster.example", "-", "", "x" * 300, "a" * 50 + "-", "räk.de"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from isles.proto.manifest import Manifest, TensorSpec, policy
+from isles.proto.manifest import Manifest, TensorSpec, summarize_roles
 from isles.proto.observability.events import EVENTS
 
 
@@ -14,7 +14,7 @@ def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:
         *(TensorSpec(f"mean{number}", (9,), "float32", "buffer_average") for number in range(4)),
         TensorSpec("steps", (), "int64", "buffer_maximum"),
     ]
-    assert policy(Manifest.build(specs, {"t": "e"}, 1)) == {
+    assert summarize_roles(Manifest.build(specs, {"t": "e"}, 1)) == {
         "num_parameters": 10,
         "num_frozen": 1,
         "num_tied": 1,
@@ -27,5 +27,5 @@ def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:
 
 
 def test_the_event_has_at_least_the_fields_it_promises() -> None:
-    fields = policy(Manifest.build([TensorSpec("w", (1,), "float32", "parameter")], {}, 1))
+    fields = summarize_roles(Manifest.build([TensorSpec("w", (1,), "float32", "parameter")], {}, 1))
     assert set(EVENTS["model.described"]) <= set(fields)

@@ -21,7 +21,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
 from isles.workers import checkpoint
 from isles.workers.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
-from isles.workers.sync.fragment_state import FragmentBooks, OpenContribution
+from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
 
 OPEN = ContributionId("us-0", 0, "aaaaaaaa", 3)
 LAST = ContributionId("us-0", 1, "bbbbbbbb", 9)
@@ -37,8 +37,10 @@ def make_checkpoint(**changes: Any) -> Checkpoint:
         "tokens": 480,
         "cursor": {3: 17, 900: 2},
         "books": (
-            FragmentBooks(0, base=4, tokens_total=99, open=OpenContribution(OPEN, 20, 2, 1.5), tokens=30, seconds=2.5),
-            FragmentBooks(1, base=5, last=LAST, hold=6, clock=3),
+            FragmentSyncState(
+                0, base=4, tokens_total=99, open=OpenContribution(OPEN, 20, 2, 1.5), tokens=30, seconds=2.5
+            ),
+            FragmentSyncState(1, base=5, last=LAST, hold=6, clock=3),
         ),
         "thetas": {0: torch.tensor([1.0, float("nan")]), 1: torch.arange(3.0)},
         "anchors": {0: torch.tensor([2.0, 3.0]), 1: torch.zeros(3)},

@@ -150,7 +150,7 @@ def test_a_failed_start_releases_the_id(env: SetEnv, make: Make, tmp_path: Path)
 def test_with_a_key_the_broker_assigns_the_id_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     identity = Identity(id="site-1", rejoin="a" * 32)
     ask, connect = Mock(return_value=nullcontext(identity)), Mock(side_effect=UnreachableError("mock"))
-    monkeypatch.setattr("isles.workers.learner.asking_for_id", ask)
+    monkeypatch.setattr("isles.workers.learner.requesting_id", ask)
     monkeypatch.setattr(Route, "connect", connect)
     for _ in range(2):
         with pytest.raises(UnreachableError, match="mock"):

@@ -10,7 +10,7 @@ import pytest
 from isles.brokers.core.limits import RoutingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.messages import Initialised, Lease, Role, Welcome
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 
 def _public(letter: str) -> str:
@@ -51,20 +51,20 @@ def allow() -> Callable[..., AllowList]:
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> Stage:
+def empty_stage(settings: RoutingSettings) -> BrokerHarness:
     """A broker with keys whose run has no parameters yet."""
-    return Stage(settings, allowed=_allow(EVERYBODY), verify=lambda _proof, _words: False)
+    return BrokerHarness(settings, allowed=_allow(EVERYBODY), verify=lambda _proof, _words: False)
 
 
-Come = Callable[..., Member]
+Come = Callable[..., FakeClient]
 
 
 @pytest.fixture
-def come(empty_stage: Stage) -> Come:
+def come(empty_stage: BrokerHarness) -> Come:
     """Has a process with the key of that letter say HELLO; a new incarnation each time."""
     numbers: Iterator[int] = count(1)
 
-    def run(letter: str, role: Role = "worker", name: str = "us-1", **fields: str) -> Member:
+    def run(letter: str, role: Role = "worker", name: str = "us-1", **fields: str) -> FakeClient:
         member = empty_stage.member(role, name, f"{next(numbers):016x}", key=_public(letter) if letter else "")
         member.join(**fields)
         return member
@@ -73,19 +73,19 @@ def come(empty_stage: Stage) -> Come:
 
 
 @pytest.fixture
-def stage(empty_stage: Stage, come: Come, initialise: Callable[[Member], Initialised]) -> Stage:
+def stage(empty_stage: BrokerHarness, come: Come, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     """A broker with keys and a run at version 0."""
     initialise(come("a", "operator", "founder"))
     return empty_stage
 
 
 @pytest.fixture
-def worker(stage: Stage, come: Come) -> Member:
+def worker(stage: BrokerHarness, come: Come) -> FakeClient:
     return come("u")
 
 
 @pytest.fixture
-def outer(stage: Stage, come: Come) -> Member:
+def outer(stage: BrokerHarness, come: Come) -> FakeClient:
     """An outer that holds both fragments with epoch 1."""
     member = come("o", "outer", "outer-1")
     member.ask(Lease(fragments=(0, 1)))
@@ -93,10 +93,10 @@ def outer(stage: Stage, come: Come) -> Member:
 
 
 @pytest.fixture
-def given(stage: Stage) -> Callable[..., tuple[Member, Welcome]]:
+def given(stage: BrokerHarness) -> Callable[..., tuple[FakeClient, Welcome]]:
     """Has a worker of the service come without an id; the member, which has one then, and its WELCOME."""
 
-    def run(incarnation: str, letter: str = "s", rejoin: str = "") -> tuple[Member, Welcome]:
+    def run(incarnation: str, letter: str = "s", rejoin: str = "") -> tuple[FakeClient, Welcome]:
         member = stage.member("worker", "", incarnation, key=_public(letter))
         answer = member.join(rejoin=rejoin)
         assert isinstance(answer, Welcome), answer

@@ -50,11 +50,11 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
-Come = Callable[..., Member]
+Come = Callable[..., FakeClient]
 Contribute = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Allow = Callable[..., AllowList]
 
 ID = ContributionId("us-1", 0, "ab" * 8, 1)
@@ -108,7 +108,7 @@ def code_of(answer: Message) -> str:
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("letter", WANTED)
 def test_a_key_opens_the_sessions_of_its_own_role_and_no_others(
-    stage: Stage, public: Callable[[str], str], letter: str, role: Role
+    stage: BrokerHarness, public: Callable[[str], str], letter: str, role: Role
 ) -> None:
     answer = stage.member(role, "us-7", key=public(letter)).join()
     if role in WANTED[letter]:
@@ -128,7 +128,7 @@ def test_the_table_of_verbs_names_every_message_that_needs_a_session(first_init:
 )
 @pytest.mark.parametrize("kind", HANDLERS)
 def test_a_message_is_heard_from_the_roles_that_may_say_it_and_from_no_other(
-    stage: Stage, come: Come, first_init: Init, kind: type[Message], letter: str, role: Role
+    stage: BrokerHarness, come: Come, first_init: Init, kind: type[Message], letter: str, role: Role
 ) -> None:
     member = come(letter, role, "us-1")
     channel = HANDLERS[kind].channel
@@ -141,7 +141,7 @@ def test_a_message_is_heard_from_the_roles_that_may_say_it_and_from_no_other(
 
 @pytest.mark.parametrize("kind", HANDLERS)
 def test_nothing_is_heard_in_a_session_that_another_key_opened(
-    stage: Stage, worker: Member, public: Callable[[str], str], first_init: Init, kind: type[Message]
+    stage: BrokerHarness, worker: FakeClient, public: Callable[[str], str], first_init: Init, kind: type[Message]
 ) -> None:
     thief = stage.member("worker", "us-1", worker.incarnation, key=public("e"))
     thief.session = worker.session
@@ -153,7 +153,12 @@ def test_nothing_is_heard_in_a_session_that_another_key_opened(
 @pytest.mark.parametrize("letter", ["x", ""])
 @pytest.mark.parametrize("kind", [*HANDLERS, Hello, AskStatus])
 def test_a_key_that_is_not_in_the_list_hears_nothing_but_no(
-    stage: Stage, worker: Member, public: Callable[[str], str], first_init: Init, kind: type[Message], letter: str
+    stage: BrokerHarness,
+    worker: FakeClient,
+    public: Callable[[str], str],
+    first_init: Init,
+    kind: type[Message],
+    letter: str,
 ) -> None:
     stranger = stage.member("worker", "us-1", worker.incarnation, key=public(letter) if letter else "")
     stranger.session = worker.session
@@ -164,7 +169,7 @@ def test_a_key_that_is_not_in_the_list_hears_nothing_but_no(
     assert (send.message.code, "allow-list" in send.message.text) == ("denied", True)
 
 
-def test_bytes_that_are_no_message_tell_a_stranger_nothing(stage: Stage, public: Callable[[str], str]) -> None:
+def test_bytes_that_are_no_message_tell_a_stranger_nothing(stage: BrokerHarness, public: Callable[[str], str]) -> None:
     for key, code in ((public("x"), "denied"), ("", "denied"), (public("u"), "bad-message")):
         [send, _] = stage.hear(GarbageArrived(Channel.CONTROL, b"c", "no msgpack", key))
         assert isinstance(send, Send)
@@ -172,12 +177,12 @@ def test_bytes_that_are_no_message_tell_a_stranger_nothing(stage: Stage, public:
 
 
 @pytest.mark.parametrize("letter", ["s", "o", "a", "r"])
-def test_the_status_is_shown_to_every_key(stage: Stage, public: Callable[[str], str], letter: str) -> None:
+def test_the_status_is_shown_to_every_key(stage: BrokerHarness, public: Callable[[str], str], letter: str) -> None:
     assert isinstance(stage.member("operator", "onlooker", key=public(letter)).ask(AskStatus()), Status)
 
 
 def test_without_keys_everybody_is_whom_they_say_they_are(
-    stage: Stage, come: Come, public: Callable[[str], str]
+    stage: BrokerHarness, come: Come, public: Callable[[str], str]
 ) -> None:
     stage.admit(None)
     for letter, role in (("", "outer"), ("", "worker"), ("x", "operator")):
@@ -189,7 +194,7 @@ def test_without_keys_everybody_is_whom_they_say_they_are(
 
 
 def test_the_id_of_a_learner_belongs_to_the_key_that_first_used_it(
-    stage: Stage, worker: Member, public: Callable[[str], str]
+    stage: BrokerHarness, worker: FakeClient, public: Callable[[str], str]
 ) -> None:
     other = stage.member("worker", "us-1", "bb" * 8, key=public("e"))
     answer = other.join()
@@ -202,7 +207,7 @@ def test_the_id_of_a_learner_belongs_to_the_key_that_first_used_it(
 
 
 def test_a_learner_of_the_time_before_keys_belongs_to_the_first_one_that_comes(
-    stage: Stage, come: Come, public: Callable[[str], str], allow: Allow
+    stage: BrokerHarness, come: Come, public: Callable[[str], str], allow: Allow
 ) -> None:
     stage.admit(None)
     come("", "worker", "old-1")
@@ -212,7 +217,7 @@ def test_a_learner_of_the_time_before_keys_belongs_to_the_first_one_that_comes(
 
 
 def test_nobody_offers_what_is_anothers(
-    stage: Stage, worker: Member, come: Come, contribute: Contribute, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, come: Come, contribute: Contribute, payload: Payload
 ) -> None:
     other = come("e", "worker", "eu-1")
     answer = other.ask(Offer(contribution=contribute(worker, 1)))
@@ -224,7 +229,7 @@ def test_nobody_offers_what_is_anothers(
     assert isinstance(worker.send(Offer(contribution=contribute(worker, 1)), payload(worker, 1)), Accepted)
 
 
-def test_operators_of_one_name_do_not_share_an_upload(stage: Stage, come: Come, allow: Allow) -> None:
+def test_operators_of_one_name_do_not_share_an_upload(stage: BrokerHarness, come: Come, allow: Allow) -> None:
     stage.admit(allow("suoa", b=("other-admin", "operator")))
     data = b"weights" * 4000
     first, second = come("a", "operator", "init"), come("b", "operator", "init")
@@ -236,7 +241,7 @@ def test_operators_of_one_name_do_not_share_an_upload(stage: Stage, come: Come, 
 
 
 def test_one_incarnation_is_not_taken_over_with_another_key_of_the_same_role(
-    stage: Stage, come: Come, allow: Allow
+    stage: BrokerHarness, come: Come, allow: Allow
 ) -> None:
     stage.admit(allow("suoa", p=("outer-2", "outer")))
     first = come("o", "outer", "merger")
@@ -250,7 +255,7 @@ def test_one_incarnation_is_not_taken_over_with_another_key_of_the_same_role(
 
 
 def test_a_key_that_is_revoked_in_the_middle_of_an_upload_ends_it(
-    stage: Stage, worker: Member, contribute: Contribute, payload: Payload, allow: Allow
+    stage: BrokerHarness, worker: FakeClient, contribute: Contribute, payload: Payload, allow: Allow
 ) -> None:
     worker.ask(Shards(num_wanted=3))
     contribution, data = contribute(worker, 1), payload(worker, 1)
@@ -272,7 +277,7 @@ def test_a_key_that_is_revoked_in_the_middle_of_an_upload_ends_it(
 
 
 def test_what_a_revoked_key_had_sent_in_full_is_not_accepted_any_more(
-    stage: Stage, worker: Member, contribute: Contribute, payload: Payload, allow: Allow
+    stage: BrokerHarness, worker: FakeClient, contribute: Contribute, payload: Payload, allow: Allow
 ) -> None:
     contribution = contribute(worker, 1)
     stage.is_disk_slow = True
@@ -290,7 +295,7 @@ def test_what_a_revoked_key_had_sent_in_full_is_not_accepted_any_more(
 
 
 def test_what_was_accepted_of_a_revoked_key_stays(
-    stage: Stage, worker: Member, contribute: Contribute, payload: Payload, allow: Allow
+    stage: BrokerHarness, worker: FakeClient, contribute: Contribute, payload: Payload, allow: Allow
 ) -> None:
     worker.send(Offer(contribution=contribute(worker, 1)), payload(worker, 1))
     stage.admit(allow("seoar"))
@@ -299,7 +304,9 @@ def test_what_was_accepted_of_a_revoked_key_stays(
     assert row.state == "pending"
 
 
-def test_the_leases_of_a_revoked_outer_are_free_at_once(stage: Stage, outer: Member, come: Come, allow: Allow) -> None:
+def test_the_leases_of_a_revoked_outer_are_free_at_once(
+    stage: BrokerHarness, outer: FakeClient, come: Come, allow: Allow
+) -> None:
     stage.admit(allow("usea", p=("outer-2", "outer")))
     other = come("p", "outer", "outer-2")
     answer = other.ask(Lease(fragments=(0, 1)))
@@ -308,21 +315,21 @@ def test_the_leases_of_a_revoked_outer_are_free_at_once(stage: Stage, outer: Mem
 
 
 def test_what_a_revoked_key_was_fetching_makes_room(
-    stage: Stage, come: Come, allow: Allow, public: Callable[[str], str]
+    stage: BrokerHarness, come: Come, allow: Allow, public: Callable[[str], str]
 ) -> None:
     reader = come("a", "evaluator", "eval")
     data = b"p" * 50_000
     worker = come("o", "outer", "outer-1")
     assert isinstance(worker.send(Upload(blob=blob_of(data)), data), Stored)
     reader.say(Fetch(transfer=1, digest=blob_of(data).digest), channel=Channel.BULK)
-    flight = stage.router.state.downloads.flight
+    flight = stage.router.state.downloads.memory
     assert flight.total > 0
     stage.admit(allow("usoer"))
     assert flight.total == 0
 
 
 def test_one_name_may_have_two_keys_so_that_one_can_be_exchanged_without_a_pause(
-    stage: Stage, worker: Member, allow: Allow, contribute: Contribute, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, allow: Allow, contribute: Contribute, payload: Payload
 ) -> None:
     both = allow("usoea", n=("us-1", "worker"))
     assert stage.admit(both) == []
@@ -340,7 +347,9 @@ def test_one_name_may_have_two_keys_so_that_one_can_be_exchanged_without_a_pause
     assert code_of(worker.ask(AskHeads())) == "denied"
 
 
-def test_who_still_uses_the_old_key_when_it_goes_has_to_go(stage: Stage, worker: Member, allow: Allow) -> None:
+def test_who_still_uses_the_old_key_when_it_goes_has_to_go(
+    stage: BrokerHarness, worker: FakeClient, allow: Allow
+) -> None:
     stage.admit(allow("soea", n=("us-1", "worker")))
     assert code_of(worker.ask(AskHeads())) == "denied"
     worker.key = "n" * 40
@@ -348,7 +357,7 @@ def test_who_still_uses_the_old_key_when_it_goes_has_to_go(stage: Stage, worker:
 
 
 def test_a_key_whose_role_was_changed_opens_its_old_sessions_no_more(
-    stage: Stage, worker: Member, allow: Allow, public: Callable[[str], str]
+    stage: BrokerHarness, worker: FakeClient, allow: Allow, public: Callable[[str], str]
 ) -> None:
     stage.admit(allow("soea", u=("us-1", "operator")))
     assert code_of(worker.ask(Progress())) in ("denied", "unknown-session")
@@ -356,7 +365,7 @@ def test_a_key_whose_role_was_changed_opens_its_old_sessions_no_more(
     assert code_of(worker.join()) == "denied"
 
 
-def test_a_client_that_is_denied_at_any_time_stops(stage: Stage, worker: Member, allow: Allow) -> None:
+def test_a_client_that_is_denied_at_any_time_stops(stage: BrokerHarness, worker: FakeClient, allow: Allow) -> None:
     client = Client(Hello(role="worker", id="us-1", incarnation=worker.incarnation))
     [hello] = client.start(0.0)
     welcome = Welcome(

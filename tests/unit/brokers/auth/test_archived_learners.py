@@ -28,21 +28,21 @@ from isles.proto.messages import (
     Status,
     Welcome,
 )
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 Make = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
-Given = Callable[..., tuple[Member, Welcome]]
+Payload = Callable[[FakeClient, int], bytes]
+Given = Callable[..., tuple[FakeClient, Welcome]]
 Public = Callable[[str], str]
 
 
-def wait(stage: Stage, seconds: float = ARCHIVE_SECONDS + 1.0) -> None:
+def wait(stage: BrokerHarness, seconds: float = ARCHIVE_SECONDS + 1.0) -> None:
     """Leases end, then counters are written and who is long gone is put aside."""
     stage.advance(seconds)
     stage.advance(stage.settings.flush_seconds)
 
 
-def come(stage: Stage, number: int, public: Public) -> tuple[Member, Message]:
+def come(stage: BrokerHarness, number: int, public: Public) -> tuple[FakeClient, Message]:
     member = stage.member("worker", "", f"{number:016x}", key=public("s"))
     answer = member.join()
     if isinstance(answer, Welcome):
@@ -54,7 +54,7 @@ def come(stage: Stage, number: int, public: Public) -> tuple[Member, Message]:
 def test_machines_that_come_and_go_never_use_up_the_places_of_a_run(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public
 ) -> None:
-    stage = Stage(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("sa"))
+    stage = BrokerHarness(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("sa"))
     names = []
     for number in range(30):
         member, answer = come(stage, number, public)
@@ -79,7 +79,7 @@ def test_who_comes_back_is_let_in_though_others_have_taken_all_places(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public, is_same_process: bool
 ) -> None:
     """To be denied ends a process for good: a worker whose link was cut for a night is none to turn away."""
-    stage = Stage(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("sa"))
+    stage = BrokerHarness(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("sa"))
     first, welcome = come(stage, 1, public)
     assert isinstance(welcome, Welcome)
     wait(stage)
@@ -91,7 +91,7 @@ def test_who_comes_back_is_let_in_though_others_have_taken_all_places(
 
 
 def test_who_has_pending_work_keeps_its_place(
-    stage: Stage, given: Given, contribute: Make, payload: Payload, public: Public
+    stage: BrokerHarness, given: Given, contribute: Make, payload: Payload, public: Public
 ) -> None:
     owner, welcome = given("a1" * 8)
     contribution = contribute(owner, 1)
@@ -107,7 +107,7 @@ def test_a_learner_may_wake_in_the_session_that_it_had(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public
 ) -> None:
     patient = settings.model_copy(update={"session_idle_seconds": 86400.0})
-    stage = Stage(patient, allowed=allow("s"))
+    stage = BrokerHarness(patient, allowed=allow("s"))
     member, _ = come(stage, 1, public)
     member.ask(Shards(num_wanted=2))
     wait(stage)
@@ -121,10 +121,10 @@ def test_a_learner_may_wake_in_the_session_that_it_had(
 class Life:
     """Workers of one key that come, work, go and come back at random; the same seed lives the same life."""
 
-    def __init__(self, seed: int, stage: Stage, contribute: Make, payload: Payload, public: Public) -> None:
+    def __init__(self, seed: int, stage: BrokerHarness, contribute: Make, payload: Payload, public: Public) -> None:
         self.chance, self.stage, self.public = random.Random(seed), stage, public
         self.contribute, self.payload = contribute, payload
-        self.members: list[tuple[Member, str]] = []
+        self.members: list[tuple[FakeClient, str]] = []
         self.number = 0
 
     def step(self) -> object:
@@ -163,7 +163,7 @@ class Life:
             case _:
                 return member.ask(Progress(tokens=self.number * 50, steps=self.number, step_seconds=chosen))
 
-    def _welcome(self, member: Member, rejoin: str) -> object:
+    def _welcome(self, member: FakeClient, rejoin: str) -> object:
         answer = member.join(rejoin=rejoin)
         return (answer.rows, answer.shards, answer.learner) if isinstance(answer, Welcome) else answer
 
@@ -185,7 +185,7 @@ def test_nobody_can_tell_whether_a_learner_was_dormant(
     seed: int,
     settings: RoutingSettings,
     allow: Callable[..., AllowList],
-    initialise: Callable[[Member], Initialised],
+    initialise: Callable[[FakeClient], Initialised],
     contribute: Make,
     payload: Payload,
     public: Public,
@@ -193,7 +193,7 @@ def test_nobody_can_tell_whether_a_learner_was_dormant(
 ) -> None:
     lives = []
     for _ in range(2):
-        stage = Stage(settings, allowed=allow("sa"))
+        stage = BrokerHarness(settings, allowed=allow("sa"))
         founder = stage.member("operator", "founder", key=public("a"))
         founder.join()
         initialise(founder)
@@ -210,7 +210,7 @@ def test_nobody_can_tell_whether_a_learner_was_dormant(
 
 
 @pytest.mark.parametrize("taken", [set(), {1}, {2}, {1, 2, 4}, {1, 2, 3, 5, 8}, set(range(1, 700))])
-def test_a_new_id_is_one_that_nobody_has(stage: Stage, given: Given, taken: set[int]) -> None:
+def test_a_new_id_is_one_that_nobody_has(stage: BrokerHarness, given: Given, taken: set[int]) -> None:
     for number in taken:
         stage.router.state.membership.join(f"service-{number}", "f0" * 8, "eu", 0.0, 0.0, key_name="service")
     _, first = given("a1" * 8)
@@ -219,7 +219,7 @@ def test_a_new_id_is_one_that_nobody_has(stage: Stage, given: Given, taken: set[
     assert len({*numbers} - taken) == 2
 
 
-def test_who_is_dormant_still_has_its_heads_and_rows(stage: Stage, given: Given, public: Public) -> None:
+def test_who_is_dormant_still_has_its_heads_and_rows(stage: BrokerHarness, given: Given, public: Public) -> None:
     member, welcome = given("a1" * 8)
     member.ask(Progress(tokens=10, steps=1))
     wait(stage)

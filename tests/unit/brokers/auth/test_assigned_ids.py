@@ -24,9 +24,9 @@ from isles.proto.messages import (
     Progress,
     Welcome,
 )
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
-Given = Callable[..., tuple[Member, Welcome]]
+Given = Callable[..., tuple[FakeClient, Welcome]]
 Public = Callable[[str], str]
 
 A, B = "a1" * 8, "b2" * 8
@@ -44,14 +44,14 @@ def test_two_workers_at_once_get_an_id_each(given: Given) -> None:
     assert len({first.rejoin, second.rejoin, first.new_session, second.new_session}) == 4
 
 
-def test_who_did_not_hear_the_answer_gets_the_same_one_again(stage: Stage, given: Given) -> None:
+def test_who_did_not_hear_the_answer_gets_the_same_one_again(stage: BrokerHarness, given: Given) -> None:
     _, first = given(A)
     _, again = given(A)
     assert (again.learner, again.rejoin, again.new_session) == (first.learner, first.rejoin, first.new_session)
     assert [one.learner for one in stage.router.state.membership.infos()] == ["service-1"]
 
 
-def test_an_answer_that_was_lost_with_the_broker_costs_no_id(stage: Stage, given: Given) -> None:
+def test_an_answer_that_was_lost_with_the_broker_costs_no_id(stage: BrokerHarness, given: Given) -> None:
     _, first = given(A)
     stage.restart()
     member, again = given(A)
@@ -61,7 +61,9 @@ def test_an_answer_that_was_lost_with_the_broker_costs_no_id(stage: Stage, given
     assert denied(member.join(rejoin=first.rejoin))
 
 
-def test_a_restarted_worker_takes_its_id_again_with_its_token(stage: Stage, given: Given, public: Public) -> None:
+def test_a_restarted_worker_takes_its_id_again_with_its_token(
+    stage: BrokerHarness, given: Given, public: Public
+) -> None:
     member, welcome = given(A)
     member.ask(Progress(tokens=10, steps=1))
     for restart in (lambda: None, stage.restart):
@@ -75,7 +77,7 @@ def test_a_restarted_worker_takes_its_id_again_with_its_token(stage: Stage, give
 
 @pytest.mark.parametrize("token", ["", "00" * 16, "x"])
 def test_without_its_token_a_given_id_is_not_taken_again(
-    stage: Stage, given: Given, public: Public, token: str
+    stage: BrokerHarness, given: Given, public: Public, token: str
 ) -> None:
     member, _ = given(A)
     member.ask(Progress())
@@ -84,13 +86,15 @@ def test_without_its_token_a_given_id_is_not_taken_again(
     assert isinstance(member.ask(AskHeads()), Heads), "its holder goes on"
 
 
-def test_another_key_does_not_get_it_even_with_the_token(stage: Stage, given: Given, public: Public) -> None:
+def test_another_key_does_not_get_it_even_with_the_token(stage: BrokerHarness, given: Given, public: Public) -> None:
     _, welcome = given(A)
     answer = stage.member("worker", "service-1", B, key=public("u")).join(rejoin=welcome.rejoin)
     assert "belongs to another key" in denied(answer)
 
 
-def test_once_the_answer_was_heard_its_incarnation_opens_nothing(stage: Stage, given: Given, public: Public) -> None:
+def test_once_the_answer_was_heard_its_incarnation_opens_nothing(
+    stage: BrokerHarness, given: Given, public: Public
+) -> None:
     """Incarnations are no secret: the status shows them."""
     member, _ = given(A)
     member.ask(Progress(tokens=10, steps=1))
@@ -101,7 +105,7 @@ def test_once_the_answer_was_heard_its_incarnation_opens_nothing(stage: Stage, g
     assert isinstance(stage.member("worker", "", A, key=public("u")).join(), Error), "with another key neither"
 
 
-def test_an_id_that_nothing_was_done_under_is_kept_by_what_its_holder_did(stage: Stage, given: Given) -> None:
+def test_an_id_that_nothing_was_done_under_is_kept_by_what_its_holder_did(stage: BrokerHarness, given: Given) -> None:
     member, _ = given(A)
     member.ask(AskHeads())
     _, other = given(B)
@@ -109,7 +113,7 @@ def test_an_id_that_nothing_was_done_under_is_kept_by_what_its_holder_did(stage:
 
 
 def test_no_id_is_given_twice_nor_one_that_somebody_chose(
-    stage: Stage, given: Given, public: Public, come: Callable[..., Member]
+    stage: BrokerHarness, given: Given, public: Public, come: Callable[..., FakeClient]
 ) -> None:
     come("s", "worker", "service-2")
     first, _ = given(A)
@@ -119,7 +123,9 @@ def test_no_id_is_given_twice_nor_one_that_somebody_chose(
     assert given("c3" * 8)[1].learner == "service-4"
 
 
-def test_ids_that_people_chose_need_no_token(stage: Stage, come: Callable[..., Member], public: Public) -> None:
+def test_ids_that_people_chose_need_no_token(
+    stage: BrokerHarness, come: Callable[..., FakeClient], public: Public
+) -> None:
     come("s", "worker", "mine")
     answer = stage.member("worker", "mine", B, key=public("s")).join()
     assert isinstance(answer, Welcome)
@@ -129,7 +135,7 @@ def test_ids_that_people_chose_need_no_token(stage: Stage, come: Callable[..., M
 def test_a_store_that_was_emptied_takes_the_ids_that_workers_bring(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public
 ) -> None:
-    stage = Stage(settings, allowed=allow("s"))
+    stage = BrokerHarness(settings, allowed=allow("s"))
     returned = stage.member("worker", "service-7", A, key=public("s"))
     assert isinstance(returned.join(rejoin="f0" * 16), Welcome)
     thief = stage.member("worker", "service-7", B, key=public("s"))
@@ -137,7 +143,7 @@ def test_a_store_that_was_emptied_takes_the_ids_that_workers_bring(
     assert isinstance(thief.join(rejoin="f0" * 16), Welcome)
 
 
-def test_the_store_keeps_no_token_that_could_be_used(stage: Stage, given: Given) -> None:
+def test_the_store_keeps_no_token_that_could_be_used(stage: BrokerHarness, given: Given) -> None:
     _, welcome = given(A)
     [stored] = [one for one in stage.index.learners() if one.learner == welcome.learner]
     assert (stored.key_name, stored.rejoin_digest) == ("service", hash_token(welcome.rejoin))
@@ -147,14 +153,14 @@ def test_the_store_keeps_no_token_that_could_be_used(stage: Stage, given: Given)
 def test_the_key_of_a_long_name_gives_legal_ids(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public
 ) -> None:
-    stage = Stage(settings, allowed=allow("", z=("x" * 58 + "..-y-z", "worker")))
+    stage = BrokerHarness(settings, allowed=allow("", z=("x" * 58 + "..-y-z", "worker")))
     answer = stage.member("worker", "", A, key=public("z")).join()
     assert isinstance(answer, Welcome)
     assert answer.learner == "x" * 56 + "-1"
 
 
 @pytest.mark.parametrize("role", ["outer", "operator", "evaluator"])
-def test_only_workers_may_come_without_an_id(stage: Stage, public: Public, role: str) -> None:
+def test_only_workers_may_come_without_an_id(stage: BrokerHarness, public: Public, role: str) -> None:
     letter = "o" if role == "outer" else "a"
     answer = stage.member(role, "", A, key=public(letter)).join()  # type: ignore[arg-type]
     assert isinstance(answer, Error)
@@ -162,11 +168,14 @@ def test_only_workers_may_come_without_an_id(stage: Stage, public: Public, role:
 
 
 def test_a_broker_without_keys_gives_no_ids(settings: RoutingSettings) -> None:
-    assert "Set one with --id" in denied(Stage(settings).member("worker", "", A).join())
+    assert "Set one with --id" in denied(BrokerHarness(settings).member("worker", "", A).join())
 
 
 def test_a_given_id_trains_like_any_other(
-    stage: Stage, given: Given, contribute: Callable[..., Contribution], payload: Callable[[Member, int], bytes]
+    stage: BrokerHarness,
+    given: Given,
+    contribute: Callable[..., Contribution],
+    payload: Callable[[FakeClient, int], bytes],
 ) -> None:
     member, _ = given(A)
     answer = member.send(Offer(contribution=contribute(member, 1)), payload(member, 1))
@@ -174,13 +183,15 @@ def test_a_given_id_trains_like_any_other(
     assert answer.id.learner == "service-1"
 
 
-def test_a_newer_incarnation_fences_the_older_one_of_a_given_id(stage: Stage, given: Given, public: Public) -> None:
+def test_a_newer_incarnation_fences_the_older_one_of_a_given_id(
+    stage: BrokerHarness, given: Given, public: Public
+) -> None:
     member, welcome = given(A)
     stage.member("worker", "service-1", B, key=public("s")).join(rejoin=welcome.rejoin)
     assert isinstance(member.ask(AskHeads()), Fenced)
 
 
-def test_a_client_that_was_given_an_id_says_it_ever_after(stage: Stage, given: Given) -> None:
+def test_a_client_that_was_given_an_id_says_it_ever_after(stage: BrokerHarness, given: Given) -> None:
     client = Client(Hello(role="worker", id="", incarnation=A))
     [hello] = client.start(0.0)
     _, welcome = given(A)
@@ -192,7 +203,7 @@ def test_a_client_that_was_given_an_id_says_it_ever_after(stage: Stage, given: G
 def test_learners_of_one_key_and_of_all_are_bounded(
     settings: RoutingSettings, allow: Callable[..., AllowList], public: Public
 ) -> None:
-    stage = Stage(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("su"))
+    stage = BrokerHarness(settings.model_copy(update={"learners_per_key_max": 3}), allowed=allow("su"))
     for number in range(3):
         assert isinstance(stage.member("worker", "", f"{number:016x}", key=public("s")).join(), Welcome)
     assert "learners_per_key_max" in denied(stage.member("worker", "", A, key=public("s")).join())

@@ -9,7 +9,7 @@ import pytest
 from isles.brokers.core.limits import RoutingSettings
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import HEADER_BYTES_MAX, AskStatus, Done, Error, Message, Report, Status, Welcome, pack
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 NUM_STARTS = 3
 
@@ -20,9 +20,9 @@ def settings() -> RoutingSettings:
 
 
 @pytest.fixture
-def stage(settings: RoutingSettings, allow: Callable[..., AllowList]) -> Stage:
+def stage(settings: RoutingSettings, allow: Callable[..., AllowList]) -> BrokerHarness:
     """A broker with keys whose run has not begun."""
-    return Stage(settings, allowed=allow("soa", z=("eval", "operator")))
+    return BrokerHarness(settings, allowed=allow("soa", z=("eval", "operator")))
 
 
 def text_of(answer: Message, code: str) -> str:
@@ -34,9 +34,9 @@ def text_of(answer: Message, code: str) -> str:
 @pytest.mark.parametrize(("letter", "role"), [("s", "worker"), ("o", "outer"), ("a", "evaluator")])
 @pytest.mark.parametrize("is_one_name", [True, False])
 def test_the_starts_that_a_key_may_have_are_counted_whatever_they_are_called(
-    stage: Stage, letter: str, role: str, is_one_name: bool
+    stage: BrokerHarness, letter: str, role: str, is_one_name: bool
 ) -> None:
-    def start(number: int, key: str = letter * 40) -> tuple[Member, Message]:
+    def start(number: int, key: str = letter * 40) -> tuple[FakeClient, Message]:
         name = "one" if is_one_name else f"name-{number}"
         member = stage.member(role, name, f"{number:016x}", key=key)  # type: ignore[arg-type]
         return member, member.join()
@@ -53,19 +53,19 @@ def test_the_starts_that_a_key_may_have_are_counted_whatever_they_are_called(
         assert isinstance(start(NUM_STARTS, "z" * 40)[1], Welcome), "another key has its own"
 
 
-def test_operators_leave_nothing_and_are_not_counted(stage: Stage) -> None:
+def test_operators_leave_nothing_and_are_not_counted(stage: BrokerHarness) -> None:
     for number in range(3 * NUM_STARTS):
         assert isinstance(stage.member("operator", "me", f"{number:016x}", key="a" * 40).join(), Welcome)
 
 
 def test_without_keys_all_together_are_counted(settings: RoutingSettings) -> None:
-    stage = Stage(settings)
+    stage = BrokerHarness(settings)
     for number in range(NUM_STARTS):
         assert isinstance(stage.member("worker", f"us-{number}").join(), Welcome)
     assert "all processes together" in text_of(stage.member("worker", "us-9").join(), "denied")
 
 
-def report_until_refused(evaluator: Member) -> tuple[int, str]:
+def report_until_refused(evaluator: FakeClient) -> tuple[int, str]:
     for number in range(100):
         answer = evaluator.ask(Report(name="loss", value=number / 7, versions={0: number}))
         if not isinstance(answer, Done):
@@ -73,7 +73,9 @@ def report_until_refused(evaluator: Member) -> tuple[int, str]:
     pytest.fail("it is never refused")
 
 
-def test_the_figures_that_a_key_may_report_are_bounded(stage: Stage, initialise: Callable[[Member], object]) -> None:
+def test_the_figures_that_a_key_may_report_are_bounded(
+    stage: BrokerHarness, initialise: Callable[[FakeClient], object]
+) -> None:
     founder = stage.member("operator", "founder", key="a" * 40)
     founder.join()
     initialise(founder)
@@ -95,9 +97,9 @@ def test_the_figures_that_a_key_may_report_are_bounded(stage: Stage, initialise:
 
 
 def test_a_status_fits_a_message_however_long_the_figures_are(
-    allow: Callable[..., AllowList], initialise: Callable[[Member], object]
+    allow: Callable[..., AllowList], initialise: Callable[[FakeClient], object]
 ) -> None:
-    stage = Stage(RoutingSettings(chunk_bytes=4096), allowed=allow("a"))
+    stage = BrokerHarness(RoutingSettings(chunk_bytes=4096), allowed=allow("a"))
     founder = stage.member("operator", "founder", key="a" * 40)
     founder.join()
     initialise(founder)

@@ -37,16 +37,16 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Allow = Callable[..., AllowList]
-Initialise = Callable[[Member], Initialised]
+Initialise = Callable[[FakeClient], Initialised]
 
 TIGHT = RoutingSettings(chunk_bytes=4096, credit_chunks=2, num_shards=8, flight_bytes_max=32 << 10)
 """16 KiB each way: with three names, one chunk and a bit for each."""
 
 
-def limited(stage: Stage, **limits: int) -> None:
+def limited(stage: BrokerHarness, **limits: int) -> None:
     """Changes limits of a broker that runs."""
     state = stage.router.state
     settings = state.settings.model_copy(update=limits)
@@ -63,7 +63,7 @@ def later(answer: Message) -> str:
 class Honest:
     """The real core of a client, connected to a stage."""
 
-    def __init__(self, stage: Stage, name: str, key: str, incarnation: str) -> None:
+    def __init__(self, stage: BrokerHarness, name: str, key: str, incarnation: str) -> None:
         self.stage = stage
         self.key = key
         self.connection = f"honest/{name}/{incarnation}".encode()
@@ -112,13 +112,13 @@ class Honest:
         return [one.reply for one in self.news if isinstance(one, Answered)]
 
 
-def bound(stage: Stage) -> int:
+def bound(stage: BrokerHarness) -> int:
     """Of payload bytes in memory, each way."""
-    flight = stage.router.state.uploads.flight
+    flight = stage.router.state.uploads.memory
     return max(flight.bytes_max, flight.num_keys * stage.settings.chunk_bytes)
 
 
-def bytes_waiting(stage: Stage) -> int:
+def bytes_waiting(stage: BrokerHarness) -> int:
     return sum(len(order.payload) for order in stage.waiting if isinstance(order, WriteChunk))
 
 
@@ -126,9 +126,9 @@ def bytes_waiting(stage: Stage) -> int:
 
 
 @pytest.fixture
-def tight(allow: Allow, initialise: Initialise) -> Stage:
+def tight(allow: Allow, initialise: Initialise) -> BrokerHarness:
     """A broker with very little memory for payloads, and a run."""
-    stage = Stage(TIGHT, allowed=allow("sea"))
+    stage = BrokerHarness(TIGHT, allowed=allow("sea"))
     founder = stage.member("operator", "founder", key="a" * 40)
     founder.join()
     initialise(founder)
@@ -138,7 +138,7 @@ def tight(allow: Allow, initialise: Initialise) -> Stage:
 class Hostile:
     """A worker that knows the protocol and keeps none of its rules."""
 
-    def __init__(self, stage: Stage, chance: random.Random) -> None:
+    def __init__(self, stage: BrokerHarness, chance: random.Random) -> None:
         self.stage = stage
         self.chance = chance
         self.numbers = count(1)
@@ -178,7 +178,7 @@ class Hostile:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_whatever_is_sent_the_payloads_in_memory_stay_within_the_bound_and_others_go_on(
-    tight: Stage, seed: int
+    tight: BrokerHarness, seed: int
 ) -> None:
     chance = random.Random(seed)
     big = chance.randbytes(60_000)
@@ -196,8 +196,8 @@ def test_whatever_is_sent_the_payloads_in_memory_stay_within_the_bound_and_other
         chance.choice(enemies).act()
         honest.listen()
         assert bytes_waiting(tight) <= bound(tight)
-        assert state.uploads.flight.total == bytes_waiting(tight)
-        assert state.downloads.flight.total <= bound(tight)
+        assert state.uploads.memory.total == bytes_waiting(tight)
+        assert state.downloads.memory.total <= bound(tight)
         if chance.random() < 0.3:
             now_done, tight.waiting = tight.waiting[:2], tight.waiting[2:]
             later_done, tight.waiting = tight.waiting, now_done
@@ -219,10 +219,10 @@ def test_whatever_is_sent_the_payloads_in_memory_stay_within_the_bound_and_other
     assert any(isinstance(reply, Accepted) for reply in honest.replies)
     assert any(isinstance(one, Fetched) for one in honest.news)
     tight.advance(tight.settings.session_idle_seconds + tight.settings.upload_idle_seconds)
-    assert (state.uploads.flight.total, state.downloads.flight.total) == (0, 0), "everything is given back"
+    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "everything is given back"
 
 
-def test_many_of_one_key_send_and_fetch_more_than_fits_at_once_and_all_arrive(tight: Stage) -> None:
+def test_many_of_one_key_send_and_fetch_more_than_fits_at_once_and_all_arrive(tight: BrokerHarness) -> None:
     chance = random.Random(1)
     tight.is_disk_slow = True
     crowd = [Honest(tight, f"us-{number}", "s" * 40, f"{number:016x}") for number in range(12)]
@@ -247,7 +247,7 @@ def test_many_of_one_key_send_and_fetch_more_than_fits_at_once_and_all_arrive(ti
     assert {one.num_put_off for one in crowd} == {0}, "nobody is told to come later"
 
 
-def test_the_share_of_a_key_is_its_own(tight: Stage) -> None:
+def test_the_share_of_a_key_is_its_own(tight: BrokerHarness) -> None:
     flight = MemoryQuota(bytes_max=900, share_bytes_min=100, num_keys=3)
     flight.take("a", 300)
     assert (flight.available_bytes("a"), flight.available_bytes("b"), flight.available_bytes("c")) == (0, 300, 300)
@@ -257,8 +257,8 @@ def test_the_share_of_a_key_is_its_own(tight: Stage) -> None:
     assert (flight.total, flight.available_bytes("a")) == (0, 100)
 
 
-def test_more_names_in_the_list_make_the_shares_smaller(stage: Stage, allow: Allow) -> None:
-    share = stage.router.state.uploads.flight
+def test_more_names_in_the_list_make_the_shares_smaller(stage: BrokerHarness, allow: Allow) -> None:
+    share = stage.router.state.uploads.memory
     assert share.num_keys == 5 + RELAY_SHARES, "five names, and a relay"
     assert share.share_bytes == share.bytes_max // (5 + RELAY_SHARES)
     assert share.share_of("relay-1") == RELAY_SHARES * share.share_bytes
@@ -271,7 +271,7 @@ def test_more_names_in_the_list_make_the_shares_smaller(stage: Stage, allow: All
 
 
 def test_the_open_uploads_of_a_key_are_bounded_and_anothers_are_not_its(
-    stage: Stage, come: Callable[..., Member]
+    stage: BrokerHarness, come: Callable[..., FakeClient]
 ) -> None:
     limited(stage, uploads_per_key_max=2)
     first, second, other = come("s", name="a"), come("s", name="b"), come("u", name="c")
@@ -283,7 +283,7 @@ def test_the_open_uploads_of_a_key_are_bounded_and_anothers_are_not_its(
     assert isinstance(second.ask(Upload(blob=blob_of(b"one more"))), Grant), "nothing was lost by waiting"
 
 
-def test_the_fetches_of_a_key_are_bounded(stage: Stage, come: Callable[..., Member]) -> None:
+def test_the_fetches_of_a_key_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
     limited(stage, downloads_per_key_max=2)
     blob = blob_of(b"parameters of fragment 0" * 40)
     stage.is_disk_slow = True
@@ -295,7 +295,7 @@ def test_the_fetches_of_a_key_are_bounded(stage: Stage, come: Callable[..., Memb
     assert other.say(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
 
 
-def test_the_sessions_of_a_key_are_bounded(stage: Stage, come: Callable[..., Member]) -> None:
+def test_the_sessions_of_a_key_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
     limited(stage, sessions_per_key_max=2)
     first, _ = come("s", name="a"), come("s", name="b")
     third = stage.member("worker", "c", "cc" * 8, key="s" * 40)
@@ -306,7 +306,7 @@ def test_the_sessions_of_a_key_are_bounded(stage: Stage, come: Callable[..., Mem
     assert isinstance(third.join(), Welcome)
 
 
-def test_a_hello_that_is_put_off_retires_nobody(stage: Stage, come: Callable[..., Member]) -> None:
+def test_a_hello_that_is_put_off_retires_nobody(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
     limited(stage, sessions_per_key_max=1)
     member = come("s", name="a")
     later(stage.member("worker", "a", "cc" * 8, key="s" * 40).join())
@@ -314,7 +314,7 @@ def test_a_hello_that_is_put_off_retires_nobody(stage: Stage, come: Callable[...
 
 
 def test_the_offers_of_a_learner_in_a_minute_are_bounded(
-    stage: Stage, come: Callable[..., Member], contribute: Callable[..., Contribution]
+    stage: BrokerHarness, come: Callable[..., FakeClient], contribute: Callable[..., Contribution]
 ) -> None:
     limited(stage, offers_per_minute_max=5)
     first, second = come("s", name="a"), come("s", name="b")
@@ -337,7 +337,7 @@ def test_minutes_that_are_over_are_forgotten() -> None:
     assert len(rates._counted) == 39, "those that began less than a minute ago"
 
 
-def test_stored_bytes_that_nothing_refers_to_are_bounded(stage: Stage, come: Callable[..., Member]) -> None:
+def test_stored_bytes_that_nothing_refers_to_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
     limited(stage, unused_bytes_per_key_max=1000)
     worker = come("s", name="a")
     assert isinstance(worker.send(Upload(blob=blob_of(b"a" * 900)), b"a" * 900), Stored)
@@ -350,7 +350,7 @@ def test_stored_bytes_that_nothing_refers_to_are_bounded(stage: Stage, come: Cal
 
 
 def test_stored_blobs_that_nothing_refers_to_are_counted_however_short_they_are(
-    stage: Stage, come: Callable[..., Member]
+    stage: BrokerHarness, come: Callable[..., FakeClient]
 ) -> None:
     limited(stage, unused_blobs_per_key_max=3)
     worker = come("s", name="a")
@@ -367,7 +367,7 @@ def test_stored_blobs_that_nothing_refers_to_are_counted_however_short_they_are(
 
 
 def test_no_contribution_is_longer_than_its_fragment_can_make_it(
-    stage: Stage, worker: Member, contribute: Callable[..., Contribution]
+    stage: BrokerHarness, worker: FakeClient, contribute: Callable[..., Contribution]
 ) -> None:
     huge = contribute(worker, 1).model_copy(update={"blob": BlobRef(digest="5e" * 32, size_bytes=(16 << 20) + 100)})
     answer = worker.ask(Offer(contribution=huge))
@@ -376,7 +376,7 @@ def test_no_contribution_is_longer_than_its_fragment_can_make_it(
 
 
 def test_one_client_with_many_fetches_reads_them_in_turn_without_being_put_off(
-    stage: Stage, come: Callable[..., Member]
+    stage: BrokerHarness, come: Callable[..., FakeClient]
 ) -> None:
     limited(stage, window_bytes_per_client_max=4 * 4096)
     data = [bytes([number]) * 40_000 for number in range(6)]
@@ -388,7 +388,7 @@ def test_one_client_with_many_fetches_reads_them_in_turn_without_being_put_off(
     honest.listen()
     for one in data:
         honest.fetch(blob_of(one))
-    flight = stage.router.state.downloads.flight
+    flight = stage.router.state.downloads.memory
     while stage.waiting:
         assert flight.total <= 4 * 4096 + 4 * 4096
         stage.work()
@@ -399,13 +399,13 @@ def test_one_client_with_many_fetches_reads_them_in_turn_without_being_put_off(
 
 
 def test_256_learners_that_share_a_key_never_meet_a_limit(
-    allow: Allow, initialise: Initialise, payload: Callable[[Member, int], bytes]
+    allow: Allow, initialise: Initialise, payload: Callable[[FakeClient, int], bytes]
 ) -> None:
-    stage = Stage(RoutingSettings(chunk_bytes=4096, num_shards=256), allowed=allow("sa"))
+    stage = BrokerHarness(RoutingSettings(chunk_bytes=4096, num_shards=256), allowed=allow("sa"))
     founder = stage.member("operator", "founder", key="a" * 40)
     founder.join()
     initialise(founder)
-    crowd: list[Member] = []
+    crowd: list[FakeClient] = []
     for number in range(256):
         member = stage.member("worker", "", f"{number:016x}", key="s" * 40)
         answer = member.join()

@@ -31,17 +31,17 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Contribute = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Offered = Callable[..., Contribution]
 
 REASON = "learner us-1, fragment 0: tensor a is not finite"
 
 
 @pytest.fixture
-def reject(outer: Member) -> Callable[..., None]:
+def reject(outer: FakeClient) -> Callable[..., None]:
     """Has the outer reject contributions."""
 
     def run(*contributions: Contribution, kind: str = "finite") -> None:
@@ -53,14 +53,14 @@ def reject(outer: Member) -> Callable[..., None]:
 
 
 @pytest.fixture
-def quarantined(worker: Member, offered: Offered, reject: Callable[..., None]) -> Member:
+def quarantined(worker: FakeClient, offered: Offered, reject: Callable[..., None]) -> FakeClient:
     """A worker after three rejections in a row."""
     for number in range(1, 4):
         reject(offered(number, base=0))
     return worker
 
 
-def info_of(stage: Stage, learner: str) -> LearnerInfo:
+def info_of(stage: BrokerHarness, learner: str) -> LearnerInfo:
     [info] = [one for one in stage.router.state.membership.infos() if one.learner == learner]
     return info
 
@@ -70,7 +70,7 @@ def code_of(answer: Message) -> str:
 
 
 def test_three_rejections_in_a_row_begin_a_quarantine_that_names_the_last_reason(
-    stage: Stage, worker: Member, offered: Offered, reject: Callable[..., None], contribute: Contribute
+    stage: BrokerHarness, worker: FakeClient, offered: Offered, reject: Callable[..., None], contribute: Contribute
 ) -> None:
     for number in (1, 2):
         reject(offered(number, base=0))
@@ -89,8 +89,8 @@ def test_three_rejections_in_a_row_begin_a_quarantine_that_names_the_last_reason
 
 @pytest.mark.parametrize("number", range(1, 7))
 def test_a_merge_begins_the_row_anew(
-    stage: Stage,
-    outer: Member,
+    stage: BrokerHarness,
+    outer: FakeClient,
     offered: Offered,
     reject: Callable[..., None],
     merge: Callable[..., Message],
@@ -108,8 +108,8 @@ def test_a_merge_begins_the_row_anew(
 
 
 def test_a_merge_of_what_was_handed_in_before_leaves_the_sentence_true(
-    outer: Member,
-    worker: Member,
+    outer: FakeClient,
+    worker: FakeClient,
     offered: Offered,
     reject: Callable[..., None],
     merge: Callable[..., Message],
@@ -127,7 +127,7 @@ def test_a_merge_of_what_was_handed_in_before_leaves_the_sentence_true(
 
 
 def test_one_mishap_that_spoils_several_fragments_counts_once(
-    stage: Stage, offered: Offered, reject: Callable[..., None], settings: RoutingSettings
+    stage: BrokerHarness, offered: Offered, reject: Callable[..., None], settings: RoutingSettings
 ) -> None:
     for first in (1, 3, 5):
         assert "learner.quarantined" not in stage.events()
@@ -135,14 +135,16 @@ def test_one_mishap_that_spoils_several_fragments_counts_once(
     assert "learner.quarantined" in stage.events()
 
 
-def test_what_the_store_lost_is_nobodys_fault(stage: Stage, offered: Offered, reject: Callable[..., None]) -> None:
+def test_what_the_store_lost_is_nobodys_fault(
+    stage: BrokerHarness, offered: Offered, reject: Callable[..., None]
+) -> None:
     for number in range(1, 9):
         reject(offered(number, base=0), kind="lost")
     assert "learner.quarantined" not in stage.events()
 
 
 def test_no_round_waits_for_a_quarantined_learner_and_its_shards_are_free(
-    stage: Stage, worker: Member, offered: Offered, reject: Callable[..., None]
+    stage: BrokerHarness, worker: FakeClient, offered: Offered, reject: Callable[..., None]
 ) -> None:
     worker.ask(Shards(num_wanted=4))
     for number in range(1, 4):
@@ -157,7 +159,7 @@ def test_no_round_waits_for_a_quarantined_learner_and_its_shards_are_free(
 
 
 def test_an_upload_under_way_is_dropped(
-    stage: Stage, worker: Member, offered: Offered, reject: Callable[..., None], contribute: Contribute
+    stage: BrokerHarness, worker: FakeClient, offered: Offered, reject: Callable[..., None], contribute: Contribute
 ) -> None:
     last = [offered(number, base=0) for number in (1,)]
     reject(*last)
@@ -168,7 +170,9 @@ def test_an_upload_under_way_is_dropped(
     assert not stage.router.state.uploads.is_open(contribute(worker, 4, fragment=1).blob.digest)
 
 
-def test_a_quarantined_learner_is_not_let_in_again_by_starting_anew(stage: Stage, quarantined: Member) -> None:
+def test_a_quarantined_learner_is_not_let_in_again_by_starting_anew(
+    stage: BrokerHarness, quarantined: FakeClient
+) -> None:
     for restart in (lambda: None, stage.restart):
         restart()
         again = stage.member("worker", "us-1", "c1" * 8, key=quarantined.key)
@@ -178,7 +182,7 @@ def test_a_quarantined_learner_is_not_let_in_again_by_starting_anew(stage: Stage
 
 
 def test_its_time_ends_and_the_next_rejection_begins_another(
-    stage: Stage, quarantined: Member, contribute: Contribute, payload: Payload, reject: Callable[..., None]
+    stage: BrokerHarness, quarantined: FakeClient, contribute: Contribute, payload: Payload, reject: Callable[..., None]
 ) -> None:
     stage.advance(600.0)
     assert isinstance(quarantined.join(), Welcome)
@@ -194,7 +198,11 @@ def test_its_time_ends_and_the_next_rejection_begins_another(
 
 
 def test_an_operator_pardons_and_the_learner_goes_on_at_once(
-    stage: Stage, quarantined: Member, come: Callable[..., Member], contribute: Contribute, payload: Payload
+    stage: BrokerHarness,
+    quarantined: FakeClient,
+    come: Callable[..., FakeClient],
+    contribute: Contribute,
+    payload: Payload,
 ) -> None:
     operator = come("a", "operator", "operator")
     assert isinstance(operator.ask(Pardon(learner="us-1")), Done)
@@ -207,14 +215,14 @@ def test_an_operator_pardons_and_the_learner_goes_on_at_once(
     assert isinstance(quarantined.ask(Shards(num_wanted=1)), ShardsLeased)
 
 
-def test_a_pardon_of_nobody_says_so(stage: Stage, come: Callable[..., Member]) -> None:
+def test_a_pardon_of_nobody_says_so(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
     answer = come("a", "operator", "operator").ask(Pardon(learner="nobody"))
     assert isinstance(answer, Error)
     assert (answer.code, "no learner nobody" in answer.text) == ("not-found", True)
 
 
 def test_the_fate_of_what_was_rejected_is_told_during_the_quarantine(
-    stage: Stage, quarantined: Member, come: Callable[..., Member]
+    stage: BrokerHarness, quarantined: FakeClient, come: Callable[..., FakeClient]
 ) -> None:
     heads = quarantined.ask(AskHeads())
     assert isinstance(heads, Heads)
@@ -232,7 +240,12 @@ def test_the_fate_of_what_was_rejected_is_told_during_the_quarantine(
 
 @pytest.mark.parametrize("num_max", [0, 1])
 def test_the_limit_is_a_setting_and_nought_means_never(
-    empty_stage: Stage, outer: Member, worker: Member, offered: Offered, reject: Callable[..., None], num_max: int
+    empty_stage: BrokerHarness,
+    outer: FakeClient,
+    worker: FakeClient,
+    offered: Offered,
+    reject: Callable[..., None],
+    num_max: int,
 ) -> None:
     state = empty_stage.router.state
     state.settings = state.settings.model_copy(update={"quarantine_rejections": num_max})
@@ -242,7 +255,7 @@ def test_the_limit_is_a_setting_and_nought_means_never(
 
 
 def test_without_keys_it_is_the_same(
-    stage: Stage, worker: Member, offered: Offered, reject: Callable[..., None], contribute: Contribute
+    stage: BrokerHarness, worker: FakeClient, offered: Offered, reject: Callable[..., None], contribute: Contribute
 ) -> None:
     for number in range(1, 4):
         reject(offered(number, base=0))
@@ -255,7 +268,7 @@ def test_without_keys_it_is_the_same(
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_clock_that_was_ahead_and_is_set_right_makes_no_quarantine_longer(
-    stage: Stage, quarantined: Member, restarts: bool
+    stage: BrokerHarness, quarantined: FakeClient, restarts: bool
 ) -> None:
     stage.unix_at_zero -= 5 * 3600
     if restarts:

@@ -31,7 +31,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Make = Callable[..., Contribution]
 
@@ -46,7 +46,9 @@ def leased_fragments(answer: object) -> dict[int, int]:
     return dict(answer.epochs)
 
 
-def test_whatever_the_dead_held_is_free_again(stage: Stage, worker: Member, outer: Member, contribute: Make) -> None:
+def test_whatever_the_dead_held_is_free_again(
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make
+) -> None:
     blob = blob_of(b"half of this" * 1000)
     assert leased_shards(worker.ask(Shards(num_wanted=8)))
     assert isinstance(worker.ask(Offer(contribution=contribute(worker, 0))), Grant)
@@ -72,7 +74,7 @@ def test_whatever_the_dead_held_is_free_again(stage: Stage, worker: Member, oute
     assert leased_fragments(other.ask(Lease(fragments=(0, 1)))) == {0: 2, 1: 2}
 
 
-def test_nothing_is_lent_to_a_learner_that_has_left(stage: Stage, worker: Member) -> None:
+def test_nothing_is_lent_to_a_learner_that_has_left(stage: BrokerHarness, worker: FakeClient) -> None:
     worker.ask(Shards(num_wanted=3))
     worker.ask(Leave())
     assert leased_shards(worker.ask(Shards(num_wanted=3))) == {}, "a question that was repeated just then"
@@ -84,7 +86,7 @@ def test_nothing_is_lent_to_a_learner_that_has_left(stage: Stage, worker: Member
     assert len(leased_shards(worker.ask(Shards(num_wanted=3)))) == 3, "it is back"
 
 
-def test_nothing_is_lent_to_an_outer_that_has_left(stage: Stage, outer: Member) -> None:
+def test_nothing_is_lent_to_an_outer_that_has_left(stage: BrokerHarness, outer: FakeClient) -> None:
     outer.ask(Leave())
     assert leased_fragments(outer.ask(Lease(fragments=(0, 1)))) == {}, "a question that was repeated just then"
     other = stage.member("outer", "outer-2")
@@ -92,7 +94,7 @@ def test_nothing_is_lent_to_an_outer_that_has_left(stage: Stage, outer: Member) 
     assert leased_fragments(other.ask(Lease(fragments=(0, 1)))) == {0: 2, 1: 2}
 
 
-def test_nothing_is_lent_to_who_was_replaced(stage: Stage, worker: Member, outer: Member) -> None:
+def test_nothing_is_lent_to_who_was_replaced(stage: BrokerHarness, worker: FakeClient, outer: FakeClient) -> None:
     mine = leased_shards(worker.ask(Shards(num_wanted=2)))
     for older, message in ((worker, Shards(num_wanted=8)), (outer, Lease(fragments=(0, 1)))):
         assert isinstance(stage.member(older.role, older.id, "99" * 8).join(), Welcome)
@@ -102,7 +104,7 @@ def test_nothing_is_lent_to_who_was_replaced(stage: Stage, worker: Member, outer
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_learner_that_was_taken_for_dead_hears_that_its_shards_are_no_longer_its_own(
-    stage: Stage, worker: Member, is_restarted: bool
+    stage: BrokerHarness, worker: FakeClient, is_restarted: bool
 ) -> None:
     def has_lost(answer: object) -> bool:
         assert isinstance(answer, Alive)
@@ -131,7 +133,7 @@ def test_a_learner_that_was_taken_for_dead_hears_that_its_shards_are_no_longer_i
 
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
 def test_a_restarted_process_gets_its_name_at_once_whatever_connection_the_dead_one_left_open(
-    stage: Stage, role: Role
+    stage: BrokerHarness, role: Role
 ) -> None:
     dead = stage.member(role, "same-name", "01" * 8)
     dead.join()
@@ -143,7 +145,7 @@ def test_a_restarted_process_gets_its_name_at_once_whatever_connection_the_dead_
     assert isinstance(again.ask(AskHeads()), Heads)
 
 
-def test_a_restarted_outer_need_not_wait_for_the_lease_of_the_dead_one(stage: Stage, outer: Member) -> None:
+def test_a_restarted_outer_need_not_wait_for_the_lease_of_the_dead_one(stage: BrokerHarness, outer: FakeClient) -> None:
     again = stage.member("outer", outer.id, "b2" * 8)
     again.join()
     assert leased_fragments(again.ask(Lease(fragments=(0, 1)))) == {0: 2, 1: 2}
@@ -152,9 +154,9 @@ def test_a_restarted_outer_need_not_wait_for_the_lease_of_the_dead_one(stage: St
 
 
 def test_a_process_is_answered_on_the_connection_it_speaks_on_although_an_older_one_was_never_closed(
-    stage: Stage, worker: Member
+    stage: BrokerHarness, worker: FakeClient
 ) -> None:
-    class Redialled(Member):
+    class Redialled(FakeClient):
         @property
         def connection(self) -> bytes:
             return b"a new one"
@@ -166,7 +168,11 @@ def test_a_process_is_answered_on_the_connection_it_speaks_on_although_an_older_
 
 
 def test_a_blob_that_somebody_still_fetches_is_kept_however_slowly_that_goes(
-    stage: Stage, worker: Member, advance: Callable[[int, int], None], checkpoint: Callable[..., Any], outer: Member
+    stage: BrokerHarness,
+    worker: FakeClient,
+    advance: Callable[[int, int], None],
+    checkpoint: Callable[..., Any],
+    outer: FakeClient,
 ) -> None:
     advance(0, 1)
     state = b"a state of several chunks " * 1000

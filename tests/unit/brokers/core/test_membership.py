@@ -20,13 +20,13 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 Make = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 
 
-def info_of(stage: Stage, learner: str) -> LearnerInfo:
+def info_of(stage: BrokerHarness, learner: str) -> LearnerInfo:
     [info] = [info for info in stage.router.state.membership.infos() if info.learner == learner]
     return info
 
@@ -36,7 +36,7 @@ def shards_of(answer: object) -> dict[int, int]:
     return answer.shards
 
 
-def test_a_silent_learner_expires_and_comes_back_when_it_is_heard(stage: Stage, worker: Member) -> None:
+def test_a_silent_learner_expires_and_comes_back_when_it_is_heard(stage: BrokerHarness, worker: FakeClient) -> None:
     stage.advance(stage.settings.learner_lease_seconds + 0.1)
     assert not info_of(stage, "us-1").is_live
     assert stage.events()[-1] == "learner.expired"
@@ -45,7 +45,9 @@ def test_a_silent_learner_expires_and_comes_back_when_it_is_heard(stage: Stage, 
     assert stage.events()[-1] == "client.joined"
 
 
-def test_the_answer_to_progress_tells_the_median_step_of_those_that_live(stage: Stage, worker: Member) -> None:
+def test_the_answer_to_progress_tells_the_median_step_of_those_that_live(
+    stage: BrokerHarness, worker: FakeClient
+) -> None:
     def typical(step_seconds: float) -> float:
         answer = worker.ask(Progress(step_seconds=step_seconds))
         assert isinstance(answer, Alive)
@@ -61,14 +63,14 @@ def test_the_answer_to_progress_tells_the_median_step_of_those_that_live(stage: 
     assert typical(0.2) == 0.2
 
 
-def test_heartbeats_keep_a_learner_live(stage: Stage, worker: Member) -> None:
+def test_heartbeats_keep_a_learner_live(stage: BrokerHarness, worker: FakeClient) -> None:
     for _ in range(40):
         stage.advance(1.0)
         worker.ask(Progress())
     assert info_of(stage, "us-1").is_live
 
 
-def test_after_a_restart_a_learner_stays_live_for_one_lease(stage: Stage, worker: Member) -> None:
+def test_after_a_restart_a_learner_stays_live_for_one_lease(stage: BrokerHarness, worker: FakeClient) -> None:
     stage.advance(5.0)
     stage.restart()
     assert info_of(stage, "us-1").is_live
@@ -76,7 +78,7 @@ def test_after_a_restart_a_learner_stays_live_for_one_lease(stage: Stage, worker
     assert not info_of(stage, "us-1").is_live
 
 
-def test_the_rate_is_measured_on_the_brokers_own_clock(stage: Stage, worker: Member) -> None:
+def test_the_rate_is_measured_on_the_brokers_own_clock(stage: BrokerHarness, worker: FakeClient) -> None:
     for second in range(60):
         worker.ask(Progress(tokens=500 * second, steps=10 * second, step_seconds=0.1))
         stage.advance(1.0)
@@ -87,7 +89,7 @@ def test_the_rate_is_measured_on_the_brokers_own_clock(stage: Stage, worker: Mem
 
 @pytest.mark.parametrize("step_seconds", [7, 60, 300])
 def test_the_rate_of_long_steps_is_as_steady_as_that_of_short_ones(
-    stage: Stage, worker: Member, step_seconds: int
+    stage: BrokerHarness, worker: FakeClient, step_seconds: int
 ) -> None:
     rates = []
     for second in range(5 * step_seconds):
@@ -99,7 +101,7 @@ def test_the_rate_of_long_steps_is_as_steady_as_that_of_short_ones(
 
 
 def test_a_rate_is_right_at_once_after_a_long_first_step_and_after_a_restart_within_a_step(
-    stage: Stage, worker: Member
+    stage: BrokerHarness, worker: FakeClient
 ) -> None:
     average = 0.0
     for steps in range(1, 21):  # the first step compiled the model for ten minutes
@@ -117,7 +119,7 @@ def test_a_rate_is_right_at_once_after_a_long_first_step_and_after_a_restart_wit
     assert info_of(stage, "us-1").tokens_per_second == pytest.approx(15, rel=0.2)
 
 
-def test_the_rate_of_a_learner_that_stands_still_falls(stage: Stage, worker: Member) -> None:
+def test_the_rate_of_a_learner_that_stands_still_falls(stage: BrokerHarness, worker: FakeClient) -> None:
     for second in range(200):
         steps = min(second, 100) // 10
         worker.ask(Progress(tokens=900 * steps, steps=steps, step_seconds=10.0 if steps else 0.0))
@@ -125,7 +127,7 @@ def test_the_rate_of_a_learner_that_stands_still_falls(stage: Stage, worker: Mem
     assert info_of(stage, "us-1").tokens_per_second < 1.0
 
 
-def test_counters_add_up_over_incarnations_and_restarts(stage: Stage, worker: Member) -> None:
+def test_counters_add_up_over_incarnations_and_restarts(stage: BrokerHarness, worker: FakeClient) -> None:
     worker.ask(Progress(tokens=1000, steps=10))
     newer = stage.member("worker", "us-1", "a2" * 8)
     newer.join()
@@ -139,7 +141,10 @@ def test_counters_add_up_over_incarnations_and_restarts(stage: Stage, worker: Me
 
 
 def test_counters_are_kept_with_the_contribution_that_they_cover(
-    stage: Stage, worker: Member, contribute: Callable[..., Contribution], payload: Callable[[Member, int], bytes]
+    stage: BrokerHarness,
+    worker: FakeClient,
+    contribute: Callable[..., Contribution],
+    payload: Callable[[FakeClient, int], bytes],
 ) -> None:
     worker.ask(Progress(tokens=700))
     worker.send(Offer(contribution=contribute(worker, 0)), payload(worker, 0))
@@ -147,7 +152,7 @@ def test_counters_are_kept_with_the_contribution_that_they_cover(
     assert stage.router.state.membership.tokens_produced == 700
 
 
-def test_the_last_counters_of_who_leaves_or_expires_are_kept(stage: Stage, worker: Member) -> None:
+def test_the_last_counters_of_who_leaves_or_expires_are_kept(stage: BrokerHarness, worker: FakeClient) -> None:
     worker.ask(Progress(tokens=700))
     worker.ask(Leave())
     stage.restart()
@@ -155,7 +160,12 @@ def test_the_last_counters_of_who_leaves_or_expires_are_kept(stage: Stage, worke
 
 
 def test_what_was_accepted_of_a_learner_was_produced_whatever_its_progress_said(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Callable[..., object]
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
+    contribute: Make,
+    payload: Payload,
+    merge: Callable[..., object],
 ) -> None:
     worker.ask(Progress(tokens=150))
     for number in range(3):
@@ -175,7 +185,7 @@ def test_what_was_accepted_of_a_learner_was_produced_whatever_its_progress_said(
 # -------------------------------------------------------------------------------------------------------------- shards
 
 
-def test_each_shard_is_held_by_one_learner(stage: Stage, worker: Member) -> None:
+def test_each_shard_is_held_by_one_learner(stage: BrokerHarness, worker: FakeClient) -> None:
     other = stage.member("worker", "eu-1")
     other.join()
     mine = shards_of(worker.ask(Shards(num_wanted=5)))
@@ -185,14 +195,16 @@ def test_each_shard_is_held_by_one_learner(stage: Stage, worker: Member) -> None
     assert shards_of(worker.ask(Shards(num_wanted=5))) == mine, "asking again changes nothing"
 
 
-def test_returned_shards_keep_their_cursors_and_the_least_read_are_lent_first(stage: Stage, worker: Member) -> None:
+def test_returned_shards_keep_their_cursors_and_the_least_read_are_lent_first(
+    stage: BrokerHarness, worker: FakeClient
+) -> None:
     held = shards_of(worker.ask(Shards(num_wanted=8)))
     returned = {shard: 10 * (8 - shard) for shard in held}
     assert shards_of(worker.ask(Shards(num_wanted=0, returned=returned))) == {}
     assert shards_of(worker.ask(Shards(num_wanted=3))) == {5: 30, 6: 20, 7: 10}
 
 
-def test_a_shard_of_somebody_else_cannot_be_given_back(stage: Stage, worker: Member) -> None:
+def test_a_shard_of_somebody_else_cannot_be_given_back(stage: BrokerHarness, worker: FakeClient) -> None:
     mine = shards_of(worker.ask(Shards(num_wanted=2)))
     other = stage.member("worker", "eu-1")
     other.join()
@@ -200,7 +212,7 @@ def test_a_shard_of_somebody_else_cannot_be_given_back(stage: Stage, worker: Mem
     assert shards_of(worker.ask(Shards(num_wanted=2))) == mine
 
 
-def test_shards_are_free_again_when_a_learner_leaves_or_expires(stage: Stage, worker: Member) -> None:
+def test_shards_are_free_again_when_a_learner_leaves_or_expires(stage: BrokerHarness, worker: FakeClient) -> None:
     worker.ask(Shards(num_wanted=8))
     stage.advance(stage.settings.learner_lease_seconds + 0.1)
     other = stage.member("worker", "eu-1")
@@ -210,16 +222,16 @@ def test_shards_are_free_again_when_a_learner_leaves_or_expires(stage: Stage, wo
     assert len(shards_of(worker.ask(Shards(num_wanted=8)))) == 8
 
 
-def test_a_newer_incarnation_keeps_the_shards(stage: Stage, worker: Member) -> None:
+def test_a_newer_incarnation_keeps_the_shards(stage: BrokerHarness, worker: FakeClient) -> None:
     mine = shards_of(worker.ask(Shards(num_wanted=3)))
     assert shards_of(stage.member("worker", "us-1", "a2" * 8).join()) == mine
 
 
 def test_a_cursor_advances_with_the_contribution_that_carries_it(
-    stage: Stage,
-    worker: Member,
+    stage: BrokerHarness,
+    worker: FakeClient,
     contribute: Callable[..., Contribution],
-    payload: Callable[[Member, int], bytes],
+    payload: Callable[[FakeClient, int], bytes],
 ) -> None:
     worker.ask(Shards(num_wanted=2))
     worker.ask(Shards(num_wanted=2, returned={}))
@@ -242,7 +254,7 @@ def test_a_cursor_never_goes_back() -> None:
     assert membership.lease_shards("us-1", 2, {0: 10}) == {0: 30, 1: 0}
 
 
-def test_absurd_counters_spoil_nobodys_status(stage: Stage, worker: Member) -> None:
+def test_absurd_counters_spoil_nobodys_status(stage: BrokerHarness, worker: FakeClient) -> None:
     worker.ask(Progress(tokens=COUNT_MAX))
     newer = stage.member("worker", "us-1", "a2" * 8)
     newer.join()

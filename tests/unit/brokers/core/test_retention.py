@@ -35,10 +35,10 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.run_record import RunRecord
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Make = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Merge = Callable[..., object]
 MakeCommit = Callable[..., Commit]
 MakeCheckpoint = Callable[..., Message]
@@ -47,7 +47,7 @@ MakeCheckpoint = Callable[..., Message]
 Advance = Callable[[int, int], None]
 
 
-def way(worker: Member, base: int | None) -> tuple[int | None, int]:
+def way(worker: FakeClient, base: int | None) -> tuple[int | None, int]:
     """Where the way from `base` to the head begins, and how many updates it has."""
     reply = worker.ask(AskVersion(fragment=0, base_version=base))
     assert isinstance(reply, VersionReply)
@@ -56,14 +56,14 @@ def way(worker: Member, base: int | None) -> tuple[int | None, int]:
     return begin, len(reply.updates)
 
 
-def is_cut_off(outer: Member) -> bool:
+def is_cut_off(outer: FakeClient) -> bool:
     """What a listing says of the way to the head."""
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
     return listing.is_cut_off
 
 
-def kept(stage: Stage, num: int) -> list[int]:
+def kept(stage: BrokerHarness, num: int) -> list[int]:
     """Versions whose updates are in the store."""
     stage.advance(stage.settings.flush_seconds)
     return [number for number in range(1, num + 1) if blob_of(update(number)).digest in stage.blobs.blobs]
@@ -81,7 +81,7 @@ def parameters(number: int) -> bytes:
 
 
 def test_a_checkpoint_is_what_a_new_outer_begins_with(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 3)
     before = outer.ask(List(fragment=0))
@@ -102,7 +102,7 @@ def test_a_checkpoint_is_what_a_new_outer_begins_with(
 
 
 def test_a_repeated_checkpoint_changes_nothing(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
     assert isinstance(checkpoint(outer, 1), Done)
@@ -116,7 +116,7 @@ def test_a_repeated_checkpoint_changes_nothing(
 
 
 def test_a_checkpoint_of_an_old_epoch_is_fenced(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
     second = stage.member("outer", "outer-2")
@@ -130,7 +130,7 @@ def test_a_checkpoint_of_an_old_epoch_is_fenced(
 
 
 def test_a_checkpoint_of_what_is_not_there_is_refused(
-    outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
     for version, word in ((2, "no version 2, only 1"), (1, "not in the store")):
@@ -149,7 +149,7 @@ def test_a_checkpoint_of_what_is_not_there_is_refused(
 
 
 def test_a_checkpoint_of_a_version_that_was_let_go_is_refused(
-    outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 5)
     checkpoint(outer, 2)
@@ -159,7 +159,7 @@ def test_a_checkpoint_of_a_version_that_was_let_go_is_refused(
 
 
 def test_a_checkpoint_survives_a_restart(
-    stage: Stage, outer: Member, worker: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, worker: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
     checkpoint(outer, 1)
@@ -169,7 +169,7 @@ def test_a_checkpoint_survives_a_restart(
 
 
 def test_commits_wait_for_a_checkpoint_before_nobody_could_join_any_more(
-    outer: Member,
+    outer: FakeClient,
     advance: Advance,
     offered: Make,
     merge: Merge,
@@ -190,7 +190,12 @@ def test_commits_wait_for_a_checkpoint_before_nobody_could_join_any_more(
 
 
 def test_everything_is_kept_until_a_checkpoint_covers_it_and_so_many_versions_more(
-    stage: Stage, worker: Member, outer: Member, advance: Advance, checkpoint: MakeCheckpoint, payload: Payload
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
+    advance: Advance,
+    checkpoint: MakeCheckpoint,
+    payload: Payload,
 ) -> None:
     advance(0, 5)
     assert kept(stage, 5) == [1, 2, 3, 4, 5], "no checkpoint but version 0"
@@ -209,7 +214,7 @@ def test_everything_is_kept_until_a_checkpoint_covers_it_and_so_many_versions_mo
 
 
 def test_a_start_with_fewer_versions_to_keep_lets_go_of_the_others_without_a_new_one(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     state = stage.router.state
     few, state.settings = state.settings, state.settings.model_copy(update={"versions_kept": 100})
@@ -218,12 +223,12 @@ def test_a_start_with_fewer_versions_to_keep_lets_go_of_the_others_without_a_new
     assert kept(stage, 7) == [1, 2, 3, 4, 5, 6, 7]
     state.settings = few
     with stage.index.transaction():
-        stage.router.let_go()
+        stage.router.prune()
     assert kept(stage, 7) == [4, 5, 6, 7]
 
 
 def test_version_0_keeps_its_parameters_and_every_version_its_row(
-    outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 6)
     checkpoint(outer, 3)
@@ -236,7 +241,7 @@ def test_version_0_keeps_its_parameters_and_every_version_its_row(
 
 
 def test_what_only_a_damaged_checkpoint_covers_is_kept(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 4)
     checkpoint(outer, 2)
@@ -254,7 +259,7 @@ def test_what_only_a_damaged_checkpoint_covers_is_kept(
 
 
 def test_the_origin_stands_in_for_no_damaged_checkpoint_once_what_follows_it_was_let_go(
-    stage: Stage, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     """An outer that began there would miss a payload that nobody has damaged, and blame that."""
     advance(0, 4)
@@ -270,7 +275,7 @@ def test_the_origin_stands_in_for_no_damaged_checkpoint_once_what_follows_it_was
 
 
 def test_blobs_are_given_up_only_by_an_instruction_after_their_last_reference(
-    stage: Stage, outer: Member, advance: Advance
+    stage: BrokerHarness, outer: FakeClient, advance: Advance
 ) -> None:
     outer.send(Upload(blob=blob_of(b"spare")), b"spare")
     advance(0, 1)
@@ -283,7 +288,7 @@ def test_blobs_are_given_up_only_by_an_instruction_after_their_last_reference(
 
 @pytest.mark.parametrize("jump", [86_400.0, -86_400.0])
 def test_a_clock_that_somebody_sets_gives_up_no_blob_that_a_commit_is_about_to_name(
-    stage: Stage, outer: Member, jump: float
+    stage: BrokerHarness, outer: FakeClient, jump: float
 ) -> None:
     outer.send(Upload(blob=blob_of(b"spare")), b"spare")
     stage.unix_at_zero += jump
@@ -298,7 +303,7 @@ def test_a_clock_that_somebody_sets_gives_up_no_blob_that_a_commit_is_about_to_n
     assert blob_of(b"spare").digest not in stage.blobs.blobs
 
 
-def test_a_blob_that_is_here_is_not_sent_twice(outer: Member) -> None:
+def test_a_blob_that_is_here_is_not_sent_twice(outer: FakeClient) -> None:
     assert isinstance(outer.send(Upload(blob=blob_of(b"once")), b"once"), Stored)
     assert isinstance(outer.ask(Upload(blob=blob_of(b"once"))), Stored)
 
@@ -306,7 +311,7 @@ def test_a_blob_that_is_here_is_not_sent_twice(outer: Member) -> None:
 # ---------------------------------------------------------------------------------------------------- ways to the head
 
 
-def test_updates_lead_to_the_head_while_they_are_fewer_bytes(worker: Member, advance: Advance) -> None:
+def test_updates_lead_to_the_head_while_they_are_fewer_bytes(worker: FakeClient, advance: Advance) -> None:
     advance(0, 3)
     reply = worker.ask(AskVersion(fragment=0, base_version=1))
     assert isinstance(reply, VersionReply)
@@ -316,7 +321,7 @@ def test_updates_lead_to_the_head_while_they_are_fewer_bytes(worker: Member, adv
 
 
 def test_a_joiner_begins_at_the_newest_checkpoint_and_follows_the_updates_from_there(
-    worker: Member, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
     assert way(worker, None) == (0, 2)
@@ -332,7 +337,7 @@ def test_a_joiner_begins_at_the_newest_checkpoint_and_follows_the_updates_from_t
 
 
 def test_whoever_is_behind_what_is_kept_begins_at_a_checkpoint(
-    worker: Member, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 7)
     checkpoint(outer, 3, state=b"large parameters " * 50)
@@ -341,7 +346,7 @@ def test_whoever_is_behind_what_is_kept_begins_at_a_checkpoint(
 
 
 def test_a_chain_that_is_more_bytes_than_the_parameters_gives_way_to_them(
-    worker: Member, outer: Member, offered: Make, commit_of: MakeCommit, checkpoint: MakeCheckpoint
+    worker: FakeClient, outer: FakeClient, offered: Make, commit_of: MakeCommit, checkpoint: MakeCheckpoint
 ) -> None:
     data = b"an update as large as the parameters" * 100
     outer.send(Upload(blob=blob_of(data)), data)
@@ -351,7 +356,7 @@ def test_a_chain_that_is_more_bytes_than_the_parameters_gives_way_to_them(
     assert way(worker, 0) == (1, 0)
 
 
-def test_whoever_has_the_head_gets_only_the_row(worker: Member, offered: Make) -> None:
+def test_whoever_has_the_head_gets_only_the_row(worker: FakeClient, offered: Make) -> None:
     contribution = offered(0)
     reply = worker.ask(AskVersion(fragment=0, base_version=0))
     assert isinstance(reply, VersionReply)
@@ -360,14 +365,14 @@ def test_whoever_has_the_head_gets_only_the_row(worker: Member, offered: Make) -
     assert reply.row.id == contribution.id
 
 
-def test_a_base_that_the_store_never_had_is_refused(worker: Member) -> None:
+def test_a_base_that_the_store_never_had_is_refused(worker: FakeClient) -> None:
     answer = worker.ask(AskVersion(fragment=0, base_version=7))
     assert isinstance(answer, Error)
     assert "replaced by an older one" in answer.text
 
 
 def test_a_damaged_update_is_gone_around_and_mended_by_sending_it_again(
-    stage: Stage, worker: Member, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
     checkpoint(outer, 2)
@@ -381,7 +386,7 @@ def test_a_damaged_update_is_gone_around_and_mended_by_sending_it_again(
 
 
 def test_a_damaged_checkpoint_is_gone_around_by_an_older_one(
-    stage: Stage, worker: Member, outer: Member, advance: Advance, checkpoint: MakeCheckpoint
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 3)
     checkpoint(outer, 2)
@@ -392,7 +397,7 @@ def test_a_damaged_checkpoint_is_gone_around_by_an_older_one(
 
 
 def test_with_no_undamaged_way_the_asker_is_told_so_and_the_outer_too(
-    stage: Stage, worker: Member, outer: Member, advance: Advance
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance
 ) -> None:
     advance(0, 2)
     stage.blobs.blobs[blob_of(update(2)).digest] = b"rotten"
@@ -409,7 +414,7 @@ def test_with_no_undamaged_way_the_asker_is_told_so_and_the_outer_too(
 
 
 def test_a_fragment_of_buffers_is_merged_like_the_others_and_takes_part_in_no_mean(
-    empty_stage: Stage, record: RunRecord, contribute: Make, payload: Payload, commit_of: MakeCommit
+    empty_stage: BrokerHarness, record: RunRecord, contribute: Make, payload: Payload, commit_of: MakeCommit
 ) -> None:
     specs = [*Manifest.from_text(record.manifest).tensors, TensorSpec("c", (2,), "float32", "buffer_average")]
     manifest = Manifest.build(specs, {}, 2)

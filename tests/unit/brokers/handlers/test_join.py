@@ -34,12 +34,12 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.run_record import RunRecord
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
-Initialise = Callable[[Member], Initialised]
+Initialise = Callable[[FakeClient], Initialised]
 
 
-def test_the_first_worker_is_welcomed_without_a_record(empty_stage: Stage) -> None:
+def test_the_first_worker_is_welcomed_without_a_record(empty_stage: BrokerHarness) -> None:
     answer = empty_stage.member("worker", "us-1").join()
     assert isinstance(answer, Welcome)
     assert answer.run_record is None
@@ -47,14 +47,16 @@ def test_the_first_worker_is_welcomed_without_a_record(empty_stage: Stage) -> No
     assert answer.limits == empty_stage.settings.limits
 
 
-def test_later_ones_receive_the_record_and_the_heads(stage: Stage, record: RunRecord) -> None:
+def test_later_ones_receive_the_record_and_the_heads(stage: BrokerHarness, record: RunRecord) -> None:
     answer = stage.member("worker", "us-1").join()
     assert isinstance(answer, Welcome)
     assert answer.run_record == record
     assert [(head.fragment, head.version) for head in answer.heads] == [(0, 0), (1, 0)]
 
 
-def test_an_operator_may_start_the_run_and_is_no_learner_for_that(empty_stage: Stage, initialise: Initialise) -> None:
+def test_an_operator_may_start_the_run_and_is_no_learner_for_that(
+    empty_stage: BrokerHarness, initialise: Initialise
+) -> None:
     operator = empty_stage.member("operator", "init-1")
     operator.join()
     assert initialise(operator).is_mine
@@ -78,7 +80,7 @@ def test_an_operator_may_start_the_run_and_is_no_learner_for_that(empty_stage: S
     ],
 )
 def test_who_differs_is_told_what_differs_and_changes_nothing(
-    stage: Stage, worker: Member, fields: dict[str, object], code: str, word: str
+    stage: BrokerHarness, worker: FakeClient, fields: dict[str, object], code: str, word: str
 ) -> None:
     answer = stage.member("worker", "us-1", "a9" * 8).join(**fields)
     assert isinstance(answer, Error)
@@ -88,7 +90,7 @@ def test_who_differs_is_told_what_differs_and_changes_nothing(
     assert isinstance(worker.ask(AskHeads()), Heads), "the incarnation before it is still current"
 
 
-def test_a_wider_range_of_protocols_settles_on_a_common_one(stage: Stage) -> None:
+def test_a_wider_range_of_protocols_settles_on_a_common_one(stage: BrokerHarness) -> None:
     answer = stage.member("worker", "us-1").join(protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR + 1, 5))
     assert isinstance(answer, Welcome)
     assert answer.protocol == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
@@ -97,14 +99,14 @@ def test_a_wider_range_of_protocols_settles_on_a_common_one(stage: Stage) -> Non
     assert older.protocol == (PROTOCOL_MAJOR, 0)
 
 
-def test_a_repeated_hello_keeps_the_session(worker: Member) -> None:
+def test_a_repeated_hello_keeps_the_session(worker: FakeClient) -> None:
     session = worker.session
     answer = worker.join()
     assert isinstance(answer, Welcome)
     assert answer.new_session == session
 
 
-def test_who_says_hello_again_and_again_is_logged_once_until_it_has_left(empty_stage: Stage) -> None:
+def test_who_says_hello_again_and_again_is_logged_once_until_it_has_left(empty_stage: BrokerHarness) -> None:
     outer = empty_stage.member("outer", "outer-1")
     for _ in range(3):
         outer.join()
@@ -117,7 +119,9 @@ def test_who_says_hello_again_and_again_is_logged_once_until_it_has_left(empty_s
     assert empty_stage.events().count("client.joined") == 3, "another incarnation is somebody else"
 
 
-def test_a_session_that_a_restarted_broker_forgot_is_asked_to_say_hello(stage: Stage, worker: Member) -> None:
+def test_a_session_that_a_restarted_broker_forgot_is_asked_to_say_hello(
+    stage: BrokerHarness, worker: FakeClient
+) -> None:
     stage.restart()
     answer = worker.ask(AskHeads())
     assert isinstance(answer, Error)
@@ -126,18 +130,18 @@ def test_a_session_that_a_restarted_broker_forgot_is_asked_to_say_hello(stage: S
     assert isinstance(worker.ask(AskHeads()), Heads)
 
 
-def test_an_idle_session_is_forgotten(stage: Stage, worker: Member) -> None:
+def test_an_idle_session_is_forgotten(stage: BrokerHarness, worker: FakeClient) -> None:
     stage.advance(stage.settings.session_idle_seconds + 1)
     assert isinstance(worker.ask(AskHeads()), Error)
 
 
-def test_too_many_sessions_are_put_off(empty_stage: Stage) -> None:
+def test_too_many_sessions_are_put_off(empty_stage: BrokerHarness) -> None:
     empty_stage.router.state.sessions.num_max = 1
     assert isinstance(empty_stage.member("worker", "us-1").join(), Welcome)
     assert isinstance(empty_stage.member("worker", "us-2").join(), RetryAfter)
 
 
-def test_a_client_that_is_fenced_at_hello_ends(stage: Stage, worker: Member) -> None:
+def test_a_client_that_is_fenced_at_hello_ends(stage: BrokerHarness, worker: FakeClient) -> None:
     stage.member("worker", worker.id, "a2" * 8).join()
     client = Client(Hello(role="worker", id=worker.id, incarnation=worker.incarnation))
     [said] = client.start(0.0)
@@ -148,7 +152,7 @@ def test_a_client_that_is_fenced_at_hello_ends(stage: Stage, worker: Member) -> 
     assert news.code == "fenced"
 
 
-def test_operators_may_share_a_name(stage: Stage) -> None:
+def test_operators_may_share_a_name(stage: BrokerHarness) -> None:
     first, second = stage.member("operator", "me", "01" * 8), stage.member("operator", "me", "02" * 8)
     first.join()
     second.join()
@@ -156,7 +160,7 @@ def test_operators_may_share_a_name(stage: Stage) -> None:
     assert isinstance(first.ask(AskVersion(fragment=0)), VersionReply)
 
 
-def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(stage: Stage) -> None:
+def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(stage: BrokerHarness) -> None:
     worker, outer = stage.member("worker", "one", "01" * 8), stage.member("outer", "one", "02" * 8)
     worker.join()
     outer.join()
@@ -167,7 +171,7 @@ def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(stage: Stage)
 
 
 def test_the_first_init_makes_the_run_and_later_ones_learn_that_it_exists(
-    empty_stage: Stage, initialise: Initialise, first_init: Init, record: RunRecord
+    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init, record: RunRecord
 ) -> None:
     first, second = empty_stage.member("worker", "us-1"), empty_stage.member("worker", "us-2")
     first.join()
@@ -183,7 +187,9 @@ def test_the_first_init_makes_the_run_and_later_ones_learn_that_it_exists(
     assert [hint.kind for hint in empty_stage.hints] == ["initialised"]
 
 
-def test_a_repeated_init_is_still_its_writers(empty_stage: Stage, initialise: Initialise, first_init: Init) -> None:
+def test_a_repeated_init_is_still_its_writers(
+    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init
+) -> None:
     first = empty_stage.member("worker", "us-1")
     first.join()
     initialise(first)
@@ -215,7 +221,9 @@ def broken_inits(init: Init) -> dict[str, Init]:
     }
 
 
-def test_an_init_that_is_not_whole_makes_no_run(empty_stage: Stage, initialise: Initialise, first_init: Init) -> None:
+def test_an_init_that_is_not_whole_makes_no_run(
+    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init
+) -> None:
     worker = empty_stage.member("worker", "us-1")
     worker.join()
     for name in ("parameters of fragment 0" * 40, "parameters of fragment 1" * 40):
@@ -227,7 +235,7 @@ def test_an_init_that_is_not_whole_makes_no_run(empty_stage: Stage, initialise: 
     assert initialise(worker).is_mine
 
 
-def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: Stage) -> None:
+def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: BrokerHarness) -> None:
     worker = empty_stage.member("worker", "us-1")
     worker.join()
     answer = worker.ask(AskVersion(fragment=0))
@@ -250,7 +258,7 @@ def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: Stage) ->
     ],
 )
 def test_what_a_role_may_not_say_is_refused_by_name(
-    stage: Stage, first_init: Init, role: str, message: type[Message], channel: Channel
+    stage: BrokerHarness, first_init: Init, role: str, message: type[Message], channel: Channel
 ) -> None:
     member = stage.member(role, "some-1")  # type: ignore[arg-type]
     welcome = member.join()
@@ -269,7 +277,7 @@ def test_what_a_role_may_not_say_is_refused_by_name(
     assert stage.events()[-1] == "message.refused"
 
 
-def test_a_learner_that_left_is_not_revived_by_a_late_message(stage: Stage, worker: Member) -> None:
+def test_a_learner_that_left_is_not_revived_by_a_late_message(stage: BrokerHarness, worker: FakeClient) -> None:
     assert isinstance(worker.ask(Leave()), Done)
     assert isinstance(worker.ask(Progress(tokens=5)), Alive)
     assert isinstance(worker.ask(Leave()), Done)
@@ -278,7 +286,7 @@ def test_a_learner_that_left_is_not_revived_by_a_late_message(stage: Stage, work
     assert stage.events().count("client.left") == 1
 
 
-def test_a_client_may_have_so_many_uploads_and_not_more(empty_stage: Stage) -> None:
+def test_a_client_may_have_so_many_uploads_and_not_more(empty_stage: BrokerHarness) -> None:
     worker = empty_stage.member("worker", "us-1")
     worker.join()
     most = empty_stage.settings.uploads_per_client_max
@@ -286,7 +294,7 @@ def test_a_client_may_have_so_many_uploads_and_not_more(empty_stage: Stage) -> N
     assert [type(answer) for answer in answers] == [Grant] * most + [RetryAfter]
 
 
-def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: Stage) -> None:
+def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: BrokerHarness) -> None:
     answer = stage.member("worker", "us-1").join(stated={"sync.merge_rule": "x" * 4000})
     assert isinstance(answer, Error)
     assert answer.code == "settings"

@@ -27,16 +27,16 @@ from isles.proto.messages import (
     Upload,
     VersionReply,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Make = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Merge = Callable[..., object]
 MakeCommit = Callable[..., Commit]
 
 
 def test_a_commit_makes_the_next_version_and_settles_its_rows(
-    stage: Stage, worker: Member, outer: Member, offered: Make, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, offered: Make, merge: Merge
 ) -> None:
     contribution = offered(0)
     answer = merge(outer, [contribution])
@@ -52,7 +52,7 @@ def test_a_commit_makes_the_next_version_and_settles_its_rows(
 
 
 def test_a_commit_repeated_after_a_lost_answer_is_told_that_it_holds(
-    stage: Stage, outer: Member, offered: Make, commit_of: MakeCommit
+    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     outer.send(Upload(blob=blob_of(b"update")), b"update")
     commit = commit_of([offered(0)])
@@ -66,7 +66,9 @@ def test_a_commit_repeated_after_a_lost_answer_is_told_that_it_holds(
     assert (again.version, again.is_repeat) == (1, True)
 
 
-def test_a_commit_on_an_old_head_is_stale(outer: Member, offered: Make, merge: Merge, commit_of: MakeCommit) -> None:
+def test_a_commit_on_an_old_head_is_stale(
+    outer: FakeClient, offered: Make, merge: Merge, commit_of: MakeCommit
+) -> None:
     merge(outer, [offered(0)])
     answer = outer.ask(commit_of([offered(1)], base=0))
     assert isinstance(answer, Stale)
@@ -74,7 +76,7 @@ def test_a_commit_on_an_old_head_is_stale(outer: Member, offered: Make, merge: M
 
 
 def test_a_commit_that_consumes_a_settled_row_is_stale(
-    stage: Stage, outer: Member, offered: Make, commit_of: MakeCommit
+    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     contribution = offered(0)
     rejection = Rejection(id=contribution.id, reason="not finite")
@@ -85,7 +87,9 @@ def test_a_commit_that_consumes_a_settled_row_is_stale(
     assert "rejected" in answer.reason
 
 
-def test_a_commit_whose_recipe_names_other_bytes_is_stale(outer: Member, offered: Make, commit_of: MakeCommit) -> None:
+def test_a_commit_whose_recipe_names_other_bytes_is_stale(
+    outer: FakeClient, offered: Make, commit_of: MakeCommit
+) -> None:
     contribution = offered(0)
     other = contribution.model_copy(update={"blob": blob_of(b"other bytes")})
     outer.send(Upload(blob=blob_of(b"update")), b"update")
@@ -95,7 +99,7 @@ def test_a_commit_whose_recipe_names_other_bytes_is_stale(outer: Member, offered
 
 
 def test_a_commit_that_consumes_a_replaced_row_is_stale(
-    outer: Member, offered: Make, merge: Merge, commit_of: MakeCommit
+    outer: FakeClient, offered: Make, merge: Merge, commit_of: MakeCommit
 ) -> None:
     first = offered(0)
     merge(outer, [first])
@@ -105,7 +109,9 @@ def test_a_commit_that_consumes_a_replaced_row_is_stale(
     assert "not in the store" in answer.reason
 
 
-def test_a_commit_of_an_old_epoch_is_fenced(stage: Stage, outer: Member, offered: Make, commit_of: MakeCommit) -> None:
+def test_a_commit_of_an_old_epoch_is_fenced(
+    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
+) -> None:
     contribution = offered(0)
     second = stage.member("outer", "outer-2")
     second.join()
@@ -118,7 +124,7 @@ def test_a_commit_of_an_old_epoch_is_fenced(stage: Stage, outer: Member, offered
 
 
 def test_a_commit_without_a_lease_is_refused(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload, commit_of: MakeCommit
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload, commit_of: MakeCommit
 ) -> None:
     contribution = contribute(worker, 0)
     worker.send(Offer(contribution=contribution), payload(worker, 0))
@@ -131,14 +137,16 @@ def test_a_commit_without_a_lease_is_refused(
     assert stage.index.head(0).version == 0  # type: ignore[union-attr]
 
 
-def test_a_commit_whose_blobs_are_not_stored_is_refused(outer: Member, offered: Make, commit_of: MakeCommit) -> None:
+def test_a_commit_whose_blobs_are_not_stored_is_refused(
+    outer: FakeClient, offered: Make, commit_of: MakeCommit
+) -> None:
     answer = outer.ask(commit_of([offered(0)], update=b"never sent"))
     assert isinstance(answer, Error)
     assert answer.code == "not-found"
 
 
 def test_a_commit_of_nothing_or_of_one_learner_twice_is_refused(
-    outer: Member, offered: Make, commit_of: MakeCommit
+    outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     contribution = offered(0)
     for contributions in ([], [contribution, contribution]):
@@ -147,7 +155,7 @@ def test_a_commit_of_nothing_or_of_one_learner_twice_is_refused(
         assert answer.code == "broken-rule"
 
 
-def test_a_repeated_settle_changes_nothing(stage: Stage, outer: Member, offered: Make) -> None:
+def test_a_repeated_settle_changes_nothing(stage: BrokerHarness, outer: FakeClient, offered: Make) -> None:
     settle = Settle(fragment=0, epoch=1, rejections=(Rejection(id=offered(0).id, reason="too large"),))
     assert isinstance(outer.ask(settle), Settled)
     assert isinstance(outer.ask(settle), Settled)
@@ -156,7 +164,7 @@ def test_a_repeated_settle_changes_nothing(stage: Stage, outer: Member, offered:
 
 
 def test_a_listing_has_everything_pending_in_sorted_order(
-    stage: Stage, outer: Member, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, outer: FakeClient, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     names = ("eu-2", "eu-1", "us-9")
     for name in names:
@@ -171,8 +179,8 @@ def test_a_listing_has_everything_pending_in_sorted_order(
 
 
 def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_comes_later(
-    stage: Stage,
-    outer: Member,
+    stage: BrokerHarness,
+    outer: FakeClient,
     offered: Make,
     contribute: Make,
     payload: Payload,
@@ -194,7 +202,7 @@ def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_come
     assert [one.id.learner for one in after.pending] == ["eu-1"]
 
 
-def test_a_lease_is_renewed_with_its_epoch_and_withheld_from_others(stage: Stage, outer: Member) -> None:
+def test_a_lease_is_renewed_with_its_epoch_and_withheld_from_others(stage: BrokerHarness, outer: FakeClient) -> None:
     other = stage.member("outer", "outer-2")
     other.join()
     for _ in range(5):
@@ -205,7 +213,7 @@ def test_a_lease_is_renewed_with_its_epoch_and_withheld_from_others(stage: Stage
         assert (mine.epochs, theirs.epochs) == ({0: 1, 1: 1}, {})
 
 
-def test_a_lease_held_before_a_restart_continues_for_one_lease_time(stage: Stage, outer: Member) -> None:
+def test_a_lease_held_before_a_restart_continues_for_one_lease_time(stage: BrokerHarness, outer: FakeClient) -> None:
     stage.advance(100.0)
     stage.restart()
     other = stage.member("outer", "outer-2")
@@ -215,7 +223,7 @@ def test_a_lease_held_before_a_restart_continues_for_one_lease_time(stage: Stage
     assert other.ask(Lease(fragments=(0,))).epochs == {0: 2}  # type: ignore[attr-defined]
 
 
-def test_a_restarted_outer_is_another_holder(stage: Stage, outer: Member) -> None:
+def test_a_restarted_outer_is_another_holder(stage: BrokerHarness, outer: FakeClient) -> None:
     again = stage.member("outer", "outer-1", "b2" * 8)
     again.join()
     assert isinstance(outer.ask(Lease(fragments=(0,))), Fenced)
@@ -223,7 +231,7 @@ def test_a_restarted_outer_is_another_holder(stage: Stage, outer: Member) -> Non
     assert again.ask(Lease(fragments=(0,))).epochs == {0: 2}  # type: ignore[attr-defined]
 
 
-def test_an_outer_that_leaves_frees_its_fragments_at_once(stage: Stage, outer: Member) -> None:
+def test_an_outer_that_leaves_frees_its_fragments_at_once(stage: BrokerHarness, outer: FakeClient) -> None:
     outer.ask(Leave())
     stage.restart()
     other = stage.member("outer", "outer-2")
@@ -231,5 +239,5 @@ def test_an_outer_that_leaves_frees_its_fragments_at_once(stage: Stage, outer: M
     assert other.ask(Lease(fragments=(0, 1))).epochs == {0: 2, 1: 2}  # type: ignore[attr-defined]
 
 
-def test_fragments_that_the_run_does_not_have_are_not_leased(outer: Member) -> None:
+def test_fragments_that_the_run_does_not_have_are_not_leased(outer: FakeClient) -> None:
     assert outer.ask(Lease(fragments=(1, 2, 4000))).epochs == {1: 1}  # type: ignore[attr-defined]

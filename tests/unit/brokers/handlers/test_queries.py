@@ -26,19 +26,19 @@ from isles.proto.messages import (
     Upload,
     VersionReply,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 BIG = bytes(range(256)) * 100
 
 
 @pytest.fixture
-def big(outer: Member) -> bytes:
+def big(outer: FakeClient) -> bytes:
     """A stored blob of seven chunks."""
     outer.send(Upload(blob=blob_of(BIG)), BIG)
     return BIG
 
 
-def test_a_blob_comes_in_chunks_with_credit(worker: Member, big: bytes) -> None:
+def test_a_blob_comes_in_chunks_with_credit(worker: FakeClient, big: bytes) -> None:
     first = worker.say(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
     assert [send.message for send in first] == [Chunk(transfer=9, offset=0), Chunk(transfer=9, offset=4096)]
     [third] = worker.say(Credit(transfer=9, offset=4096), channel=Channel.BULK)
@@ -46,13 +46,13 @@ def test_a_blob_comes_in_chunks_with_credit(worker: Member, big: bytes) -> None:
     assert worker.fetch(blob_of(big)) == big
 
 
-def test_credit_that_repeats_or_runs_ahead_brings_nothing(worker: Member, big: bytes) -> None:
+def test_credit_that_repeats_or_runs_ahead_brings_nothing(worker: FakeClient, big: bytes) -> None:
     worker.say(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
     for offset in (0, 8193, 10**9):
         assert worker.say(Credit(transfer=9, offset=offset), channel=Channel.BULK) == []
 
 
-def test_a_fetch_resumes_and_one_number_is_one_transfer(stage: Stage, worker: Member, big: bytes) -> None:
+def test_a_fetch_resumes_and_one_number_is_one_transfer(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
     digest = blob_of(big).digest
     worker.say(Fetch(transfer=9, digest=digest), channel=Channel.BULK)
     resumed = worker.say(Fetch(transfer=9, digest=digest, offset=20_480), channel=Channel.BULK)
@@ -61,7 +61,7 @@ def test_a_fetch_resumes_and_one_number_is_one_transfer(stage: Stage, worker: Me
     assert stage.hear(ChunkRead(1, 0, b"stale")) == [], "reads for the first one are nobody's"
 
 
-def test_what_is_not_there_is_said(worker: Member, big: bytes) -> None:
+def test_what_is_not_there_is_said(worker: FakeClient, big: bytes) -> None:
     answer = worker.fetch(blob_of(b"unknown"))
     assert isinstance(answer, Error)
     assert answer.code == "not-found"
@@ -69,7 +69,9 @@ def test_what_is_not_there_is_said(worker: Member, big: bytes) -> None:
     assert isinstance(beyond.message, Error)
 
 
-def test_a_corrupt_blob_is_reported_and_nothing_else_is_touched(stage: Stage, worker: Member, big: bytes) -> None:
+def test_a_corrupt_blob_is_reported_and_nothing_else_is_touched(
+    stage: BrokerHarness, worker: FakeClient, big: bytes
+) -> None:
     before = dict(stage.blobs.blobs)
     digest = blob_of(big).digest
     stage.blobs.blobs[digest] = b"\x01" + big[1:]
@@ -81,7 +83,7 @@ def test_a_corrupt_blob_is_reported_and_nothing_else_is_touched(stage: Stage, wo
     assert stage.hear(ReadFailed(1, "damaged", "again")) == []
 
 
-def test_a_fetch_that_begins_anew_has_the_blob_checked(stage: Stage, worker: Member, big: bytes) -> None:
+def test_a_fetch_that_begins_anew_has_the_blob_checked(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
     """Whoever begins anew found that the bytes do not have their digest."""
     stage.is_disk_slow = True
     fetch = Fetch(transfer=9, digest=blob_of(big).digest)
@@ -93,7 +95,7 @@ def test_a_fetch_that_begins_anew_has_the_blob_checked(stage: Stage, worker: Mem
     assert [order.is_suspect for order in stage.waiting[4:]] == [False, False]
 
 
-def test_fetches_of_one_client_are_bounded(stage: Stage, worker: Member, big: bytes) -> None:
+def test_fetches_of_one_client_are_bounded(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
     most = stage.settings.downloads_per_client_max
     fetches = [Fetch(transfer=number, digest=blob_of(big).digest) for number in range(1, most + 2)]
     answers = [worker.say(fetch, channel=Channel.BULK) for fetch in fetches]
@@ -103,18 +105,18 @@ def test_fetches_of_one_client_are_bounded(stage: Stage, worker: Member, big: by
     assert worker.fetch(blob_of(big)) == big
 
 
-def test_status_needs_no_session_and_no_run(empty_stage: Stage) -> None:
+def test_status_needs_no_session_and_no_run(empty_stage: BrokerHarness) -> None:
     answer = empty_stage.member("operator", "me").ask(AskStatus())
     assert isinstance(answer, Status)
     assert (answer.run, answer.progress, answer.fragments) == ("", 0.0, ())
 
 
 def test_status_tells_what_the_run_has_done(
-    stage: Stage,
-    worker: Member,
-    outer: Member,
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
     contribute: Callable[..., Contribution],
-    payload: Callable[[Member, int], bytes],
+    payload: Callable[[FakeClient, int], bytes],
     merge: Callable[..., object],
 ) -> None:
     worker.ask(Progress(tokens=250, steps=20, step_seconds=0.1))
@@ -146,7 +148,7 @@ def test_status_tells_what_the_run_has_done(
     assert status.num_pending == {}
 
 
-def test_reports_are_kept_in_order_and_read_from_where_one_was(stage: Stage) -> None:
+def test_reports_are_kept_in_order_and_read_from_where_one_was(stage: BrokerHarness) -> None:
     evaluator = stage.member("evaluator", "eval")
     evaluator.join()
     for value in (5.5, 4.5, 3.5):
@@ -161,7 +163,7 @@ def test_reports_are_kept_in_order_and_read_from_where_one_was(stage: Stage) -> 
 
 
 def test_of_more_reports_than_fit_the_oldest_or_the_newest_are_told(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    stage: BrokerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     evaluator, operator = stage.member("evaluator", "eval"), stage.member("operator", "me")
     evaluator.join()
@@ -183,7 +185,7 @@ def test_of_more_reports_than_fit_the_oldest_or_the_newest_are_told(
     assert told(wants_newest=True) == [7]
 
 
-def test_silence_is_filled_with_beats_and_every_hint_has_the_next_number(stage: Stage) -> None:
+def test_silence_is_filled_with_beats_and_every_hint_has_the_next_number(stage: BrokerHarness) -> None:
     for _ in range(40):
         stage.advance(0.25)
     assert [hint.kind for hint in stage.hints[-5:]] == ["beat"] * 5
@@ -191,7 +193,7 @@ def test_silence_is_filled_with_beats_and_every_hint_has_the_next_number(stage: 
     assert len({hint.broker_incarnation for hint in stage.hints}) == 1
 
 
-def test_garbage_is_answered_and_named_in_the_log(stage: Stage) -> None:
+def test_garbage_is_answered_and_named_in_the_log(stage: BrokerHarness) -> None:
     stage.hear(GarbageArrived(Channel.BULK, b"somebody", "a header of 3 bytes is no msgpack"))
     answer = stage.sent[-1]
     assert (answer.channel, answer.connection) == (Channel.BULK, b"somebody")

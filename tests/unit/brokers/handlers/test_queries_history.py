@@ -26,13 +26,13 @@ from isles.proto.messages import (
     VersionReply,
     pack,
 )
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 Advance = Callable[[int, int], None]
 
 
 def test_a_reply_does_not_grow_with_the_participants_of_a_round(
-    worker: Member, outer: Member, advance: Advance
+    worker: FakeClient, outer: FakeClient, advance: Advance
 ) -> None:
     advance(0, 1)
     reply, listing = worker.ask(AskVersion(fragment=0)), outer.ask(List(fragment=0))
@@ -44,7 +44,7 @@ def test_a_reply_does_not_grow_with_the_participants_of_a_round(
 
 
 def test_a_long_history_comes_in_parts_that_fit_a_header(
-    stage: Stage, outer: Member, advance: Advance, monkeypatch: pytest.MonkeyPatch
+    stage: BrokerHarness, outer: FakeClient, advance: Advance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advance(0, 6)
     whole = outer.ask(AskHistory(fragment=0, first=1))

@@ -31,15 +31,15 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Make = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Merge = Callable[..., object]
 
 
 def test_an_offer_whose_bytes_are_durable_is_accepted(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     contribution = contribute(worker, 0)
     answer = worker.send(Offer(contribution=contribution), payload(worker, 0))
@@ -50,7 +50,7 @@ def test_an_offer_whose_bytes_are_durable_is_accepted(
 
 
 def test_nothing_is_accepted_before_the_disk_has_it(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     stage.is_disk_slow = True
     answer = worker.send(Offer(contribution=contribute(worker, 0)), payload(worker, 0))
@@ -61,7 +61,7 @@ def test_nothing_is_accepted_before_the_disk_has_it(
 
 
 def test_a_repeated_offer_gets_the_answer_already_given(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
 ) -> None:
     offer = Offer(contribution=contribute(worker, 0))
     worker.send(offer, payload(worker, 0))
@@ -73,7 +73,7 @@ def test_a_repeated_offer_gets_the_answer_already_given(
 
 
 def test_a_late_copy_of_a_merged_contribution_is_never_stored_again(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
 ) -> None:
     first, second = contribute(worker, 0), contribute(worker, 1, base=1)
     worker.send(Offer(contribution=first), payload(worker, 0))
@@ -89,7 +89,7 @@ def test_a_late_copy_of_a_merged_contribution_is_never_stored_again(
 
 
 def test_a_rejected_contribution_is_answered_with_its_reason(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     offer = Offer(contribution=contribute(worker, 0))
     worker.send(offer, payload(worker, 0))
@@ -101,7 +101,7 @@ def test_a_rejected_contribution_is_answered_with_its_reason(
 
 
 def test_a_new_number_while_the_row_is_pending_breaks_the_rules(
-    worker: Member, contribute: Make, payload: Payload
+    worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     worker.send(Offer(contribution=contribute(worker, 0)), payload(worker, 0))
     answer = worker.ask(Offer(contribution=contribute(worker, 1)))
@@ -110,7 +110,7 @@ def test_a_new_number_while_the_row_is_pending_breaks_the_rules(
 
 
 def test_two_uploads_of_one_learner_end_with_one_row(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     stage.is_disk_slow = True
     worker.send(Offer(contribution=contribute(worker, 0)), payload(worker, 0))
@@ -120,7 +120,9 @@ def test_two_uploads_of_one_learner_end_with_one_row(
     assert [type(message) for message in finals] == [Accepted, Error]
 
 
-def far_behind(stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge) -> None:
+def far_behind(
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
+) -> None:
     """Brings fragment 0 to version 5, one above the horizon."""
     for number in range(5):
         contribution = contribute(worker, number, base=number)
@@ -129,7 +131,7 @@ def far_behind(stage: Stage, worker: Member, outer: Member, contribute: Make, pa
 
 
 def test_an_offer_from_beyond_the_horizon_expires(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
 ) -> None:
     far_behind(stage, worker, outer, contribute, payload, merge)
     answer = worker.ask(Offer(contribution=contribute(worker, 5, base=0)))
@@ -139,7 +141,7 @@ def test_an_offer_from_beyond_the_horizon_expires(
 
 
 def test_a_late_copy_of_an_expired_offer_is_refused(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
 ) -> None:
     far_behind(stage, worker, outer, contribute, payload, merge)
     old = contribute(worker, 5, base=0)
@@ -151,7 +153,7 @@ def test_a_late_copy_of_an_expired_offer_is_refused(
 
 
 def test_an_upload_under_way_is_not_judged_by_its_age_again(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Payload, merge: Merge
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, payload: Payload, merge: Merge
 ) -> None:
     slow = stage.member("worker", "slow")
     slow.join()
@@ -162,7 +164,7 @@ def test_an_upload_under_way_is_not_judged_by_its_age_again(
 
 
 def test_an_older_incarnation_is_fenced_and_never_becomes_current_again(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     newer = stage.member("worker", "us-1", "a2" * 8)
     newer.join()
@@ -175,7 +177,7 @@ def test_an_older_incarnation_is_fenced_and_never_becomes_current_again(
 
 
 def test_an_upload_of_an_older_incarnation_is_fenced_when_it_ends(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     stage.is_disk_slow = True
     worker.send(Offer(contribution=contribute(worker, 0)), payload(worker, 0))
@@ -185,7 +187,7 @@ def test_an_upload_of_an_older_incarnation_is_fenced_when_it_ends(
     assert stage.index.rows_of("us-1") == []
 
 
-def test_hello_returns_the_rows_of_the_learner(worker: Member, contribute: Make, payload: Payload) -> None:
+def test_hello_returns_the_rows_of_the_learner(worker: FakeClient, contribute: Make, payload: Payload) -> None:
     contribution = contribute(worker, 0, cursor={3: 7})
     worker.send(Offer(contribution=contribution), payload(worker, 0))
     answer = worker.ask(AskHeads())
@@ -194,7 +196,7 @@ def test_hello_returns_the_rows_of_the_learner(worker: Member, contribute: Make,
     assert (row.id, row.state, row.settled_in, row.cursor) == (contribution.id, "pending", None, {3: 7})
 
 
-def test_an_offer_under_another_name_is_refused(stage: Stage, worker: Member, contribute: Make) -> None:
+def test_an_offer_under_another_name_is_refused(stage: BrokerHarness, worker: FakeClient, contribute: Make) -> None:
     other = stage.member("worker", "eu-1")
     answer = worker.ask(Offer(contribution=contribute(other, 0)))
     assert isinstance(answer, Error)
@@ -202,7 +204,7 @@ def test_an_offer_under_another_name_is_refused(stage: Stage, worker: Member, co
 
 
 def test_an_id_with_other_bytes_is_a_conflict_whether_stored_or_under_way(
-    worker: Member, contribute: Make, payload: Payload
+    worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     first, second = contribute(worker, 0), contribute(worker, 0, data=b"other bytes")
     assert isinstance(worker.ask(Offer(contribution=first)), Grant)
@@ -214,14 +216,14 @@ def test_an_id_with_other_bytes_is_a_conflict_whether_stored_or_under_way(
         assert answer.code == "conflict"
 
 
-def test_a_base_from_the_future_is_refused(worker: Member, contribute: Make) -> None:
+def test_a_base_from_the_future_is_refused(worker: FakeClient, contribute: Make) -> None:
     answer = worker.ask(Offer(contribution=contribute(worker, 0, base=9)))
     assert isinstance(answer, Error)
     assert "newest version is 0" in answer.text
 
 
 def test_damaged_bytes_are_named_and_nothing_is_stored(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     data = bytearray(payload(worker, 0))
     data[5000] ^= 1
@@ -235,7 +237,7 @@ def test_damaged_bytes_are_named_and_nothing_is_stored(
     )
 
 
-def test_an_interrupted_upload_resumes_where_it_stopped(worker: Member, contribute: Make, payload: Payload) -> None:
+def test_an_interrupted_upload_resumes_where_it_stopped(worker: FakeClient, contribute: Make, payload: Payload) -> None:
     offer, data = Offer(contribution=contribute(worker, 0)), payload(worker, 0)
     grant = worker.ask(offer)
     assert isinstance(grant, Grant)
@@ -247,7 +249,7 @@ def test_an_interrupted_upload_resumes_where_it_stopped(worker: Member, contribu
 
 
 def test_a_chunk_out_of_order_is_dropped_and_the_right_place_named_once(
-    worker: Member, contribute: Make, payload: Payload
+    worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     data = payload(worker, 0)
     grant = worker.ask(Offer(contribution=contribute(worker, 0)))
@@ -259,7 +261,9 @@ def test_a_chunk_out_of_order_is_dropped_and_the_right_place_named_once(
     assert worker.say(chunk, data[4096:8192], Channel.BULK) == []
 
 
-def test_a_chunk_beyond_the_announced_size_ends_the_upload(stage: Stage, worker: Member, contribute: Make) -> None:
+def test_a_chunk_beyond_the_announced_size_ends_the_upload(
+    stage: BrokerHarness, worker: FakeClient, contribute: Make
+) -> None:
     grant = worker.ask(Offer(contribution=contribute(worker, 0, data=b"short")))
     assert isinstance(grant, Grant)
     [answer] = worker.say(Chunk(transfer=grant.transfer, offset=0), b"longer than that", Channel.BULK)
@@ -271,7 +275,7 @@ def test_a_chunk_beyond_the_announced_size_ends_the_upload(stage: Stage, worker:
 
 
 def test_whoever_ignores_its_credit_loses_the_upload(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     stage.is_disk_slow = True
     data = payload(worker, 0) * 2
@@ -282,7 +286,7 @@ def test_whoever_ignores_its_credit_loses_the_upload(
 
 
 def test_another_client_cannot_write_into_an_upload(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     grant = worker.ask(Offer(contribution=contribute(worker, 0)))
     assert isinstance(grant, Grant)
@@ -293,7 +297,9 @@ def test_another_client_cannot_write_into_an_upload(
     assert (answer.message.code, answer.message.request) == ("unknown-upload", grant.transfer)
 
 
-def test_sizes_are_checked_before_anything_is_stored(stage: Stage, worker: Member, contribute: Make) -> None:
+def test_sizes_are_checked_before_anything_is_stored(
+    stage: BrokerHarness, worker: FakeClient, contribute: Make
+) -> None:
     contribution = contribute(worker, 0)
     for size in (0, stage.settings.blob_bytes_max + 1):
         blob = contribution.blob.model_copy(update={"size_bytes": size})
@@ -301,7 +307,9 @@ def test_sizes_are_checked_before_anything_is_stored(stage: Stage, worker: Membe
         assert isinstance(answer, Error)
 
 
-def test_a_full_disk_puts_off_and_recovers(stage: Stage, worker: Member, contribute: Make, payload: Payload) -> None:
+def test_a_full_disk_puts_off_and_recovers(
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
+) -> None:
     stage.blobs.free = stage.settings.disk_free_bytes_min
     stage.advance(0.3)
     offer = Offer(contribution=contribute(worker, 0))
@@ -315,7 +323,7 @@ def test_a_full_disk_puts_off_and_recovers(stage: Stage, worker: Member, contrib
 
 @pytest.mark.parametrize("limit", ["disk_free_bytes_min", "stored_bytes_max"])
 def test_where_contributions_have_filled_the_store_an_outer_still_has_room(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, limit: str
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, contribute: Make, limit: str
 ) -> None:
     stored, offer = stage.index.stored_bytes(), Offer(contribution=contribute(worker, 0))
     if limit == "stored_bytes_max":
@@ -333,7 +341,7 @@ def test_where_contributions_have_filled_the_store_an_outer_still_has_room(
 
 
 def test_a_store_that_is_full_lets_go_of_what_the_newest_checkpoints_make_superfluous(
-    stage: Stage, worker: Member, outer: Member, offered: Callable[..., Contribution], merge: Merge,
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, offered: Callable[..., Contribution], merge: Merge,
     contribute: Make, payload: Payload, checkpoint: Callable[..., object], advance: Callable[[int, int], None],
 ) -> None:  # fmt: skip
     advance(0, 5)
@@ -348,7 +356,7 @@ def test_a_store_that_is_full_lets_go_of_what_the_newest_checkpoints_make_superf
 
 
 def test_an_upload_that_nobody_continues_is_dropped(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     offer, data = Offer(contribution=contribute(worker, 0)), payload(worker, 0)
     grant = worker.ask(offer)
@@ -362,7 +370,7 @@ def test_an_upload_that_nobody_continues_is_dropped(
 
 
 def test_bytes_that_were_refused_in_the_end_are_swept(
-    stage: Stage, worker: Member, contribute: Make, payload: Payload
+    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     stage.is_disk_slow = True
     data = payload(worker, 0)

@@ -22,7 +22,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Welcome
 from isles.proto.observability.events import EVENTS
 from isles.proto.run_record import SyncSettings
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 SYNC = SyncSettings(num_fragments=2)
 EVERYBODY = ("a", "b", "c")
@@ -188,16 +188,16 @@ def test_no_more_is_shown_than_an_answer_may_hold(case: Case) -> None:
 # ----------------------------------------------------------------------------------------------------- the whole broker
 
 
-def status_of(member: Member) -> Status:
+def status_of(member: FakeClient) -> Status:
     answer = member.ask(AskStatus())
     assert isinstance(answer, Status)
     return answer
 
 
 def test_the_status_shows_what_lasts_and_the_log_what_began(
-    stage: Stage,
-    worker: Member,
-    outer: Member,
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
     offered: Callable[..., Contribution],
     merge: Callable[..., object],
 ) -> None:
@@ -213,7 +213,10 @@ def test_the_status_shows_what_lasts_and_the_log_what_began(
 
 
 def test_contributions_from_too_old_a_version_make_a_learner_outdated(
-    stage: Stage, worker: Member, advance: Callable[[int, int], None], contribute: Callable[..., Contribution]
+    stage: BrokerHarness,
+    worker: FakeClient,
+    advance: Callable[[int, int], None],
+    contribute: Callable[..., Contribution],
 ) -> None:
     advance(0, 5)
     slow = stage.member("worker", "slow", "51" * 8)
@@ -223,7 +226,9 @@ def test_contributions_from_too_old_a_version_make_a_learner_outdated(
     assert "learner.outdated" in [warning.name for warning in status_of(worker).warnings]
 
 
-def test_the_status_tells_clock_version_limits_and_store(stage: Stage, worker: Member, outer: Member) -> None:
+def test_the_status_tells_clock_version_limits_and_store(
+    stage: BrokerHarness, worker: FakeClient, outer: FakeClient
+) -> None:
     stage.advance(3.0)
     outer.ask(Lease(fragments=(0, 1), num_required=4))
     status = status_of(worker)
@@ -238,7 +243,7 @@ def test_the_status_tells_clock_version_limits_and_store(stage: Stage, worker: M
 # ------------------------------------------------------------------------------------------------- two runs of one name
 
 
-def test_a_store_keeps_its_name(stage: Stage, worker: Member) -> None:
+def test_a_store_keeps_its_name(stage: BrokerHarness, worker: FakeClient) -> None:
     first = worker.join()
     stage.restart()
     second = worker.join()
@@ -248,7 +253,7 @@ def test_a_store_keeps_its_name(stage: Stage, worker: Member) -> None:
 
 
 def test_a_process_whose_state_is_of_another_store_with_a_run_of_the_same_name_is_refused_and_shown(
-    stage: Stage, worker: Member
+    stage: BrokerHarness, worker: FakeClient
 ) -> None:
     stranger = stage.member("worker", "us-9", "99" * 8)
     answer = stranger.join(run="trial", store="ee" * 16)
@@ -263,7 +268,7 @@ def test_a_process_whose_state_is_of_another_store_with_a_run_of_the_same_name_i
 
 
 def test_however_many_processes_of_other_runs_knock_there_is_room_for_other_warnings(
-    stage: Stage, worker: Member
+    stage: BrokerHarness, worker: FakeClient
 ) -> None:
     for number in range(OTHER_STORE_ALERTS_MAX + 3):
         stage.member("worker", f"us-{number}", f"{number:016x}").join(run="trial", store="ee" * 16)
@@ -275,13 +280,13 @@ def test_however_many_processes_of_other_runs_knock_there_is_room_for_other_warn
     )
 
 
-def test_a_process_that_comes_back_to_its_own_store_is_let_in(stage: Stage, worker: Member) -> None:
+def test_a_process_that_comes_back_to_its_own_store_is_let_in(stage: BrokerHarness, worker: FakeClient) -> None:
     welcome = worker.join()
     assert isinstance(welcome, Welcome)
     assert isinstance(worker.join(run="trial", store=welcome.store), Welcome)
 
 
-def test_a_process_with_the_state_of_a_run_is_not_let_into_an_empty_store(empty_stage: Stage) -> None:
+def test_a_process_with_the_state_of_a_run_is_not_let_into_an_empty_store(empty_stage: BrokerHarness) -> None:
     answer = empty_stage.member("worker", "us-9", "99" * 8).join(run="trial", store="ee" * 16)
     assert isinstance(answer, Error)
     assert "empty checkpoint folder" in answer.text

@@ -16,7 +16,6 @@ from isles.brokers.relay.events import (
     BlobUnmappable,
     DropOffer,
     End,
-    HomeSaid,
     Instruction,
     KeepKeys,
     MapBlob,
@@ -24,13 +23,14 @@ from isles.brokers.relay.events import (
     Recheck,
     SaveOffer,
     SendUp,
+    UpstreamMessage,
 )
 from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.state import StoredState
 from isles.brokers.store.blobs import MemoryBlobs, MissingBlobError
 from isles.brokers.store.io_pool import perform
 from isles.proto.client import protocol
-from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Hinted, Refused, Welcomed
+from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.errors import PayloadError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -48,7 +48,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from support.broker_harness import Stage, blob_of
+from support.broker_harness import BrokerHarness, blob_of
 
 STEP_SECONDS = 0.5
 
@@ -124,7 +124,7 @@ class Speaker:
         return [bytes(one.data) for one in self.news if isinstance(one, Fetched)]
 
     def told(self, kind: type) -> list[Any]:
-        assert kind in (Welcomed, Answered, Fetched, FetchFailed, Hinted, Refused)
+        assert kind in (Welcomed, Answered, Fetched, FetchFailed, Notified, Refused)
         return [one for one in self.news if isinstance(one, kind)]
 
     def die(self) -> None:
@@ -136,7 +136,7 @@ class Speaker:
 class World:
     """What passes between them goes through one queue, in order."""
 
-    home: Stage
+    home: BrokerHarness
     settings: RelayingSettings
     name: str = "relay-us"
     disk: RelayDisk = field(default_factory=RelayDisk)
@@ -259,10 +259,10 @@ class World:
             if name == f"{self.name}.{self._num_starts}" and self.is_link_up:
                 if isinstance(send.message, Chunk):
                     self.payload_bytes["down"] += len(send.payload or b"")
-                said = HomeSaid(int(link), send.channel, unpack(pack(send.message)), send.payload)
+                said = UpstreamMessage(int(link), send.channel, unpack(pack(send.message)), send.payload)
                 self._todo.append(lambda one=said: self.hear(one))
         for hint in hints if self.is_link_up else ():
-            self._todo.append(lambda one=hint: self.hear(HomeSaid(0, Channel.EVENTS, one)))
+            self._todo.append(lambda one=hint: self.hear(UpstreamMessage(0, Channel.EVENTS, one)))
 
     def settle(self) -> None:
         """Everything that was said is heard."""
@@ -315,7 +315,7 @@ def relaying() -> dict[str, Any]:
 
 
 @pytest.fixture
-def make_world(stage: Stage, relaying: dict[str, Any]) -> Callable[..., World]:
+def make_world(stage: BrokerHarness, relaying: dict[str, Any]) -> Callable[..., World]:
     """Makes a relay in front of a home broker whose run is at version 0, with other settings than usual."""
 
     def make(**fields: Any) -> World:
@@ -336,7 +336,7 @@ def world(make_world: Callable[..., World]) -> World:
 
 
 @pytest.fixture
-def new_world(empty_stage: Stage, relaying: dict[str, Any]) -> World:
+def new_world(empty_stage: BrokerHarness, relaying: dict[str, Any]) -> World:
     """The same where nobody has made the run yet."""
     return World(empty_stage, RelayingSettings(**relaying))
 

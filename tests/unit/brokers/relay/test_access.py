@@ -13,7 +13,7 @@ from isles.proto.auth.proofs import hello_words, offer_words
 from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.digests import digest_of
 from isles.proto.messages import Accepted, AskHeads, Error, Hello, Init, Message, Offer, Proof, RelayBeat
-from support.broker_harness import Stage
+from support.broker_harness import BrokerHarness
 
 ROLES: dict[str, KeyRole] = {"us-1": "worker", "us-2": "worker", "admin": "operator", "relay-us": "relay"}
 KEYS = {name: f"{number}" * 40 for number, name in enumerate(ROLES)}
@@ -45,10 +45,10 @@ def prover(name: str) -> Callable[[Message, str], Message]:
 
 @pytest.fixture
 def keyed(
-    settings: Any, relaying: dict[str, Any], make_keyed: Callable[[Stage], Any], first_init: Init, begin: Any
+    settings: Any, relaying: dict[str, Any], make_keyed: Callable[[BrokerHarness], Any], first_init: Init, begin: Any
 ) -> Any:
     """A relay with a key before a home broker with keys, whose run a worker of the relay has begun."""
-    home = Stage(settings, allowed=allow(*ROLES), verify=verify)
+    home = BrokerHarness(settings, allowed=allow(*ROLES), verify=verify)
     world = make_keyed(home)
     world.advance(BEAT_SECONDS)
     founder = come(world, "us-1")
@@ -57,7 +57,7 @@ def keyed(
 
 
 @pytest.fixture
-def make_keyed(make_on: Callable[..., Any], relaying: dict[str, Any]) -> Callable[[Stage], Any]:
+def make_keyed(make_on: Callable[..., Any], relaying: dict[str, Any]) -> Callable[[BrokerHarness], Any]:
     return lambda home: make_on(home, RelayingSettings(**relaying), relay_key=KEYS["relay-us"])
 
 
@@ -83,7 +83,7 @@ def test_before_the_home_broker_has_said_whom_to_let_in_nobody_is_and_nobody_is_
     settings: Any, make_on: Callable[..., Any], relaying: dict[str, Any]
 ) -> None:
     world = make_on(
-        Stage(settings, allowed=allow(*ROLES), verify=verify),
+        BrokerHarness(settings, allowed=allow(*ROLES), verify=verify),
         RelayingSettings(**relaying),
         relay_key=KEYS["relay-us"],
         is_link_up=False,

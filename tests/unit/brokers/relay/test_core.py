@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM
-from isles.proto.client.protocol import Hinted, Refused, Send, Welcomed
+from isles.proto.client.protocol import Notified, Refused, Send, Welcomed
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -76,7 +76,7 @@ def test_the_status_passes_without_a_session(world: Any) -> None:
 def test_hints_of_the_home_broker_reach_the_region_as_they_are(world: Any) -> None:
     worker = world.speaker().join()
     world.advance(3.0)
-    hints = [news.hint for news in worker.told(Hinted)]
+    hints = [news.hint for news in worker.told(Notified)]
     assert hints
     assert all(hint in world.home.hints for hint in hints)
 

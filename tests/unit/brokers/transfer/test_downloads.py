@@ -11,7 +11,7 @@ from isles.brokers.core.events import Send
 from isles.brokers.core.limits import RoutingSettings
 from isles.proto.client.window import FIRST_BYTES, PIECE_BYTES_MIN
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Initialised, Stored, Upload
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 DATA = [bytes([number]) * (1 << 20) for number in range(6)]
 
@@ -20,7 +20,7 @@ DATA = [bytes([number]) * (1 << 20) for number in range(6)]
 class Fetching:
     """A client that takes pieces when it is told to."""
 
-    member: Member
+    member: FakeClient
     under_way: list[tuple[int, int]] = field(default_factory=list)
     received: dict[int, int] = field(default_factory=dict)
 
@@ -44,9 +44,9 @@ class Fetching:
 
 
 @pytest.fixture
-def here(initialise: Callable[[Member], Initialised]) -> Fetching:
+def here(initialise: Callable[[FakeClient], Initialised]) -> Fetching:
     """With the usual settings, which permit each fetch 8 MiB."""
-    stage = Stage(RoutingSettings())
+    stage = BrokerHarness(RoutingSettings())
     initialise(_joined(stage, "founder"))
     member = _joined(stage, "us-0")
     for data in DATA:
@@ -54,7 +54,7 @@ def here(initialise: Callable[[Member], Initialised]) -> Fetching:
     return Fetching(member)
 
 
-def _joined(stage: Stage, name: str) -> Member:
+def _joined(stage: BrokerHarness, name: str) -> FakeClient:
     member = stage.member("worker", name)
     member.join()
     return member

@@ -14,12 +14,12 @@ from isles.ops.admin.reconfigure import (
     changed,
     check_budget,
     differences,
+    format_changes,
     read_record,
-    stated_by,
-    words,
+    record_overrides,
     write_record,
 )
-from isles.proto.config.loader import Config, RunSettings, Stated, resolve
+from isles.proto.config.loader import Config, Override, RunSettings, resolve
 from isles.proto.errors import ConfigError, StoreError, StoreLockedError
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
@@ -36,12 +36,12 @@ RECORD = RunRecord(
 
 def ask(**settings: Any) -> Config:
     """What somebody asks for on the command line; dots are double underscores."""
-    flags = [Stated(key.replace("__", "."), str(value), f"the flag --{key}") for key, value in settings.items()]
+    flags = [Override(key.replace("__", "."), str(value), f"the flag --{key}") for key, value in settings.items()]
     return resolve(MODELS, flags=flags)
 
 
 def settings_after(asked: Config, record: RunRecord = RECORD) -> Config:
-    return resolve(MODELS, flags=[*stated_by(record, asked), *asked.stated.values()])
+    return resolve(MODELS, flags=[*record_overrides(record, asked), *asked.stated.values()])
 
 
 def sync_after(asked: Config) -> SyncSettings:
@@ -82,7 +82,7 @@ def test_the_same_preset_again_changes_nothing() -> None:
 
 def test_another_number_of_fragments_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"sync__num_fragments: the run demo has 2 fragments and cannot have 3"):
-        stated_by(RECORD, ask(sync__num_fragments=3))
+        record_overrides(RECORD, ask(sync__num_fragments=3))
 
 
 def test_the_same_number_of_fragments_may_be_said_again() -> None:
@@ -144,7 +144,7 @@ def test_a_record_never_gets_another_number_of_fragments() -> None:
 def test_changes_are_told_with_what_was_and_what_is() -> None:
     new = changed(RECORD, SyncSettings(interval_steps=9, num_fragments=2, codec_up="int8"), Budget(rounds=32))
     found = differences(RECORD, new)
-    assert words(found) == "sync.interval_steps 6 -> 9, sync.codec_up step1.5 -> int8, run.rounds 16 -> 32"
+    assert format_changes(found) == "sync.interval_steps 6 -> 9, sync.codec_up step1.5 -> int8, run.rounds 16 -> 32"
     assert differences(RECORD, RECORD) == {}
 
 

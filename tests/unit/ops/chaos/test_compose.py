@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from isles.ops.audit.invariants import Finding
-from isles.ops.chaos.compose import Project, as_of_a_run, container_process
+from isles.ops.chaos.compose import Project, container_process, normalize_logs
 from isles.ops.chaos.metrics import FaultRecord, measure
 from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of
@@ -116,7 +116,7 @@ def test_a_worker_that_is_about_to_be_started_again_is_still_there(state: str, i
             'kind = "freeze"\nrole = "outer"',
             "no outer in the compose project isles: it has broker, worker-us-2",
         ),
-        ('kind = "corrupt"', "its kinds are kill, kill-all, freeze"),
+        ('kind = "corrupt"', "With Compose, use kill, kill-all, freeze"),
     ],
 )
 def test_a_plan_for_whom_a_project_does_not_have_is_refused_before_anything_happens(
@@ -212,7 +212,7 @@ def test_restarts_survivors_and_fail_overs_of_a_project_are_measured_from_its_lo
         FaultRecord(number=1, kind="kill", targets=("outer",), began_unix=5.0, ended_unix=5.0),
         FaultRecord(number=2, kind="kill", targets=("worker-us-2",), began_unix=11.0, ended_unix=11.0),
     ]
-    found = measure(as_of_a_run(logs), faults)
+    found = measure(normalize_logs(logs), faults)
     (restart,) = found.restarts
     assert (restart.child, restart.loading_seconds, restart.joined_seconds) == ("worker-us-2", 2.0, 1.0)
     assert restart.accepted_seconds == 2.0

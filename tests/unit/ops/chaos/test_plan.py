@@ -19,13 +19,13 @@ from isles.ops.chaos.plan import (
     parse_kinds,
     validate,
 )
-from isles.ops.chaos.target_list import Roster, Target, roster_of
+from isles.ops.chaos.target_list import Target, TargetList, targets_of
 from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.settings import UpSettings
 from isles.proto.errors import ConfigError, UsageError
 
-ROSTER = roster_of(UpSettings(workers="us=2"))
-WITH_RELAYS = roster_of(UpSettings(workers="us=1,eu=1", relays=True))
+ROSTER = targets_of(UpSettings(workers="us=2"))
+WITH_RELAYS = targets_of(UpSettings(workers="us=1,eu=1", relays=True))
 
 
 def complaint(fault: dict[str, Any]) -> str:
@@ -90,7 +90,7 @@ def test_a_plan_is_read_from_a_file_and_its_seed_may_be_replaced(tmp_path: Path)
 def test_what_belongs_to_a_random_plan_is_refused_with_a_file(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_text("", encoding="utf-8")
-    with pytest.raises(ConfigError, match="every belongs to a random plan"):
+    with pytest.raises(ConfigError, match="'every' applies only to a random plan"):
         read_plan(str(path), {"chaos_every": 3.0}, ROSTER)
 
 
@@ -99,7 +99,7 @@ def test_a_plan_that_is_not_there_or_no_toml_is_named(tmp_path: Path) -> None:
         read_plan(str(tmp_path / "nothing"), {}, ROSTER)
     path = tmp_path / "plan.toml"
     path.write_text("[[fault", encoding="utf-8")
-    with pytest.raises(ConfigError, match="is no TOML file"):
+    with pytest.raises(ConfigError, match="is not valid TOML"):
         read_plan(str(path), {}, ROSTER)
 
 
@@ -146,7 +146,7 @@ def test_of_those_that_are_named_only_relays_lose_their_disk() -> None:
 
 def test_a_random_plan_that_cannot_be_drawn_is_refused() -> None:
     with pytest.raises(ConfigError, match="cut needs a run with regions"):
-        read_plan(RANDOM, {"chaos_kinds": "cut"}, Roster({"broker": Target("broker")}, "a project"))
+        read_plan(RANDOM, {"chaos_kinds": "cut"}, TargetList({"broker": Target("broker")}, "a project"))
     with pytest.raises(ConfigError, match="every_seconds: input should be greater than 0"):
         read_plan(RANDOM, {"chaos_every": 0.0}, ROSTER)
     with pytest.raises(ConfigError, match="Make `every` longer"):

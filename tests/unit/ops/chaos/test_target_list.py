@@ -9,17 +9,17 @@ import pytest
 
 from isles.ops.chaos.plan import NETWORK_KINDS, RANDOM_KINDS_WITH_LINKS, Plan, validate
 from isles.ops.chaos.scheduler import Process
-from isles.ops.chaos.target_list import Roster, Target, roster_of, roster_of_project
+from isles.ops.chaos.target_list import Target, TargetList, targets_of, targets_of_project
 from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.cli.options import load_config
 from isles.ops.launcher.launch import commands
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
-from isles.proto.config.loader import Stated
+from isles.proto.config.loader import Override
 from isles.proto.errors import ConfigError
 
 SETTINGS = UpSettings(workers="us=1,eu=2", outers=2, has_evaluator=False)
-ROSTER = roster_of(SETTINGS)
+ROSTER = targets_of(SETTINGS)
 ALL = "broker, outer, outer-2, us-0, eu-0, eu-1"
 
 
@@ -30,8 +30,8 @@ def plan(**fault: Any) -> Plan:
 @pytest.mark.parametrize("has_them", ["true", "false"])
 def test_the_roster_of_a_run_is_whom_it_starts(has_them: str, tmp_path: Path) -> None:
     wanted = {"up.workers": "us=1,eu=2", "up.outers": "3", "up.has_evaluator": has_them, "up.relays": has_them}
-    config = load_config(section_models(), file=None, stated=[Stated(*one, "a test") for one in wanted.items()])
-    roster = roster_of(config.section("up", UpSettings))
+    config = load_config(section_models(), file=None, stated=[Override(*one, "a test") for one in wanted.items()])
+    roster = targets_of(config.section("up", UpSettings))
     relays = dict.fromkeys(config.section("up", UpSettings).relay_names.values(), "tcp://127.0.0.1:7700")
     children = commands(RunFolder(tmp_path), config, State(relays=relays))
     assert {name: member.role for name, member in roster.members.items()} == {
@@ -102,18 +102,18 @@ def test_nothing_is_drawn_that_could_happen_to_nobody() -> None:
     unnamed = read_plan(RANDOM, {"chaos_for": 2000.0}, ROSTER)
     assert {one.role for one in unnamed.fault} == {"worker", "outer", "broker"}, "this run has no evaluator"
     with pytest.raises(ConfigError, match="No selected fault kind has a target"):
-        read_plan(RANDOM, {}, Roster({}, "the compose project empty"))
+        read_plan(RANDOM, {}, TargetList({}, "the compose project empty"))
 
 
 def test_a_project_has_its_containers_and_their_regions() -> None:
     found = [Process("broker", "broker", "", 1), Process("worker-us-2", "worker", "us", 0)]
-    roster = roster_of_project("isles", found)
+    roster = targets_of_project("isles", found)
     assert (roster.workers, roster.regions) == (("worker-us-2",), ("us",))
     with pytest.raises(ConfigError, match="no process us-0 in the compose project isles: it has broker, worker-us-2"):
         roster.check_names(["us-0"], "a plan")
 
 
 def test_of_a_large_fleet_some_are_named_and_the_others_counted() -> None:
-    roster = Roster({f"us-{n}": Target("worker", "us") for n in range(100)}, "the run of runs/demo")
+    roster = TargetList({f"us-{n}": Target("worker", "us") for n in range(100)}, "the run of runs/demo")
     with pytest.raises(ConfigError, match="us-18, us-19 and 80 more"):
         roster.check_names(["broker"], "a plan")

@@ -15,7 +15,7 @@ import pytest
 from rich.console import Console
 
 from isles.brokers.core.ledger import REJECTED_COUNTER, RUN_RECORD
-from isles.brokers.store.index import Commitment, StoredLearner, StoredRow
+from isles.brokers.store.index import CommitStats, StoredLearner, StoredRow
 from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli.history import (
@@ -29,8 +29,8 @@ from isles.ops.cli.history import (
     render,
 )
 from isles.ops.cli.replay import exit_code, format_result
-from isles.ops.monitor.client import Reach
-from isles.ops.monitor.history_reader import StoreTape, check_index, index_snapshot, open_tape, store_of
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.history_reader import StoreHistoryReader, check_index, index_snapshot, open_history, store_of
 from isles.ops.monitor.rejections import find_rejections
 from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
@@ -98,7 +98,7 @@ def store(tmp_path: Path) -> Path:
     with index.transaction():
         index.put_value(RUN_RECORD, RECORD.model_dump_json().encode())
         for info in VERSIONS:
-            index.put_version(info, Commitment(f"{info.version:016}", 0, info.num_participants, 1.0, 0))
+            index.put_version(info, CommitStats(f"{info.version:016}", 0, info.num_participants, 1.0, 0))
         contribution = Contribution(
             id=make_id("us-1", 7), base_version=0, blob=BLOB, codec="int4", tokens=1, steps=1, seconds=1.0
         )
@@ -118,7 +118,7 @@ def text_of(found: dict[str, Any], width: int) -> str:
 
 
 def found_in(store: Path) -> dict[str, Any]:
-    with open_tape(store.parent, None, 1.0) as tape:
+    with open_history(store.parent, None, 1.0) as tape:
         versions = {0: [describe(tape.record, info) for info in newest(tape, 0, None)]}
         return as_json(tape.record, versions, tape.num_rejected, find_rejections(tape, store.parent))
 
@@ -241,7 +241,7 @@ def test_whose_contributions_were_scaled_down_is_said() -> None:
 
 
 def test_the_newest_versions_are_chosen(store: Path) -> None:
-    with open_tape(store, None, 1.0) as tape:
+    with open_history(store, None, 1.0) as tape:
         assert [info.version for info in newest(tape, 0, 2)] == [2, 3]
         assert [info.version for info in newest(tape, 0, 99)] == [0, 1, 2, 3]
 
@@ -280,21 +280,21 @@ def test_what_is_known_of_rejections_is_said(num: int, known: list[dict[str, Any
 
 
 def test_a_folder_without_a_store_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="is no run folder"):
+    with pytest.raises(UsageError, match="is not a run folder"):
         store_of(tmp_path)
 
 
 def test_a_store_without_a_run_is_refused(tmp_path: Path) -> None:
     Store.open(tmp_path / "store").close()
     with pytest.raises(UsageError, match="has no run yet"):
-        StoreTape(tmp_path / "store")
+        StoreHistoryReader(tmp_path / "store")
 
 
 def test_a_store_of_another_format_is_refused_by_whoever_opens_it_in_one_sentence(store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute("UPDATE meta SET value = x'31' WHERE key = 'format'")
     said = set()
-    for open_it in (StoreTape, read_record, Store.open):
+    for open_it in (StoreHistoryReader, read_record, Store.open):
         with pytest.raises(StoreError, match="has format 1, but this build of isles supports only") as caught:
             open_it(store)
         said.add(str(caught.value))
@@ -303,8 +303,8 @@ def test_a_store_of_another_format_is_refused_by_whoever_opens_it_in_one_sentenc
 
 
 def test_a_folder_and_a_broker_are_one_too_many(store: Path) -> None:
-    for run, reach in ((store, Reach("tcp://127.0.0.1:1")), (None, None)):
-        with pytest.raises(UsageError, match="either a run folder or a broker"), open_tape(run, reach, 1.0):
+    for run, reach in ((store, BrokerEndpoint("tcp://127.0.0.1:1")), (None, None)):
+        with pytest.raises(UsageError, match="either a run folder or a broker"), open_history(run, reach, 1.0):
             pass
 
 
@@ -312,10 +312,10 @@ def test_the_broker_of_a_store_that_is_in_use_is_asked(store: Path) -> None:
     (store / "address").write_text("tcp://127.0.0.1:1\n", encoding="utf-8")
     opened = Store.open(store)
     try:
-        with pytest.raises(UnreachableError, match=r"at tcp://127\.0\.0\.1:1"), open_tape(store, None, 0.1):
+        with pytest.raises(UnreachableError, match=r"at tcp://127\.0\.0\.1:1"), open_history(store, None, 0.1):
             pass
         (store / "address").unlink()
-        with pytest.raises(UsageError, match="another process is using the store"), open_tape(store, None, 0.1):
+        with pytest.raises(UsageError, match="Another process is using the store"), open_history(store, None, 0.1):
             pass
     finally:
         opened.close()
@@ -325,13 +325,13 @@ def test_a_snapshot_of_a_store_in_use_is_of_one_moment_and_in_nobodys_way(store:
     broker = Store.open(store)
     try:
         with broker.index.transaction():
-            broker.index.put_version(make_version(4, ("us-0",), NEW), Commitment("4" * 16, 0, 1, 1.0, 0))
+            broker.index.put_version(make_version(4, ("us-0",), NEW), CommitStats("4" * 16, 0, 1, 1.0, 0))
             with index_snapshot(store.parent) as before:
                 assert [head.version for head in before.heads()] == [3], "what is not committed is not there"
         with index_snapshot(store) as snapshot:
             assert snapshot.place == str(store)
             with broker.index.transaction():
-                broker.index.put_version(make_version(5, ("us-0",), NEW), Commitment("5" * 16, 0, 1, 1.0, 0))
+                broker.index.put_version(make_version(5, ("us-0",), NEW), CommitStats("5" * 16, 0, 1, 1.0, 0))
             assert [info.version for info in snapshot.versions(0, 0, 64)] == [0, 1, 2, 3, 4]
             assert [row.state for row in snapshot.rows()] == ["rejected"]
         assert broker.index.head_version(0) == 5
@@ -341,7 +341,7 @@ def test_a_snapshot_of_a_store_in_use_is_of_one_moment_and_in_nobodys_way(store:
 
 def test_an_index_that_cannot_be_copied_is_one_sentence(store: Path) -> None:
     (store / "index.sqlite").write_bytes(b"no index at all" * 100)
-    sentence = r"the index of .* cannot be copied to .* \(file is not a database\)"
+    sentence = r"The index of .* cannot be copied to .* \(file is not a database\)"
     with pytest.raises(UsageError, match=sentence), index_snapshot(store):
         pytest.fail("there is nothing to read")
 
@@ -353,7 +353,7 @@ def test_damage_anywhere_in_the_index_is_found_also_where_nobody_reads(store: Pa
         page_bytes = database.execute("PRAGMA page_size").fetchone()[0]
     for start in range(0, len(whole), page_bytes):
         path.write_bytes(whole[:start] + b"\xff" * page_bytes + whole[start + page_bytes :])
-        with pytest.raises(StoreError, match=r"the index .* is damaged \(.+\): restore the store folder") as caught:
+        with pytest.raises(StoreError, match=r"The index .* is damaged \(.+\)\. Restore the store folder") as caught:
             check_index(store.parent)
         assert "\n" not in str(caught.value)
     path.write_bytes(whole)
@@ -370,7 +370,7 @@ def test_damage_anywhere_in_the_index_is_found_also_where_nobody_reads(store: Pa
 def test_a_damaged_entry_is_named_and_those_before_it_can_be_read(column: str, store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute(f"UPDATE versions SET {column} = x'c1' WHERE version = 2")
-    tape = StoreTape(store)
+    tape = StoreHistoryReader(store)
     try:
         assert [info.version for info in tape.versions(0, 0, 64)] == [0, 1]
         with pytest.raises(PayloadError, match=r"entry of version 2 of fragment 0 in the index .* is damaged"):
@@ -382,19 +382,19 @@ def test_a_damaged_entry_is_named_and_those_before_it_can_be_read(column: str, s
 def test_a_damaged_record_is_one_sentence(store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute("UPDATE meta SET value = x'7b' WHERE key = ?", (RUN_RECORD,))
-    with pytest.raises(PayloadError, match=r"the run record in the index of .* cannot be read"):
-        StoreTape(store)
+    with pytest.raises(PayloadError, match=r"Cannot read the run record in the index of .*"):
+        StoreHistoryReader(store)
 
 
 def test_blobs_that_are_missing_or_too_long_are_refused(store: Path) -> None:
-    tape = StoreTape(store)
+    tape = StoreHistoryReader(store)
     try:
         with pytest.raises(PayloadError, match="is not in the store"):
             tape.read(BLOB, bytes_max=10)
         tape._store.index.put_blob(BLOB, 1.0)
         with pytest.raises(PayloadError, match=r"is missing in .*blobs"):
             tape.read(BLOB, bytes_max=10)
-        with pytest.raises(PayloadError, match="has 4 bytes, at most 3 are right"):
+        with pytest.raises(PayloadError, match="has 4 bytes, expected at most 3"):
             tape.read(BLOB, bytes_max=3)
     finally:
         tape.close()

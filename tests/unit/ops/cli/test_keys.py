@@ -57,7 +57,7 @@ def test_a_second_key_of_one_name_is_refused_unless_that_was_expected(isles: Isl
     before = Path("keys/west-0.key").read_bytes()
     assert "`isles keys rotate west-0`" in isles("new", "west-0", "--role", "worker", code=2)
     assert "has a key already" in isles("new", "west-0", "--role", "worker", "--if-missing")
-    assert "has a key already" in isles("new", "west-0", "--role", "outer", "--if-missing", code=2)
+    assert "already has a key" in isles("new", "west-0", "--role", "outer", "--if-missing", code=2)
     assert Path("keys/west-0.key").read_bytes() == before
 
 
@@ -69,9 +69,9 @@ def test_a_second_key_of_one_name_is_refused_unless_that_was_expected(isles: Isl
         (("new", "West", "--role", "worker"), "Invalid key name"),
         (("new", "west", "--role", "king"), "'king' is not one of"),
         (("new", "west"), "--role"),
-        (("list", "--keys", "elsewhere"), "there is no key folder at elsewhere"),
-        (("rotate", "west"), "there is no key folder at keys"),
-        (("revoke", "west", "--old"), "there is no key folder at keys"),
+        (("list", "--keys", "elsewhere"), "There is no key folder at elsewhere"),
+        (("rotate", "west"), "There is no key folder at keys"),
+        (("revoke", "west", "--old"), "There is no key folder at keys"),
         (("revoke", "broker"), "cannot be revoked, only changed"),
     ],
 )
@@ -128,7 +128,7 @@ def test_a_revoked_name_is_gone_with_all_its_keys_and_its_file(isles: Isles) -> 
     assert "2 keys of west-0" in isles("revoke", "west-0")
     assert {key.name for key in read_allow_list(Path("keys"))} == {"west-1"}
     assert not Path("keys/west-0.key").exists()
-    assert "west-0 has no key in keys: it lets in west-1" in isles("revoke", "west-0", code=2)
+    assert "west-0 has no key in keys. Known names: west-1" in isles("revoke", "west-0", code=2)
     isles("new", "west-0", "--role", "outer")
 
 
@@ -223,7 +223,7 @@ def test_a_new_key_that_was_cut_off_can_be_had_afterwards(
 def test_a_folder_that_lost_the_brokers_key_is_not_given_another_one_unasked(tmp_path: Path) -> None:
     add(tmp_path)
     (tmp_path / "broker.key").unlink()
-    with pytest.raises(ConfigError, match="put the broker's key back"):
+    with pytest.raises(ConfigError, match="Restore the broker's key"):
         add(tmp_path, "west-1")
     with pytest.raises(UsageError, match="no key folder"):
         KeyFolder(tmp_path).rotate("west-0", 6)

@@ -43,7 +43,7 @@ def test_a_key_names_the_public_keys_of_its_relays(keys: KeyFolder) -> None:
 
 def test_a_relay_must_have_a_key_first_and_be_one(keys: KeyFolder) -> None:
     for name in ("relay-eu", "us-0"):
-        with pytest.raises(UsageError, match=f"{name} is no relay that has a key"):
+        with pytest.raises(UsageError, match=f"{name} has no relay key"):
             keys.add("eu-1", "worker", 1, relays=[name])
     assert not keys.has_file("eu-1")
 
@@ -170,4 +170,4 @@ def test_a_delivery_without_a_relay_leaves_what_is_named(isles: Isles, tmp_path:
 
 
 def test_a_delivery_from_a_relay_that_there_is_not_is_refused(isles: Isles) -> None:
-    assert "is no relay that has a key" in isles("deliver", "worker-us=worker@relay-eu", code=2)
+    assert "has no relay key" in isles("deliver", "worker-us=worker@relay-eu", code=2)

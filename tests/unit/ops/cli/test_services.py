@@ -15,7 +15,7 @@ from isles.ops.cli.options import load_config
 from isles.ops.cli.services import PROCESSES, _named, build
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.config.loader import Stated
+from isles.proto.config.loader import Override
 from isles.proto.errors import ConfigError
 from isles.workers.settings import WorkerSettings
 
@@ -31,7 +31,7 @@ def test_a_task_of_ones_own_is_given_its_settings_by_assignments() -> None:
     config = load_config(
         ["worker", "run", "task", "log"],
         file=None,
-        stated=[Stated("run.task", "module:function", "the flag --task")],
+        stated=[Override("run.task", "module:function", "the flag --task")],
         assignments=["task.width=32", "worker.threads=3"],
     )
     assert config.sections["task"].model_dump() == {"width": 32}
@@ -49,16 +49,16 @@ def test_every_process_takes_any_setting_of_its_own_by_an_assignment(name: str) 
 
 
 def test_an_outer_that_has_a_name_is_called_by_it() -> None:
-    config = load_config(["outer", "log"], file=None, stated=[Stated("outer.id", "merger", "the flag --id")])
+    config = load_config(["outer", "log"], file=None, stated=[Override("outer.id", "merger", "the flag --id")])
     assert _named(config).section("outer", OuterSettings).id == "merger"
 
 
 def test_a_relay_without_a_name_has_that_of_its_key_or_its_region(tmp_path: Path) -> None:
     KeyFolder(tmp_path).make(1)
     KeyFolder(tmp_path).add("relay-2", "relay", 1)
-    home = [Stated("broker.upstream", "tcp://127.0.0.1:7700", "a test"), Stated("broker.region", "us", "a test")]
-    key = Stated("broker.upstream_key", str(client_file(tmp_path, "relay-2")), "a test")
-    missing = Stated("broker.upstream_key", str(tmp_path / "missing"), "a test")
+    home = [Override("broker.upstream", "tcp://127.0.0.1:7700", "a test"), Override("broker.region", "us", "a test")]
+    key = Override("broker.upstream_key", str(client_file(tmp_path, "relay-2")), "a test")
+    missing = Override("broker.upstream_key", str(tmp_path / "missing"), "a test")
     names = {"relay-us": home, "relay-2": [*home, key], "": []}
     for name, stated in names.items():
         config = load_config(["broker", "log"], file=None, stated=stated)

@@ -8,25 +8,25 @@ import pytest
 
 from isles.ops.cli import simulate
 from isles.ops.cli.main import run
-from isles.ops.simulation.simulator import FaultWorld, Report
+from isles.ops.simulation.simulator import Report, Simulator
 
 
 def report(seed: int, fault: str = "") -> Report:
     return Report(seed, "ab" * 32, fault, 101, 21, 5002, 9000, 61.5)
 
 
-def advance(world: FaultWorld) -> Report:
+def advance(world: Simulator) -> Report:
     """Little of a run."""
     for _ in range(100):
         world.advance()
-    return report(world.drawn.seed)
+    return report(world.scenario.seed)
 
 
 @pytest.fixture
 def faults(monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
     """Seed -> what goes wrong in it."""
     found: dict[int, str] = {}
-    monkeypatch.setattr(FaultWorld, "run", lambda world: report(world.drawn.seed, found.get(world.drawn.seed, "")))
+    monkeypatch.setattr(Simulator, "run", lambda world: report(world.scenario.seed, found.get(world.scenario.seed, "")))
     return found
 
 
@@ -84,7 +84,7 @@ def test_a_file_is_told_how_far_it_is_and_json_is_nothing_but_reports(
 def test_a_trace_tells_the_history_of_one_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(FaultWorld, "run", advance)
+    monkeypatch.setattr(Simulator, "run", advance)
     code, said = simulated(capsys, "--seed", "4", "--trace")
     assert code == 0
     assert "seed 4: " in said

@@ -7,10 +7,10 @@ import pytest
 
 from isles.ops.cli.extras import missing_library
 from isles.ops.cli.main import isles, run
-from isles.ops.cli.options import Number, stated_flags
+from isles.ops.cli.options import Number, flag_overrides
 from isles.ops.cli.spellings import add_spellings
 from isles.ops.settings import parse_workers, section_models
-from isles.proto.config.loader import RENAMED_SETTINGS, Stated, flag_name, from_assignment, resolve, variable_name
+from isles.proto.config.loader import RENAMED_SETTINGS, Override, flag_name, from_assignment, resolve, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.transport.address import Address
 
@@ -47,7 +47,7 @@ def test_flags_variables_and_files_accept_the_same_spellings(key, text, value, t
     file.write_text(f'{key} = "{text}"')
     assert setting(key, file=file) == value
     assert setting(key, environment={variable_name(key): text}) == value
-    assert setting(key, flags=[Stated(key, text, "a flag")]) == value
+    assert setting(key, flags=[Override(key, text, "a flag")]) == value
 
 
 @pytest.mark.parametrize("text", ["1.5", "1e-3", "1.0005k", "M", "10MB", "nan", "1e999999999", "-1k"])
@@ -97,7 +97,7 @@ def test_flag_aliases_set_the_same_setting(key, flags):
     worker = command("worker")
     for flag in flags.split():
         values = worker.make_context("worker", [flag, "3"]).params
-        assert setting(key, flags=stated_flags(worker.params, values)) == 3
+        assert setting(key, flags=flag_overrides(worker.params, values)) == 3
 
 
 @pytest.mark.parametrize("name", ["up", "init", "status", "doctor", "history", "replay", "check", "sample", "export"])
@@ -152,7 +152,7 @@ def test_both_names_of_a_renamed_setting_work_in_every_source(new, old, value, t
             {"file": file},
             {"environment": {variable_name(key): str(value)}},
             {"flags": [from_assignment(f"{key}={value}")]},
-            {"flags": stated_flags(built.params, built.make_context("test", [word]).params)},
+            {"flags": flag_overrides(built.params, built.make_context("test", [word]).params)},
         ):
             assert setting(old, **source) == value
             config = resolve(section_models(), **source)

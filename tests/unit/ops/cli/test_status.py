@@ -157,7 +157,7 @@ def test_the_broker_of_a_run_folder_is_asked_only_while_it_runs(tmp_path: Path) 
     with RunFolder(tmp_path) as folder:
         folder.write_state(State("tcp://127.0.0.1:1,2,3"))
         assert running_broker(tmp_path) == "tcp://127.0.0.1:1,2,3"
-    with pytest.raises(UsageError, match="no `isles up` is running"):
+    with pytest.raises(UsageError, match="No `isles up` is running"):
         running_broker(tmp_path)
-    with pytest.raises(UsageError, match="there is no folder"):
+    with pytest.raises(UsageError, match="There is no folder"):
         running_broker(tmp_path / "none")

@@ -13,12 +13,12 @@ from isles.ops.cli.options import load_config
 from isles.ops.launcher.run_config import merge_with_stored
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
-from isles.proto.config.loader import Config, RunSettings, Stated
+from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 
 def asked_for(**run_or_up: str) -> Config:
-    stated = [Stated(name.replace("__", "."), value, f"the flag {name}") for name, value in run_or_up.items()]
+    stated = [Override(name.replace("__", "."), value, f"the flag {name}") for name, value in run_or_up.items()]
     return load_config(section_models(), file=None, stated=stated)
 
 

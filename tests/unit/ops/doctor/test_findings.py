@@ -6,22 +6,22 @@ from typing import Any
 
 import pytest
 
-from isles.ops.cli.doctor import MEMORY_INFO, _number_in, look_here
+from isles.ops.cli.doctor import MEMORY_INFO, _number_in, inspect_host
 from isles.ops.doctor.findings import (
     Finding,
-    Place,
-    is_well,
+    LocalMachine,
+    is_healthy,
     judge_bandwidth,
     judge_broker,
     judge_clock,
+    judge_machine,
     judge_name,
-    judge_place,
     judge_ports,
     judge_round_trip,
     judge_store,
     judge_versions,
 )
-from isles.ops.doctor.link import CountingTransport, Measured
+from isles.ops.doctor.link import CountingTransport, LinkMeasurements
 from isles.ops.doctor.ports import PortProbe, Resolved
 from isles.proto.messages import Channel, Head, Limits, Status, StoreInfo, WarningInfo, Welcome
 from isles.proto.transport.interface import Arrival
@@ -42,8 +42,8 @@ def welcome() -> Welcome:
     )
 
 
-def measured(**fields: Any) -> Measured:
-    return Measured(**{"status": status(version="1"), "welcome": welcome(), **fields})
+def measured(**fields: Any) -> LinkMeasurements:
+    return LinkMeasurements(**{"status": status(version="1"), "welcome": welcome(), **fields})
 
 
 def one(findings: list[Finding]) -> Finding:
@@ -170,15 +170,17 @@ def test_a_store_at_its_limit_is_wrong(store: StoreInfo, verdict: str) -> None:
 
 
 def test_this_machine_is_compared_with_what_a_worker_of_the_run_takes() -> None:
-    machine = Place("1", memory_free_bytes=10**9, disk_free_bytes=10**12)
-    assert [finding.verdict for finding in judge_place(machine, None)] == ["ok", "ok"]
-    findings = judge_place(machine, status(num_parameters=10**9))
+    machine = LocalMachine("1", memory_free_bytes=10**9, disk_free_bytes=10**12)
+    assert [finding.verdict for finding in judge_machine(machine, None)] == ["ok", "ok"]
+    findings = judge_machine(machine, status(num_parameters=10**9))
     assert [finding.verdict for finding in findings] == ["warning", "ok"]
-    assert judge_place(Place("1", None, None), None) == []
+    assert judge_machine(LocalMachine("1", None, None), None) == []
 
 
 def test_a_refusal_is_all_that_is_wrong_with_a_broker_that_answers() -> None:
-    findings = judge_broker(measured(refusal="this key is revoked", round_trips=[0.1]), Place("1", None, None), 5.0)
+    findings = judge_broker(
+        measured(refusal="this key is revoked", round_trips=[0.1]), LocalMachine("1", None, None), 5.0
+    )
     assert [finding.check for finding in findings if finding.verdict == "wrong"] == ["answer"]
     assert "this key is revoked" in findings[0].text
 
@@ -186,14 +188,14 @@ def test_a_refusal_is_all_that_is_wrong_with_a_broker_that_answers() -> None:
 def test_what_the_broker_warns_of_is_a_warning_here() -> None:
     warning = WarningInfo(name="round.alone", text="a round held only us-0", since_unix=1.0)
     troubled = measured(status=status(version="1", warnings=(warning,)), round_trips=[0.1], has_notification=True)
-    findings = judge_broker(troubled, Place("1", None, None), 5.0)
+    findings = judge_broker(troubled, LocalMachine("1", None, None), 5.0)
     assert "round.alone" in findings[-1].text
     assert findings[-1].verdict == "warning"
 
 
 def test_only_what_is_wrong_makes_a_broker_unwell() -> None:
-    assert is_well([Finding("a", "ok", ""), Finding("b", "warning", "")])
-    assert not is_well([Finding("a", "ok", ""), Finding("b", "wrong", "")])
+    assert is_healthy([Finding("a", "ok", ""), Finding("b", "warning", "")])
+    assert not is_healthy([Finding("a", "ok", ""), Finding("b", "wrong", "")])
 
 
 # ---------------------------------------------------------------------------------------------------------- small parts
@@ -210,7 +212,7 @@ def test_the_meter_counts_payload_alone() -> None:
 
 
 def test_this_machine_tells_something_of_itself() -> None:
-    machine = look_here()
+    machine = inspect_host()
     assert machine.version
     assert machine.disk_free_bytes
     assert _number_in(MEMORY_INFO, "NoSuchWord:") is None

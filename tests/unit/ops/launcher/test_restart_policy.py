@@ -22,9 +22,9 @@ from isles.ops.launcher.restart_policy import (
     Interrupted,
     Kill,
     Observed,
+    RestartPolicy,
     Role,
     Start,
-    Supervision,
     Terminate,
     Tick,
 )
@@ -45,7 +45,7 @@ class World:
 
     def __init__(self, *, stall_seconds: float = 0.0) -> None:
         self.now = 100.0
-        self.supervision = Supervision.of(CHILDREN, drain_seconds=DRAIN_SECONDS, stall_seconds=stall_seconds)
+        self.supervision = RestartPolicy.of(CHILDREN, drain_seconds=DRAIN_SECONDS, stall_seconds=stall_seconds)
         self.orders: list[Instruction] = self.supervision.start(self.now)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -122,7 +122,7 @@ def test_what_the_end_waits_for_is_told_at_every_stage(world: World) -> None:
 
 def test_of_many_that_are_waited_for_some_are_named() -> None:
     children: list[tuple[str, Role]] = [(f"us-{number}", "worker") for number in range(9)]
-    supervision = Supervision.of(children, drain_seconds=DRAIN_SECONDS, stall_seconds=0)
+    supervision = RestartPolicy.of(children, drain_seconds=DRAIN_SECONDS, stall_seconds=0)
     supervision.start(0.0)
     supervision.handle(Interrupted(), 0.0)
     assert supervision.awaited == "us-0, us-1, us-2 and 6 more to submit remaining work"

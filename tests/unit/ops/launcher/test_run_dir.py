@@ -87,9 +87,9 @@ def test_a_folder_of_somebody_elses_is_left_as_it_is(tmp_path: Path, name: str) 
 
 def test_too_little_room_is_told_with_both_figures_and_what_to_set(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path)
-    folder.check_room(0)
+    folder.check_disk_space(0)
     with pytest.raises(UsageError, match=r"has .* free, .* below 1000000 TB.*--set broker.disk_free_bytes_min"):
-        folder.check_room(10**18)
+        folder.check_disk_space(10**18)
 
 
 def test_the_state_is_read_as_it_was_written(tmp_path: Path) -> None:
@@ -124,9 +124,9 @@ def test_a_summary_that_cannot_be_read_counts_as_none(tmp_path: Path) -> None:
 
 def test_the_last_words_of_a_process_are_its_last_line_without_the_prefix(tmp_path: Path) -> None:
     with RunFolder(tmp_path) as folder:
-        assert folder.last_words("outer") == ""
+        assert folder.last_output("outer") == ""
         folder.errors("outer").write_text("x" * 10_000 + "\nisles: the disk is full\n\n")
-        assert folder.last_words("outer") == "the disk is full"
+        assert folder.last_output("outer") == "the disk is full"
 
 
 def test_empty_error_files_are_tidied_away(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from isles.ops.launcher.finalize import STATUS_SECONDS, Finalizer
-from isles.ops.launcher.restart_policy import Supervision, Tick
+from isles.ops.launcher.restart_policy import RestartPolicy, Tick
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.supervisor import Signals, Supervisor
-from isles.ops.monitor.client import Reach
+from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.terminal.faults import FaultProgress
 from isles.ops.terminal.live import SilentDisplay, View
@@ -28,7 +28,7 @@ class House:
 
     def __init__(self, folder: Path) -> None:
         self.clock = ManualClock(100.0)
-        supervision = Supervision.of([("us-0", "worker")], drain_seconds=1.0, stall_seconds=0.0)
+        supervision = RestartPolicy.of([("us-0", "worker")], drain_seconds=1.0, stall_seconds=0.0)
         supervision.start(self.clock.now())
         self.view = View(folder, Budget(rounds=1), supervision.children, {"us-0": "us"}, started_at=100.0)
         watch: Any = SimpleNamespace(status=None, status_at=None, reports=(), curve=LossCurve(), refusal=None)
@@ -136,7 +136,7 @@ def test_a_run_that_the_broker_shows_no_more_ends_with_the_brokers_sentence(hous
 
 def test_results_are_waited_for_as_long_as_ever_though_nobody_looked(tmp_path: Path) -> None:
     watch: Any = SimpleNamespace(status=None, status_asked_at=0.0)
-    conclusion = Finalizer(RunFolder(tmp_path), watch, Reach("tcp://there:7700"), {}, 100.0, has_failed=False)
+    conclusion = Finalizer(RunFolder(tmp_path), watch, BrokerEndpoint("tcp://there:7700"), {}, 100.0, has_failed=False)
     assert conclusion.poll(104.0) is None
     assert conclusion.poll(4000.0) is None
     seconds = [second for second in range(4000, 4100) if conclusion.poll(float(second)) is not None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.ops.monitor.status_poller import StatusWatch
+from isles.ops.monitor.status_poller import StatusPoller
 from isles.proto.client.protocol import RETRY_SECONDS_MAX
 from isles.proto.errors import RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, Channel, Limits, ReportInfo, Status, Welcome, pack, unpack
@@ -20,7 +20,7 @@ class Stage:
         self.clock = ManualClock(50.0)
         self.broker = MemoryBroker()
         self.transport = self.broker.connect()
-        self.watch = StatusWatch(self.transport, every_seconds=1.0, wants_newest=wants_newest, clock=self.clock)
+        self.watch = StatusPoller(self.transport, every_seconds=1.0, wants_newest=wants_newest, clock=self.clock)
 
     def asked(self) -> list[tuple[bytes, AskStatus]]:
         found = []
@@ -136,7 +136,7 @@ def test_the_record_of_the_run_comes_only_to_those_who_ask_for_it(stage: Stage) 
 
 def test_waiting_for_a_status_gives_up_in_one_sentence(stage: Stage) -> None:
     stage.clock.advance(5.0)
-    with pytest.raises(UnreachableError, match="no broker answered at nowhere within 0 s"):
+    with pytest.raises(UnreachableError, match="No broker answered at nowhere within 0 s"):
         stage.watch.wait(0.0, address="nowhere")
 
 

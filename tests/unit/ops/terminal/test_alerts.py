@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from isles.ops.cli.status import as_json, render
-from isles.ops.terminal.alerts import concern_lines
+from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.live import View, progress_line
 from isles.ops.terminal.live import render as render_view
 from isles.proto.messages import LearnerInfo, RelayFacts, RelayInfo, Status, StoreInfo, WarningInfo
@@ -35,18 +35,18 @@ def status() -> Status:
 
 
 def test_each_warning_is_a_line_with_its_name_its_subject_its_age_and_what_it_means(status: Status) -> None:
-    assert concern_lines(status) == [
+    assert alert_lines(status) == [
         "round.alone for 1 min 00 s: what round.alone means",
         "learner.outdated us-1 for 1 min 00 s: what learner.outdated means",
     ]
 
 
 def test_rounds_that_wait_for_required_learners_come_first(status: Status) -> None:
-    assert concern_lines(status.model_copy(update={"num_required": 1})) == concern_lines(status)
-    first = concern_lines(status.model_copy(update={"num_required": 2}))[0]
+    assert alert_lines(status.model_copy(update={"num_required": 1})) == alert_lines(status)
+    first = alert_lines(status.model_copy(update={"num_required": 2}))[0]
     assert first == "learners.missing: 1 of 2 required learners are live, rounds wait"
     over = status.model_copy(update={"num_required": 2, "progress": 1.0})
-    assert concern_lines(over) == concern_lines(status)  # whoever is done may go
+    assert alert_lines(over) == alert_lines(status)  # whoever is done may go
 
 
 def test_a_region_is_named_whose_relays_are_all_silent(status: Status) -> None:
@@ -55,13 +55,13 @@ def test_a_region_is_named_whose_relays_are_all_silent(status: Status) -> None:
 
     relays = (relay("us-a", "us", is_live=False), relay("us-b", "us", is_live=True), relay("eu-a", "eu", is_live=False))
     cut = status.model_copy(update={"relays": relays})
-    assert [line.partition(":")[0] for line in concern_lines(cut)[2:]] == ["relay.silent eu-a for 45 s"]
-    assert concern_lines(cut.model_copy(update={"progress": 1.0})) == concern_lines(status)
+    assert [line.partition(":")[0] for line in alert_lines(cut)[2:]] == ["relay.silent eu-a for 45 s"]
+    assert alert_lines(cut.model_copy(update={"progress": 1.0})) == alert_lines(status)
 
 
 def test_more_warnings_than_there_is_room_for_are_counted(status: Status) -> None:
     many = status.model_copy(update={"warnings": tuple(warning("learner.outdated", f"us-{n}") for n in range(9))})
-    lines = concern_lines(many, num_max=4)
+    lines = alert_lines(many, num_max=4)
     assert len(lines) == 4
     assert lines[-1] == "and 6 warnings more: see `isles status`"
 

@@ -33,7 +33,7 @@ def test_where_matplotlib_is_missing_one_sentence_says_what_to_do(
     [
         ([*FLEETS, "--compare"], {"decoupled, M = 2", "data parallel, elastic", "20 k", "× published"}),
         ([*FLEETS, "--vary", "quorum=1,2"], {"Goodput", "Participation", "quorum"}),
-        (["plan"], {"Bandwidth", "What H changes", "data parallel", "198"}),
+        (["plan"], {"Bandwidth", "Link utilisation by H", "data parallel", "198"}),
     ],
 )
 def test_a_figure_names_what_it_shows(

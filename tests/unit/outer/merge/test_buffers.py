@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from isles.outer.optim.nesterov import FragmentState, make_version
-from isles.outer.rounds.merge_record import make_recipe
+from isles.outer.rounds.merge_record import make_merge_record
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
 from isles.proto.run_record import SyncSettings
@@ -38,7 +38,7 @@ class Fleet:
 
     def recipe(self, members: Sequence[int], *, base_version: int, head_version: int) -> Recipe:
         """Of a round of these members."""
-        return make_recipe(
+        return make_merge_record(
             [self._make_contribution(self.infos[member].learner, base_version=base_version) for member in members],
             self.infos,
             NO_FRACTIONS,

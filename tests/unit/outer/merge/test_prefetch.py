@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from isles.outer.context import Unavailable
-from isles.outer.merge.numpy_backend import Adder
+from isles.outer.merge.numpy_backend import DeltaDecoder
 from isles.outer.merge.prefetch import AHEAD_MAX, AT_ONCE_MAX, PayloadPrefetcher, PrefetchFailure
 from isles.outer.merge.rules import Vector
 from isles.outer.screening.payload_cache import Payload
@@ -40,7 +40,7 @@ class Table:
         self.notes = Notes()
         self.ended: list[PrefetchFailure | None] = []
         self.payloads = [encode("fp32", np.full(4, n + 1, np.float32)) for n in range(num)]
-        self.adder = Adder(self.notes, 4)
+        self.adder = DeltaDecoder(self.notes, 4)
         self.feed = PayloadPrefetcher(
             self.adder,
             [BlobRef(digest=f"{n:064x}", size_bytes=len(self.payloads[n])) for n in range(num)],

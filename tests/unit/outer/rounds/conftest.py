@@ -9,18 +9,18 @@ import pytest
 
 from isles.outer.rounds import events
 from isles.outer.rounds.events import (
-    Hinted,
     LeaseGranted,
     Listed,
     Log,
     Merge,
     NewBlobs,
+    Notified,
     PayloadScreened,
     Plan,
     SetTimer,
     TimerFired,
 )
-from isles.outer.rounds.state_machine import Rounds, State
+from isles.outer.rounds.state_machine import RoundStateMachine, State
 from isles.proto.messages import (
     BlobRef,
     Contribution,
@@ -47,7 +47,9 @@ class Bench:
 
     def __init__(self, sync: SyncSettings, make_listing: Callable[..., Listing], num_required: int = 0) -> None:
         self.clock = ManualClock()
-        self.rounds = Rounds(0, sync, Budget(rounds=100), list_seconds=LIST_SECONDS, num_required=num_required)
+        self.rounds = RoundStateMachine(
+            0, sync, Budget(rounds=100), list_seconds=LIST_SECONDS, num_required=num_required
+        )
         self.ordered: list[events.Instruction] = []
         self.logged: list[Log] = []
         self.timer_at: float | None = None
@@ -66,7 +68,7 @@ class Bench:
         self.tell(Listed(self.make_listing(pending, learners, version, **head)))
 
     def hint(self, pending: list[Contribution], learners: list[LearnerInfo], version: int = 0) -> None:
-        self.tell(Hinted())
+        self.tell(Notified())
         self.look(pending, learners, version)
 
     def pass_screen(self, *contributions: Contribution) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.outer.rounds.merge_record import make_recipe, merge_record_error
+from isles.outer.rounds.merge_record import make_merge_record, merge_record_error
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
 from isles.proto.run_record import SyncSettings
 
@@ -24,7 +24,7 @@ TIMES: dict[str, Any] = {
 @pytest.fixture
 def recipe(make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]) -> Recipe:
     merged = [make_contribution("b", 9), make_contribution("a", 10)]
-    return make_recipe(merged, [make_learner(name) for name in "abcd"], SYNC, **TIMES)
+    return make_merge_record(merged, [make_learner(name) for name in "abcd"], SYNC, **TIMES)
 
 
 def test_a_recipe_lists_its_ingredients_in_id_order(recipe: Recipe) -> None:
@@ -44,7 +44,7 @@ def test_without_fractional_steps_every_round_takes_a_full_one(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     sync = SyncSettings(merge_rule="mean", has_fractional_steps=False)
-    recipe = make_recipe([make_contribution("a")], [make_learner("a"), make_learner("b")], sync, **TIMES)
+    recipe = make_merge_record([make_contribution("a")], [make_learner("a"), make_learner("b")], sync, **TIMES)
     assert recipe.fraction == 1.0
 
 
@@ -56,7 +56,7 @@ def two(
 
     def make(sync: SyncSettings, **fields: Any) -> Recipe:
         fresh, old = make_contribution("a", base_version=8), make_contribution("b", base_version=5)
-        return make_recipe(
+        return make_merge_record(
             [old, fresh], [make_learner(name) for name in "abcd"], sync, **{**TIMES, "head_version": 8, **fields}
         )
 
@@ -96,7 +96,7 @@ def test_work_that_was_done_many_versions_ago_counts_for_a_part_of_a_round(
 ) -> None:
     late = make_contribution("a", **fields)
     learners = [make_learner("a"), make_learner("b")]
-    recipe = make_recipe([late], learners, SYNC, **{**TIMES, "head_version": versions})
+    recipe = make_merge_record([late], learners, SYNC, **{**TIMES, "head_version": versions})
     assert recipe.fraction == pytest.approx(share / 2)
 
 
@@ -105,7 +105,7 @@ def test_a_published_method_takes_late_work_as_its_paper_does(
 ) -> None:
     sync = SyncSettings(merge_rule="mean", has_fractional_steps=False)
     rows = [make_contribution("a", base_version=0), make_contribution("b", base_version=20)]
-    recipe = make_recipe(rows, [make_learner("a"), make_learner("b")], sync, **{**TIMES, "head_version": 20})
+    recipe = make_merge_record(rows, [make_learner("a"), make_learner("b")], sync, **{**TIMES, "head_version": 20})
     assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
 
 
@@ -126,7 +126,7 @@ def test_buffers_with_a_base_thousands_of_versions_old_still_make_a_version_that
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     times = {**TIMES, "head_version": 1_000_000}
-    recipe = make_recipe([make_contribution("a")], [make_learner("a")], SYNC, **times, is_buffers=True)
+    recipe = make_merge_record([make_contribution("a")], [make_learner("a")], SYNC, **times, is_buffers=True)
     assert merge_record_error(recipe, SYNC) is None
 
 
@@ -136,8 +136,8 @@ def test_learners_that_were_not_measured_yet_count_where_buffers_are_merged(
     idle = make_learner("b", tokens_per_second=0.0)
     gone = make_learner("c", is_live=False)
     merged, learners = [make_contribution("a")], [make_learner("a"), idle, gone]
-    assert make_recipe(merged, learners, SYNC, **TIMES).fraction == 1.0
-    assert make_recipe(merged, learners, SYNC, **TIMES, is_buffers=True).fraction == 0.5
+    assert make_merge_record(merged, learners, SYNC, **TIMES).fraction == 1.0
+    assert make_merge_record(merged, learners, SYNC, **TIMES, is_buffers=True).fraction == 0.5
 
 
 def test_the_digest_of_the_settings_tells_different_ones_apart() -> None:

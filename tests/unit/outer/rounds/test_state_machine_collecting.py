@@ -12,7 +12,6 @@ from isles.outer.rounds.events import (
     Commit,
     FetchPayloads,
     ForgetPayloads,
-    Hinted,
     LeaseGranted,
     LeaseLost,
     List,
@@ -20,6 +19,7 @@ from isles.outer.rounds.events import (
     Log,
     Merge,
     Merged,
+    Notified,
     TimerFired,
 )
 from isles.outer.rounds.state_machine import State
@@ -38,7 +38,7 @@ def test_nothing_is_ordered_without_a_lease(
     make_bench: MakeBench, make_listing: Callable[..., Listing], rows: list[Contribution]
 ) -> None:
     bench = make_bench(has_lease=False)
-    assert bench.tell(Hinted()) == []
+    assert bench.tell(Notified()) == []
     assert bench.tell(Listed(make_listing(rows, []))) == []
     assert bench.tell(TimerFired()) == []
     assert bench.state is State.STANDBY
@@ -104,7 +104,7 @@ def test_a_round_opens_with_its_first_row(bench: Bench, rows: list[Contribution]
 
 
 def test_many_hints_during_one_list_ask_once_more(bench: Bench, learners: list[LearnerInfo]) -> None:
-    assert not any(isinstance(order, List) for _ in range(5) for order in bench.tell(Hinted()))
+    assert not any(isinstance(order, List) for _ in range(5) for order in bench.tell(Notified()))
     bench.look([], learners)
     assert bench.has(List)
     bench.look([], learners)

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from isles.outer.rounds.events import (
-    Hinted,
     List,
     Log,
     Merge,
     Merged,
     MergeFailed,
+    Notified,
     PayloadScreened,
     RejectContributions,
     RequestFailed,
@@ -74,11 +74,11 @@ def test_a_settlement_that_was_refused_is_tried_again_later(
     bench.tell(PayloadScreened(rows[0].id, "bad"))
     bench.tell(RequestFailed("settle", "disk on fire"))
     assert not bench.has(RejectContributions)
-    bench.tell(Hinted())
+    bench.tell(Notified())
     bench.look(rows[:1], learners)
     assert not bench.has(RejectContributions)
     bench.clock.advance(RETRY_SECONDS)
-    bench.tell(Hinted())
+    bench.tell(Notified())
     assert bench.has(RejectContributions)
 
 
@@ -147,9 +147,9 @@ def test_a_row_that_comes_back_while_it_is_being_settled_stays_out(
 ) -> None:
     bench.look(rows[:1], learners)
     bench.tell(PayloadScreened(rows[0].id, "not finite"))
-    bench.tell(Hinted())
+    bench.tell(Notified())
     bench.look([], learners)
-    bench.tell(Hinted())
+    bench.tell(Notified())
     bench.look(rows[:1], learners)
     assert bench.state is State.IDLE
     bench.tell(Settled(fragment=0))

@@ -11,11 +11,11 @@ from isles.outer.rounds.events import (
     Commit,
     FetchPayloads,
     ForgetPayloads,
-    Hinted,
     List,
     Log,
     Merge,
     Merged,
+    Notified,
     Rejoined,
     RequestFailed,
 )
@@ -159,11 +159,11 @@ def test_a_hint_at_a_version_of_its_own_tells_an_outer_nothing(
     bench: Bench, rows: list[Contribution], learners: list[LearnerInfo]
 ) -> None:
     bench.tell(Merged(bench.merge_all(rows, learners), bench.blobs))
-    assert bench.tell(Hinted(1)) == [], "the answer to the commit is still to come"
+    assert bench.tell(Notified(1)) == [], "the answer to the commit is still to come"
     bench.tell(Committed(fragment=0, version=1))
     bench.look([], learners, version=1)
-    assert bench.tell(Hinted(1)) == [], "the hint comes after the answer"
-    assert bench.tell(Hinted(2))[0] == List(), "somebody else has committed"
+    assert bench.tell(Notified(1)) == [], "the hint comes after the answer"
+    assert bench.tell(Notified(2))[0] == List(), "somebody else has committed"
 
 
 def test_after_a_new_session_even_an_older_store_is_believed(

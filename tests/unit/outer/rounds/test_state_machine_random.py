@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from isles.outer.rounds import events
-from isles.outer.rounds.state_machine import Rounds, State
+from isles.outer.rounds.state_machine import RoundStateMachine, State
 from isles.proto.messages import (
     BlobRef,
     Committed,
@@ -80,7 +80,7 @@ class Schedule:
         self.poisoned: set[str] = set()
         self.under_way: list[events.Event] = []
         quorum = self.random.randint(1, NUM_LEARNERS + 1)
-        self.rounds = Rounds(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), Budget(rounds=100))
+        self.rounds = RoundStateMachine(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), Budget(rounds=100))
         self.tell(events.LeaseGranted(1))
 
     def tell(self, event: events.Event) -> None:
@@ -112,7 +112,7 @@ class Schedule:
         if may_be_poison and self.random.random() < 0.3:
             self.poisoned.add(str(row.id))
         if self.random.random() < 0.7:
-            self.tell(events.Hinted())
+            self.tell(events.Notified())
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds

@@ -9,7 +9,7 @@ import pytest
 
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge
 from isles.outer.rounds.quorum import num_present
-from isles.outer.rounds.state_machine import Rounds, State
+from isles.outer.rounds.state_machine import RoundStateMachine, State
 from isles.proto.messages import Contribution, LearnerInfo, Listing
 from isles.proto.run_record import Budget, SyncSettings
 
@@ -95,7 +95,7 @@ def test_it_is_said_once_that_learners_are_missing_and_once_that_all_are_here(
 def test_the_rounds_of_other_fragments_leave_that_to_the_first(
     make_listing: Callable[..., Listing], rows: Rows, learners: Learners
 ) -> None:
-    rounds = Rounds(1, SyncSettings(), Budget(rounds=100), num_required=5)
+    rounds = RoundStateMachine(1, SyncSettings(), Budget(rounds=100), num_required=5)
     rounds.handle(LeaseGranted(1), 0.0)
     orders = rounds.handle(Listed(make_listing(rows, learners, 0)), 1.0)
     assert [order for order in orders if getattr(order, "event", "") == "learners.missing"] == []

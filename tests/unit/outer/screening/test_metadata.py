@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.numpy_backend import screen_payload
-from isles.outer.screening.metadata import screen_books
+from isles.outer.screening.metadata import screen_metadata
 from isles.proto.codec import encode
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
@@ -45,7 +45,7 @@ def _encode_not_finite(value: float, place: int) -> bytes:
 
 
 def test_a_sound_contribution_passes(contribution: Contribution) -> None:
-    assert screen_books(contribution, head_version=3, slices=SLICES, sync=SYNC) == ""
+    assert screen_metadata(contribution, head_version=3, slices=SLICES, sync=SYNC) == ""
     assert screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=SYNC).reason == ""
 
 
@@ -83,7 +83,7 @@ def test_a_payload_that_is_not_the_runs_is_refused_with_a_reason(payload: bytes,
     ],
 )
 def test_books_that_cannot_be_right_are_refused(changes: dict[str, Any], word: str, contribution: Contribution) -> None:
-    reason = screen_books(contribution.model_copy(update=changes), head_version=3, slices=SLICES, sync=SYNC)
+    reason = screen_metadata(contribution.model_copy(update=changes), head_version=3, slices=SLICES, sync=SYNC)
     assert reason.startswith("learner eu-1, fragment 0: ")
     assert word in reason
 
@@ -91,7 +91,7 @@ def test_books_that_cannot_be_right_are_refused(changes: dict[str, Any], word: s
 def test_buffers_come_in_a_codec_of_their_own(contribution: Contribution) -> None:
     slices = (TensorSlice("mean", 0, 10, (10,), "buffer_average"),)
     sync = SyncSettings(codec_up="int4", merge_rule="mean")
-    assert screen_books(contribution, head_version=3, slices=slices, sync=sync) == ""
+    assert screen_metadata(contribution, head_version=3, slices=slices, sync=sync) == ""
     assert screen_payload(contribution, payload_with(1.0, 0), slices=slices, sync=sync).reason == ""
     assert (
         "the run uses fp32"
@@ -107,7 +107,7 @@ def test_a_reason_fits_the_wire(contribution: Contribution) -> None:
 
 def test_a_contribution_made_under_earlier_settings_of_the_run_passes(contribution: Contribution) -> None:
     sync, past = SyncSettings(codec_up="int4", merge_rule="mean"), (SYNC, SyncSettings(codec_up="int8"))
-    assert screen_books(contribution, head_version=3, slices=SLICES, sync=sync, past=past) == ""
+    assert screen_metadata(contribution, head_version=3, slices=SLICES, sync=sync, past=past) == ""
     assert screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason == ""
 
 
@@ -115,4 +115,4 @@ def test_a_codec_that_the_run_never_had_names_those_that_it_had(contribution: Co
     sync, past = SyncSettings(codec_up="int4", merge_rule="mean"), (SyncSettings(codec_up="int8"),)
     reason = screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason
     assert "its payload uses codec fp32, but the run uses int4 (previously int8)" in reason
-    assert "it uses codec fp32" in screen_books(contribution, head_version=3, slices=SLICES, sync=sync, past=past)
+    assert "it uses codec fp32" in screen_metadata(contribution, head_version=3, slices=SLICES, sync=sync, past=past)

@@ -12,17 +12,17 @@ from hypothesis import strategies as st
 
 from isles.outer.rounds.weights import median_of_known
 from isles.outer.screening.outliers import (
+    DEFAULT_LIMITS,
     GROWTH_MAX,
     INTERVAL_SECONDS_MAX,
     LEARNER_STATS_MAX,
     SLACK_SECONDS,
     STATS_AGE_VERSIONS_MAX,
-    USUAL,
     Candidate,
-    Judgement,
     Limits,
-    judge,
-    next_conduct,
+    OutlierDecision,
+    detect_outliers,
+    next_screening_stats,
 )
 from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Conduct, Contribution
@@ -50,9 +50,9 @@ def after(rounds: Sequence[Sequence[Candidate]]) -> Conduct:
     past = NOTHING
     for version, candidates in enumerate(rounds, start=1):
         unix = UNIX + version
-        judgement = judge(candidates, past, USUAL, unix=unix)
+        judgement = detect_outliers(candidates, past, DEFAULT_LIMITS, unix=unix)
         passed = [one for one in candidates if one.contribution.id not in judgement.faults]
-        past = next_conduct(past, passed, judgement, version=version, unix=unix)
+        past = next_screening_stats(past, passed, judgement, version=version, unix=unix)
     return past
 
 
@@ -60,7 +60,7 @@ def honest(num: int = 7) -> list[Candidate]:
     return [candidate(f"h{number}") for number in range(num)]
 
 
-def kinds(judgement: Judgement) -> list[str]:
+def kinds(judgement: OutlierDecision) -> list[str]:
     return [fault.kind for fault in judgement.faults.values()]
 
 
@@ -70,7 +70,7 @@ def kinds(judgement: Judgement) -> list[str]:
 @given(st.lists(st.floats(1.0, 2.9), min_size=1, max_size=20), st.floats(1e-20, 1e20))
 def test_learners_that_differ_as_honest_ones_do_are_left_alone(sizes: list[float], unit: float) -> None:
     candidates = [candidate(f"h{number}", size * unit) for number, size in enumerate(sizes)]
-    judgement = judge(candidates, NOTHING, USUAL, unix=UNIX)
+    judgement = detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX)
     assert not judgement.faults
     assert not judgement.clips
 
@@ -87,7 +87,7 @@ def test_learners_of_many_paces_are_judged_by_a_few_medians(monkeypatch: pytest.
     monkeypatch.setattr("isles.outer.screening.outliers.median_of_known", count)
     candidates = [candidate(f"h{number}", 1 + number / 500, steps=number) for number in range(1, 500)]
     candidates.append(candidate("far", 1000.0, steps=1000))
-    assert kinds(judge(candidates, NOTHING, USUAL, unix=UNIX)) == ["norm"]
+    assert kinds(detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX)) == ["norm"]
     assert num_medians < 10
 
 
@@ -96,16 +96,18 @@ def test_one_learner_alone_is_judged_by_itself_and_never_rejected(norms: list[fl
     past = NOTHING
     for version, norm in enumerate(norms, start=1):
         one = candidate("only", norm)
-        judgement = judge([one], past, USUAL, unix=UNIX)
+        judgement = detect_outliers([one], past, DEFAULT_LIMITS, unix=UNIX)
         assert not judgement.faults
         assert not judgement.clips, "of two votes, one is at most twice their median"
-        past = next_conduct(past, [one], judgement, version=version, unix=UNIX)
+        past = next_screening_stats(past, [one], judgement, version=version, unix=UNIX)
 
 
 @given(st.floats(1e-3, 1e3))
 def test_a_change_that_all_make_together_is_followed_at_once(change: float) -> None:
     past = after([honest()])
-    judgement = judge([candidate(f"h{number}", change) for number in range(7)], past, USUAL, unix=UNIX + 2)
+    judgement = detect_outliers(
+        [candidate(f"h{number}", change) for number in range(7)], past, DEFAULT_LIMITS, unix=UNIX + 2
+    )
     assert not judgement.faults
     assert not judgement.clips
 
@@ -114,7 +116,7 @@ def test_a_change_that_all_make_together_is_followed_at_once(change: float) -> N
 def test_few_steps_are_as_good_as_many(steps: int) -> None:
     past = after([honest()])
     one = candidate("h0", norm=math.sqrt(steps / 10), weight=10.0, steps=steps, tokens=10 * steps)
-    judgement = judge([one], past, USUAL, unix=UNIX + 2)
+    judgement = detect_outliers([one], past, DEFAULT_LIMITS, unix=UNIX + 2)
     assert not judgement.faults
     assert not judgement.clips
 
@@ -124,7 +126,7 @@ def test_the_first_contribution_after_a_long_absence_is_not_rejected(steps: int)
     """Work whose norm grows with the root of its steps, handed in after all that time has passed."""
     past = after([honest()] * 3)
     one = candidate("late", math.sqrt(steps / 10), 1e9, steps=steps, tokens=10 * steps, seconds=steps / 10)
-    judgement = judge([*honest(3), one], past, USUAL, unix=UNIX + 3 + steps / 10)
+    judgement = detect_outliers([*honest(3), one], past, DEFAULT_LIMITS, unix=UNIX + 3 + steps / 10)
     assert not judgement.faults
     if steps <= 10 * GROWTH_MAX**2:
         assert not judgement.clips
@@ -134,7 +136,7 @@ def test_the_first_contribution_after_a_long_absence_is_not_rejected(steps: int)
 def test_slow_and_fast_learners_are_believed(speed: float) -> None:
     fast = candidate("fast", tokens=max(1, round(100 * speed)), seconds=1.0)
     past = after([[*honest(), fast]] * 20)
-    assert not judge([*honest(), fast], past, USUAL, unix=UNIX + 21).faults
+    assert not detect_outliers([*honest(), fast], past, DEFAULT_LIMITS, unix=UNIX + 21).faults
 
 
 @pytest.mark.parametrize("num_together", [1, 2, 3, 6])
@@ -144,9 +146,9 @@ def test_norms_that_change_for_all_are_followed_however_few_are_in_a_round(num_t
         for first in range(0, 6, num_together):
             version += 1
             together = [candidate(f"h{first + number}", size) for number in range(num_together)]
-            judgement = judge(together, past, USUAL, unix=UNIX + version)
+            judgement = detect_outliers(together, past, DEFAULT_LIMITS, unix=UNIX + version)
             assert not judgement.faults
-            past = next_conduct(past, together, judgement, version=version, unix=UNIX + version)
+            past = next_screening_stats(past, together, judgement, version=version, unix=UNIX + version)
     assert {habit.norm for habit in past.habits} == {1.0}
 
 
@@ -156,14 +158,14 @@ def test_learners_that_all_become_slower_or_faster_are_believed(slowdown: float)
     seconds = 1.0 * slowdown
     for version in range(1001, 1010):
         slow = [candidate(f"h{number}", seconds=seconds) for number in range(7)]
-        judgement = judge(slow, past, USUAL, unix=past.seen_unix + seconds)
+        judgement = detect_outliers(slow, past, DEFAULT_LIMITS, unix=past.seen_unix + seconds)
         assert not judgement.faults
-        past = next_conduct(past, slow, judgement, version=version, unix=past.seen_unix + seconds)
+        past = next_screening_stats(past, slow, judgement, version=version, unix=past.seen_unix + seconds)
 
 
 def test_what_was_not_measured_is_not_judged() -> None:
     candidates = [candidate("a", None), candidate("b", 0.0), candidate("c", 5.0)]
-    judgement = judge(candidates, NOTHING, USUAL, unix=UNIX)
+    judgement = detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX)
     assert not judgement.faults
     assert not judgement.clips
 
@@ -177,17 +179,17 @@ def test_whatever_one_of_many_says_its_delta_is_merged_no_longer_than_the_limit(
 ) -> None:
     past = after([honest()] * 2) if has_past else NOTHING
     one = candidate("liar", norm, steps=steps)
-    judgement = judge([*honest(), one], past, USUAL, unix=UNIX + 3)
+    judgement = detect_outliers([*honest(), one], past, DEFAULT_LIMITS, unix=UNIX + 3)
     assert set(judgement.faults) | set(judgement.clips) <= {one.contribution.id}
     if not judgement.faults:
-        assert norm * judgement.clips.get(one.contribution.id, 1.0) <= 1.001 * USUAL.clip_factor * GROWTH_MAX
+        assert norm * judgement.clips.get(one.contribution.id, 1.0) <= 1.001 * DEFAULT_LIMITS.clip_factor * GROWTH_MAX
 
 
 @given(st.floats(0, 1e300))
 def test_whatever_one_of_many_claims_it_counts_no_more_than_the_limit(weight: float) -> None:
-    judgement = judge([*honest(), candidate("liar", weight=weight)], NOTHING, USUAL, unix=UNIX)
-    assert judgement.weight_max == USUAL.weight_factor * 1000.0
-    assert judgement.rate_factor == USUAL.weight_factor
+    judgement = detect_outliers([*honest(), candidate("liar", weight=weight)], NOTHING, DEFAULT_LIMITS, unix=UNIX)
+    assert judgement.weight_max == DEFAULT_LIMITS.weight_factor * 1000.0
+    assert judgement.rate_factor == DEFAULT_LIMITS.weight_factor
 
 
 @given(st.lists(st.integers(0, COUNT_MAX), min_size=1, max_size=30), st.floats(0.1, 1e6))
@@ -198,16 +200,16 @@ def test_the_tokens_that_one_learner_gets_merged_are_bounded_by_the_time_that_th
     total = 0
     for version, tokens in enumerate(claims, start=2):
         one = candidate("liar", tokens=tokens, seconds=seconds)
-        judgement = judge([one], past, USUAL, unix=UNIX + version)
+        judgement = detect_outliers([one], past, DEFAULT_LIMITS, unix=UNIX + version)
         if not judgement.faults:
             total += tokens
-            past = next_conduct(past, [one], judgement, version=version, unix=UNIX + version)
-    assert total <= USUAL.claim_factor * 100.0 * (len(claims) + 1 + SLACK_SECONDS)
+            past = next_screening_stats(past, [one], judgement, version=version, unix=UNIX + version)
+    assert total <= DEFAULT_LIMITS.claim_factor * 100.0 * (len(claims) + 1 + SLACK_SECONDS)
 
 
 @pytest.mark.parametrize("num_honest", [2, 3, 7])
 def test_a_hundredfold_delta_is_rejected_in_the_first_round_with_two_others(num_honest: int) -> None:
-    judgement = judge([*honest(num_honest), candidate("loud", 100.0)], NOTHING, USUAL, unix=UNIX)
+    judgement = detect_outliers([*honest(num_honest), candidate("loud", 100.0)], NOTHING, DEFAULT_LIMITS, unix=UNIX)
     [(name, fault)] = judgement.faults.items()
     assert (name.learner, fault.kind) == ("loud", "norm")
     assert "100 times the baseline for 10 steps; the limit is 30 times" in fault.text
@@ -217,15 +219,15 @@ def test_a_hundredfold_delta_is_rejected_in_the_first_round_with_two_others(num_
 
 def test_one_of_two_is_judged_by_the_past_of_both() -> None:
     past = after([honest(2)])
-    assert not judge([*honest(1), candidate("h1", 100.0)], NOTHING, USUAL, unix=UNIX).faults
-    judgement = judge([*honest(1), candidate("h1", 100.0)], past, USUAL, unix=UNIX)
+    assert not detect_outliers([*honest(1), candidate("h1", 100.0)], NOTHING, DEFAULT_LIMITS, unix=UNIX).faults
+    judgement = detect_outliers([*honest(1), candidate("h1", 100.0)], past, DEFAULT_LIMITS, unix=UNIX)
     assert judgement.clips == {candidate("h1").contribution.id: pytest.approx(0.09)}
 
 
 def test_who_contributes_often_has_no_more_votes_than_others() -> None:
     loud = [[candidate("loud", 2.5, weight=3000.0)] for _ in range(STATS_AGE_VERSIONS_MAX - 1)]
     past = after([honest(5), *loud])
-    judgement = judge([candidate("loud", 10.0)], past, USUAL, unix=UNIX + 100)
+    judgement = detect_outliers([candidate("loud", 10.0)], past, DEFAULT_LIMITS, unix=UNIX + 100)
     assert judgement.clips == {candidate("loud").contribution.id: pytest.approx(9.0 / 10.0)}
 
 
@@ -238,35 +240,37 @@ def test_what_went_too_far_enters_the_past_as_it_was_merged() -> None:
 def test_who_goes_too_far_again_and_again_is_rejected_in_the_end() -> None:
     far = candidate("far", norm=5.0)
     twice = after([[*honest(3), far]] * 2)
-    [fault] = judge([*honest(3), far], twice, USUAL, unix=UNIX + 3).faults.values()
+    [fault] = detect_outliers([*honest(3), far], twice, DEFAULT_LIMITS, unix=UNIX + 3).faults.values()
     assert fault.kind == "norm"
     assert "after 2 consecutive clips" in fault.text
-    assert not judge([*honest(3), far], after([[*honest(3), far]]), USUAL, unix=UNIX + 2).faults
+    assert not detect_outliers([*honest(3), far], after([[*honest(3), far]]), DEFAULT_LIMITS, unix=UNIX + 2).faults
     without = Limits(clips_max=0)
-    assert not judge([*honest(3), far], twice, without, unix=UNIX + 3).faults
+    assert not detect_outliers([*honest(3), far], twice, without, unix=UNIX + 3).faults
 
 
 def test_one_that_is_as_long_as_others_is_forgiven_what_was_clipped_before() -> None:
     far, usual = candidate("far", norm=5.0), candidate("far")
     past = after([[*honest(3), far], [*honest(3), far], [*honest(3), usual], [*honest(3), far]])
-    assert not judge([*honest(3), far], past, USUAL, unix=UNIX + 5).faults
+    assert not detect_outliers([*honest(3), far], past, DEFAULT_LIMITS, unix=UNIX + 5).faults
 
 
 def test_a_rejection_does_not_forgive_it() -> None:
     far = candidate("far", norm=5.0)
     past = after([[*honest(3), far]] * 5)
-    assert judge([*honest(3), far], past, USUAL, unix=UNIX + 6).faults
+    assert detect_outliers([*honest(3), far], past, DEFAULT_LIMITS, unix=UNIX + 6).faults
 
 
 def test_where_nobody_can_tell_the_odd_one_out_nobody_is_rejected_for_what_was_clipped() -> None:
     far = candidate("far", norm=20.0)
     past = after([honest(3), *([[honest(1)[0], far]] * 4)])
-    assert not judge([honest(1)[0], far], past, USUAL, unix=UNIX + 6).faults
+    assert not detect_outliers([honest(1)[0], far], past, DEFAULT_LIMITS, unix=UNIX + 6).faults
     assert all(habit.clips == 0 for habit in past.habits)
 
 
 def test_buffers_are_clipped_and_not_rejected() -> None:
-    judgement = judge([*honest(), candidate("loud", 1000.0)], NOTHING, USUAL, unix=UNIX, is_buffers=True)
+    judgement = detect_outliers(
+        [*honest(), candidate("loud", 1000.0)], NOTHING, DEFAULT_LIMITS, unix=UNIX, is_buffers=True
+    )
     assert not judgement.faults
     assert judgement.clips == {candidate("loud").contribution.id: pytest.approx(0.003)}
 
@@ -285,15 +289,15 @@ def test_what_grows_as_fast_as_when_a_short_run_begins_is_left_alone() -> None:
     past = NOTHING
     for version, contributions in enumerate(rounds, start=1):
         candidates = [candidate(name, norm, steps=steps, seconds=float(steps)) for name, norm, steps in contributions]
-        judgement = judge(candidates, past, USUAL, unix=UNIX + 10 * version)
+        judgement = detect_outliers(candidates, past, DEFAULT_LIMITS, unix=UNIX + 10 * version)
         assert not judgement.faults
         assert not judgement.clips
-        past = next_conduct(past, candidates, judgement, version=version, unix=UNIX + 10 * version)
+        past = next_screening_stats(past, candidates, judgement, version=version, unix=UNIX + 10 * version)
 
 
 def test_without_limits_nothing_is_judged() -> None:
     loud = candidate("loud", 1e30, weight=1e30, tokens=COUNT_MAX, steps=1)
-    assert judge([*honest(), loud], NOTHING, NO_LIMITS, unix=UNIX) == Judgement()
+    assert detect_outliers([*honest(), loud], NOTHING, NO_LIMITS, unix=UNIX) == OutlierDecision()
 
 
 # ------------------------------------------------------------------------------------------------------------- the past
@@ -302,10 +306,10 @@ def test_without_limits_nothing_is_judged() -> None:
 @given(st.permutations(range(6)))
 def test_the_order_in_which_contributions_came_decides_nothing(order: list[int]) -> None:
     candidates = [candidate(f"h{number}", 1.0 + number**3) for number in range(6)]
-    straight = judge(candidates, NOTHING, USUAL, unix=UNIX)
+    straight = detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX)
     shuffled = [candidates[number] for number in order]
-    assert judge(shuffled, NOTHING, USUAL, unix=UNIX) == straight
-    assert next_conduct(NOTHING, shuffled, straight, version=1, unix=UNIX) == next_conduct(
+    assert detect_outliers(shuffled, NOTHING, DEFAULT_LIMITS, unix=UNIX) == straight
+    assert next_screening_stats(NOTHING, shuffled, straight, version=1, unix=UNIX) == next_screening_stats(
         NOTHING, candidates, straight, version=1, unix=UNIX
     )
 
@@ -322,12 +326,12 @@ def test_a_learner_that_was_not_merged_for_long_has_no_vote() -> None:
 
 
 def test_a_clock_that_is_set_back_never_turns_time_back() -> None:
-    past = next_conduct(NOTHING, honest(), Judgement(), version=1, unix=UNIX)
-    past = next_conduct(past, honest(), Judgement(), version=2, unix=UNIX + 100)
-    past = next_conduct(past, honest(), Judgement(), version=3, unix=UNIX + 99)
+    past = next_screening_stats(NOTHING, honest(), OutlierDecision(), version=1, unix=UNIX)
+    past = next_screening_stats(past, honest(), OutlierDecision(), version=2, unix=UNIX + 100)
+    past = next_screening_stats(past, honest(), OutlierDecision(), version=3, unix=UNIX + 99)
     assert past.usual_tokens == pytest.approx(100 * 100.0)
-    past = next_conduct(past, honest(), Judgement(), version=4, unix=UNIX - 1e6)
-    past = next_conduct(past, honest(), Judgement(), version=5, unix=UNIX - 1e6 + 10)
+    past = next_screening_stats(past, honest(), OutlierDecision(), version=4, unix=UNIX - 1e6)
+    past = next_screening_stats(past, honest(), OutlierDecision(), version=5, unix=UNIX - 1e6 + 10)
     assert past.usual_tokens == pytest.approx((110 + INTERVAL_SECONDS_MAX) * 100.0)
 
 

@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.screening.outliers import INTERVAL_SECONDS_MAX, SLACK_SECONDS, USUAL, Candidate, detect_round_outliers
+from isles.outer.screening.outliers import (
+    DEFAULT_LIMITS,
+    INTERVAL_SECONDS_MAX,
+    SLACK_SECONDS,
+    Candidate,
+    detect_round_outliers,
+)
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Recipe, VersionInfo
 
@@ -81,7 +87,7 @@ class World:
 
     def merge(self, candidates: Sequence[Candidate]) -> list[str]:
         """Makes a version, or says what is wrong with some."""
-        judgement = detect_round_outliers(candidates, self.head, [one.info() for one in self.learners], USUAL)
+        judgement = detect_round_outliers(candidates, self.head, [one.info() for one in self.learners], DEFAULT_LIMITS)
         if judgement.faults:
             return [f"{name.learner}: {fault.text}" for name, fault in judgement.faults.items()]
         recipe = Recipe(
@@ -161,7 +167,7 @@ def test_a_clock_that_was_set_makes_no_room_for_absurd_claims(jumps: list[float]
         world.wait(60.0)
         assert world.merge([world.hand_in(learner) for learner in honest]) == []
     liar.tokens = 10**15
-    possible = USUAL.claim_factor * RATE * (world.now + SLACK_SECONDS + len(jumps) * INTERVAL_SECONDS_MAX)
+    possible = DEFAULT_LIMITS.claim_factor * RATE * (world.now + SLACK_SECONDS + len(jumps) * INTERVAL_SECONDS_MAX)
     [fault] = world.merge([world.hand_in(liar, tokens=round(1.01 * possible), seconds=1e9)])
     assert fault.startswith(f"{liar.name}: its ")
     assert "reported tokens bring the learner's total" in fault

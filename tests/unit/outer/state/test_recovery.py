@@ -164,47 +164,47 @@ def test_the_head_comes_back_bit_equal_after_any_commits_and_crashes(
 ) -> None:
     story = story_of(num_versions, page)
     checkpoint = min(checkpoint, num_versions)
-    performer, held = Performer(story), None
+    executor, held = Performer(story), None
     for prevented_at in [*crashes, None]:
-        performer.ordered.clear()
+        executor.ordered.clear()
         recovery = story.recovery(checkpoint, held)
-        ended = performer.run(recovery, prevented_at)
+        ended = executor.run(recovery, prevented_at)
         if recovery.point is not None:
-            assert performer.state is not None
-            assert digests_of(performer.state) == digests_of(story.states[recovery.point.version])
+            assert executor.state is not None
+            assert digests_of(executor.state) == digests_of(story.states[recovery.point.version])
         held = recovery.point.version if recovery.point is not None and is_held_kept else None
     assert isinstance(ended, Recovered)
-    assert performer.has_head()
+    assert executor.has_head()
 
 
 def test_a_checkpoint_of_the_head_is_all_there_is_to_read(story: Story) -> None:
-    performer = Performer(story)
-    assert isinstance(performer.run(story.recovery(6)), Recovered)
-    assert [type(order) for order in performer.ordered] == [ReadCheckpoint]
+    executor = Performer(story)
+    assert isinstance(executor.run(story.recovery(6)), Recovered)
+    assert [type(order) for order in executor.ordered] == [ReadCheckpoint]
 
 
 def test_a_state_that_is_held_spares_the_checkpoint_and_what_is_before_it(story: Story) -> None:
-    performer = Performer(story, story.states[4])
+    executor = Performer(story, story.states[4])
     recovery = story.recovery(1, held=4)
-    assert isinstance(performer.run(recovery), Recovered)
-    assert [type(order) for order in performer.ordered] == [ReadHistory, Recompute, Recompute]
+    assert isinstance(executor.run(recovery), Recovered)
+    assert [type(order) for order in executor.ordered] == [ReadHistory, Recompute, Recompute]
     assert recovery.num_recomputed == 2
-    assert performer.has_head()
+    assert executor.has_head()
 
 
 def test_a_state_older_than_the_checkpoint_is_of_no_use_since_payloads_behind_it_may_be_gone(story: Story) -> None:
-    performer = Performer(story, story.states[1])
-    performer.run(story.recovery(3, held=1))
-    assert isinstance(performer.ordered[0], ReadCheckpoint)
+    executor = Performer(story, story.states[1])
+    executor.run(story.recovery(3, held=1))
+    assert isinstance(executor.ordered[0], ReadCheckpoint)
 
 
 @pytest.mark.parametrize("version", [4, 6, 9])
 def test_a_state_that_is_not_on_the_tape_is_not_built_upon(version: int, story: Story) -> None:
-    performer = Performer(story)
+    executor = Performer(story)
     strange = StatePoint(version, "a" * 64, "b" * 64)
     recovery = Recovery(story.tape[-1], story.checkpoint(2), strange, story.sync_of)
-    assert isinstance(performer.run(recovery), Recovered)
-    assert performer.has_head()
+    assert isinstance(executor.run(recovery), Recovered)
+    assert executor.has_head()
 
 
 def test_the_bytes_that_each_version_was_made_from_are_counted(story: Story) -> None:
@@ -214,9 +214,9 @@ def test_the_bytes_that_each_version_was_made_from_are_counted(story: Story) -> 
 
 
 def test_older_settings_epochs_are_recomputed_under_their_own_settings(story: Story) -> None:
-    performer = Performer(story)
-    performer.run(story.recovery(0))
-    settings = [order.sync for order in performer.ordered if isinstance(order, Recompute)]
+    executor = Performer(story)
+    executor.run(story.recovery(0))
+    settings = [order.sync for order in executor.ordered if isinstance(order, Recompute)]
     assert settings == [EPOCHS[0]] * 2 + [EPOCHS[1]] * 2 + [EPOCHS[2]] * 2
 
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.outer.optim.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
-from isles.outer.state.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_stretch
+from isles.outer.state.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_replay_range
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError
@@ -141,7 +141,7 @@ def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> Rec
 
 
 def replay(tape: MemoryTape, to_version: int | None = None) -> Replayed:
-    return Replay(tape, RECORD).run(find_stretch(tape, 0, to_version=to_version))
+    return Replay(tape, RECORD).run(find_replay_range(tape, 0, to_version=to_version))
 
 
 def let_go(tape: MemoryTape, last: int) -> None:
@@ -156,7 +156,7 @@ def test_every_version_comes_out_bit_equal_through_a_change_of_settings(tape: Me
 
 def test_each_version_is_reported_as_it_comes_out(tape: MemoryTape) -> None:
     seen: list[tuple[int, int]] = []
-    Replay(tape, RECORD, lambda fragment, version: seen.append((fragment, version))).run(find_stretch(tape, 0))
+    Replay(tape, RECORD, lambda fragment, version: seen.append((fragment, version))).run(find_replay_range(tape, 0))
     assert seen == [(0, version) for version in range(1, 7)]
 
 
@@ -172,17 +172,17 @@ def test_it_begins_with_the_oldest_checkpoint_behind_which_nothing_is_missing(ta
 def test_a_version_that_is_older_than_the_tape_is_refused_with_what_there_is(tape: MemoryTape) -> None:
     let_go(tape, 3)
     with pytest.raises(UsageError, match=r"version 2 of fragment 0 has been pruned.*4\.\.6"):
-        find_stretch(tape, 0, to_version=2)
+        find_replay_range(tape, 0, to_version=2)
 
 
 def test_a_tape_that_moves_meanwhile_does_not_move_the_end_that_was_asked_for(tape: MemoryTape) -> None:
-    stretch = find_stretch(tape, 0, to_version=5)
+    stretch = find_replay_range(tape, 0, to_version=5)
     let_go(tape, 3)
     assert Replay(tape, RECORD).run(stretch) == Replayed(0, checkpoint=4, last=5)
 
 
 def test_a_tape_that_lets_go_of_the_end_that_was_asked_for_is_named(tape: MemoryTape) -> None:
-    stretch = find_stretch(tape, 0, to_version=2)
+    stretch = find_replay_range(tape, 0, to_version=2)
     let_go(tape, 3)
     found = Replay(tape, RECORD).run(stretch).difference
     assert found is not None
@@ -195,7 +195,7 @@ def test_a_tape_that_lets_go_of_every_beginning_is_not_called_different(tape: Me
     for version in range(1, 7):
         tape.change(version, parameters=tape.infos[0].parameters)
     let_go(tape, 1)
-    stretch = find_stretch(tape, 0)
+    stretch = find_replay_range(tape, 0)
     tape.blobs.clear()
     gone = iter(range(2, 7))
     tape.on_read = lambda: let_go(tape, next(gone))
@@ -232,7 +232,7 @@ def bare_tape(is_kept: Sequence[bool], checkpoints: Collection[int]) -> Counting
 
 def test_of_a_long_run_only_what_is_kept_is_looked_at() -> None:
     tape = bare_tape([version > 99_950 for version in range(100_000)], range(0, 100_000, 8))
-    stretch = find_stretch(tape, 0)
+    stretch = find_replay_range(tape, 0)
     assert (stretch.start.version, stretch.last) == (99_952, 99_999)
     assert tape.num_given < 100
 
@@ -243,11 +243,11 @@ def test_whatever_was_let_go_of_the_longest_stretch_is_found(is_kept: list[bool]
     starts = [version for version in sorted(checkpoints) if last_gone <= version < len(is_kept)]
     tape = bare_tape(is_kept, checkpoints)
     if starts:
-        stretch = find_stretch(tape, 0)
+        stretch = find_replay_range(tape, 0)
         assert (stretch.start.version, stretch.last) == (starts[0], len(is_kept) - 1)
     else:
         with pytest.raises(UsageError, match="no replayable history"):
-            find_stretch(tape, 0)
+            find_replay_range(tape, 0)
 
 
 def test_a_tape_that_cannot_be_read_at_all_is_not_searched_for_ever(tape: MemoryTape) -> None:
@@ -256,14 +256,14 @@ def test_a_tape_that_cannot_be_read_at_all_is_not_searched_for_ever(tape: Memory
 
     tape.versions = fail  # type: ignore[assignment]
     with pytest.raises(PayloadError, match="the index is damaged"):
-        find_stretch(tape, 0)
+        find_replay_range(tape, 0)
 
 
 def test_a_fragment_without_any_checkpoint_is_refused(tape: MemoryTape) -> None:
     let_go(tape, 5)
     tape.change(0, parameters=None)
     with pytest.raises(UsageError, match="fragment 0 has no replayable history"):
-        find_stretch(tape, 0)
+        find_replay_range(tape, 0)
 
 
 def difference(tape: MemoryTape, kind: Kind = "differs") -> tuple[int, str]:
@@ -404,7 +404,7 @@ def test_an_update_that_is_another_one_is_found(tape: MemoryTape) -> None:
 
 
 def test_a_missing_entry_is_found(tape: MemoryTape) -> None:
-    stretch = find_stretch(tape, 0)
+    stretch = find_replay_range(tape, 0)
     del tape.infos[3]
     result = Replay(tape, RECORD).run(stretch)
     assert result.difference is not None
@@ -415,11 +415,11 @@ def test_a_missing_entry_is_found(tape: MemoryTape) -> None:
 def test_a_tape_that_lacks_a_version_is_damaged(tape: MemoryTape) -> None:
     del tape.infos[3]
     with pytest.raises(RemoteDataError, match="version 4 of fragment 0 instead of version 3 of fragment 0"):
-        find_stretch(tape, 0)
+        find_replay_range(tape, 0)
 
 
 def test_a_run_that_lets_go_meanwhile_is_followed_from_its_newer_checkpoint(tape: MemoryTape) -> None:
-    stretch = find_stretch(tape, 0)
+    stretch = find_replay_range(tape, 0)
 
     def forget() -> None:
         let_go(tape, 3)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from isles.proto.client.connection import Connection
-from isles.proto.client.protocol import Answered, Hinted, Welcomed
+from isles.proto.client.protocol import Answered, Notified, Welcomed
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import (
     AskHeads,
@@ -59,7 +59,7 @@ def test_a_connection_joins_asks_and_hands_on_what_it_hears() -> None:
     assert isinstance(answered, Answered)
     assert answered.ask is ask
     broker.publish(pack(Hint(broker_incarnation="ee" * 8, seq=2, kind="beat")))
-    assert [type(news) for news in connection.poll(0.0)] == [Hinted]
+    assert [type(news) for news in connection.poll(0.0)] == [Notified]
 
 
 def test_bytes_that_are_no_message_are_skipped() -> None:

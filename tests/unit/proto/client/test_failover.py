@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from isles.proto.client.connection import Connection
-from isles.proto.client.failover import LOOK_SECONDS, PROBE_TIMEOUT_SECONDS, RouteSelector, Way
+from isles.proto.client.failover import PROBE_INTERVAL_SECONDS, PROBE_TIMEOUT_SECONDS, RouteKind, RouteSelector
 from isles.proto.client.protocol import Answered
 from isles.proto.messages import AskStatus, Channel, Error, Hello, Message, Status, Welcome, pack, unpack
 from isles.proto.runtime.clock import ManualClock
@@ -32,7 +32,7 @@ def listen(
 def test_a_relay_that_answers_is_the_way() -> None:
     selector = RouteSelector(TIMEOUT, 0.0)
     listen(selector, 1000.0, since=0.0, is_heard=True)
-    assert (selector.active, selector.should_probe(1000.0)) == (Way.RELAY, False)
+    assert (selector.active, selector.should_probe(1000.0)) == (RouteKind.RELAY, False)
 
 
 def test_while_the_relay_is_silent_the_home_broker_is_asked_until_it_answers() -> None:
@@ -40,9 +40,9 @@ def test_while_the_relay_is_silent_the_home_broker_is_asked_until_it_answers() -
     listen(selector, TIMEOUT, since=0.0)
     assert not selector.should_probe(TIMEOUT)
     listen(selector, 500.0, since=TIMEOUT)
-    assert (selector.active, selector.should_probe(500.0)) == (Way.RELAY, True), "nobody answers there either"
+    assert (selector.active, selector.should_probe(500.0)) == (RouteKind.RELAY, True), "nobody answers there either"
     selector.switch(500.0)
-    assert (selector.active, selector.should_probe(500.5)) == (Way.HOME, False)
+    assert (selector.active, selector.should_probe(500.5)) == (RouteKind.HOME, False)
 
 
 def test_a_relay_that_is_heard_again_before_the_home_broker_answers_stays_the_way() -> None:
@@ -83,9 +83,9 @@ def test_the_relay_is_looked_after_now_and_then() -> None:
         listen(selector, now, since=now - 0.5, is_heard=True)
         if selector.should_probe(now):
             asked.append(now - 100.0)
-    assert asked[0] == LOOK_SECONDS
-    assert len([at for at in asked if at < 2 * LOOK_SECONDS]) == 2 * PROBE_TIMEOUT_SECONDS
-    assert asked[int(2 * PROBE_TIMEOUT_SECONDS)] == 2 * LOOK_SECONDS + PROBE_TIMEOUT_SECONDS
+    assert asked[0] == PROBE_INTERVAL_SECONDS
+    assert len([at for at in asked if at < 2 * PROBE_INTERVAL_SECONDS]) == 2 * PROBE_TIMEOUT_SECONDS
+    assert asked[int(2 * PROBE_TIMEOUT_SECONDS)] == 2 * PROBE_INTERVAL_SECONDS + PROBE_TIMEOUT_SECONDS
 
 
 def test_a_relay_that_answers_again_is_the_way_again() -> None:
@@ -93,7 +93,7 @@ def test_a_relay_that_answers_again_is_the_way_again() -> None:
     listen(selector, 170.0, since=100.0, is_heard=True)
     assert selector.should_probe(165.0)
     selector.switch(165.0)
-    assert (selector.active, selector.should_probe(165.5)) == (Way.RELAY, False)
+    assert (selector.active, selector.should_probe(165.5)) == (RouteKind.RELAY, False)
 
 
 def test_while_the_home_broker_is_silent_the_relay_is_asked_all_the_time() -> None:
@@ -108,7 +108,7 @@ def test_while_the_home_broker_is_silent_the_relay_is_asked_all_the_time() -> No
 class Line:
     """A way that a test answers on."""
 
-    def __init__(self, way: Way, clock: ManualClock) -> None:
+    def __init__(self, way: RouteKind, clock: ManualClock) -> None:
         self.way, self._clock = way, clock
         self.denial: str | None = None
         self.said: list[Any] = []
@@ -143,7 +143,7 @@ class World:
         self.dialled: list[Line] = []
         self.two = FailoverTransport(self._dial, TIMEOUT, self.clock)
 
-    def _dial(self, way: Way) -> Line:
+    def _dial(self, way: RouteKind) -> Line:
         self.dialled.append(Line(way, self.clock))
         return self.dialled[-1]
 
@@ -170,7 +170,7 @@ def test_a_silent_relay_is_left_for_a_home_broker_that_answers(world: World) -> 
     assert world.dialled == [relay]
     world.poll(2 + 3 * PROBE_RETRY_SECONDS)
     home = world.last
-    assert (home.way, relay.is_open) == (Way.HOME, True)
+    assert (home.way, relay.is_open) == (RouteKind.HOME, True)
     assert {type(message) for message in home.said} == {AskStatus}
     assert len(home.said) in (3, 4)
     assert world.two.take_change() is None
@@ -189,7 +189,7 @@ def test_only_the_status_is_an_answer(world: World) -> None:
     world.poll(TIMEOUT + 1)
     world.last.answers = [Error(code="internal", text="no")]
     world.poll(1.0)
-    assert world.two.selector.active is Way.RELAY
+    assert world.two.selector.active is RouteKind.RELAY
 
 
 def test_a_home_broker_that_is_not_asked_any_more_is_hung_up_on(world: World) -> None:
@@ -218,7 +218,7 @@ def test_only_the_home_brokers_no_is_final(world: World) -> None:
     assert world.two.denial is None
     world.poll(1.0)
     home = world.last
-    assert home.way is Way.HOME
+    assert home.way is RouteKind.HOME
     assert world.two.denial is None
     home.denial = "never"
     assert world.two.denial == "never"
@@ -231,7 +231,7 @@ def test_at_home_a_no_is_final_only_while_the_relay_does_not_answer(world: World
     world.poll(0.5)
     home.denial = "revoked"
     world.poll(0.5)
-    assert (world.last.way, world.two.denial) == (Way.RELAY, "revoked")
+    assert (world.last.way, world.two.denial) == (RouteKind.RELAY, "revoked")
 
 
 def test_a_wake_and_an_end_reach_the_way_that_is_listened_on(world: World) -> None:
@@ -246,7 +246,7 @@ def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
     from isles.proto.client.route import _FailoverConnection
 
     told: list[tuple[str, float]] = []
-    addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
+    addresses = {RouteKind.RELAY: "tcp://relay:7700", RouteKind.HOME: "tcp://home:7700"}
     hello = Hello(role="worker", id="us-1", incarnation="a1" * 8)
     connection: Connection = _FailoverConnection(
         hello, world.two, world.clock, None, addresses, lambda address, seconds: told.append((address, seconds))
@@ -268,7 +268,7 @@ def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
     home = world.last
     home.answers = [STATUS]
     connection.poll(0.5)
-    assert [address for address, _ in told] == [connection.address] == [addresses[Way.HOME]]
+    assert [address for address, _ in told] == [connection.address] == [addresses[RouteKind.HOME]]
     assert (home.said[-1].id, home.said[-1].incarnation) == ("us-1", "a1" * 8)
     assert connection.client.session == ""
 
@@ -276,12 +276,12 @@ def test_a_connection_says_hello_again_by_the_other_way(world: World) -> None:
 def test_a_question_without_a_session_is_asked_again_by_the_other_way_and_gets_its_own_answer(world: World) -> None:
     from isles.proto.client.route import _FailoverConnection
 
-    addresses = {Way.RELAY: "tcp://relay:7700", Way.HOME: "tcp://home:7700"}
+    addresses = {RouteKind.RELAY: "tcp://relay:7700", RouteKind.HOME: "tcp://home:7700"}
     hello = Hello(role="operator", id="reader", incarnation="a1" * 8)
     connection = _FailoverConnection(hello, world.two, world.clock, None, addresses, None)
     ask = AskStatus(wants_record=True)
     connection.ask(ask)
-    while world.last.way is Way.RELAY:
+    while world.last.way is RouteKind.RELAY:
         assert connection.poll(0.5) == []
     home = world.last
     [probe] = home.said

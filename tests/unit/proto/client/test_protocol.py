@@ -11,8 +11,8 @@ from isles.proto.client.protocol import (
     Client,
     Fetched,
     FetchFailed,
-    Hinted,
     Instruction,
+    Notified,
     Refused,
     Send,
     Welcomed,
@@ -386,7 +386,7 @@ def test_a_blob_that_is_put_off_is_asked_for_again_when_the_broker_says() -> Non
 def test_hints_are_handed_on_and_strangers_ignored() -> None:
     client = joined(make_client())
     hint = Hint(broker_incarnation="ee" * 8, seq=1, kind="beat")
-    assert client.handle(hint, 0.1) == [Hinted(hint)]
+    assert client.handle(hint, 0.1) == [Notified(hint)]
     assert client.heard_at == 0.1
     for stray in (Done(request=77), Credit(transfer=77, offset=1), Chunk(transfer=77, offset=0)):
         assert client.handle(stray, 0.2, b"x") == []

@@ -16,9 +16,9 @@ from isles.proto.config.loader import (
     DEFAULT_TOKENS,
     FORMER_SETTINGS,
     Config,
-    FreeSettings,
+    CustomTaskSettings,
+    Override,
     RunSettings,
-    Stated,
     allowed_values,
     flag_name,
     from_assignment,
@@ -81,8 +81,8 @@ def write(tmp_path: Path) -> Write:
     return write_text
 
 
-def flag(key: str, value: str) -> Stated:
-    return Stated(key, value, f"the flag {flag_name(key, 'kiln')}")
+def flag(key: str, value: str) -> Override:
+    return Override(key, value, f"the flag {flag_name(key, 'kiln')}")
 
 
 def complaint(**sources: Any) -> str:
@@ -104,8 +104,8 @@ def test_without_any_source_everything_has_its_default() -> None:
 
 def test_flags_win_over_variables_over_the_file_over_what_was_there_earlier(write: Write) -> None:
     earlier = [
-        Stated("kiln.shelves", 1, "earlier", is_text=False),
-        Stated("kiln.label", "old", "earlier", is_text=False),
+        Override("kiln.shelves", 1, "earlier", is_text=False),
+        Override("kiln.label", "old", "earlier", is_text=False),
     ]
     file = write('[kiln]\nshelves = 2\nglaze = "celadon"\nname = "file"')
     environment = {"ISLES_KILN__SHELVES": "4", "ISLES_KILN__NAME": "variable"}
@@ -170,7 +170,7 @@ def test_only_the_sections_that_a_process_knows_are_validated() -> None:
 
 
 def test_a_free_section_takes_any_key_and_reads_numbers_as_numbers() -> None:
-    models = MODELS | {"task": FreeSettings}
+    models = MODELS | {"task": CustomTaskSettings}
     given_flags = [
         from_assignment("task.depth=3"),
         from_assignment("task.rate=0.5"),
@@ -298,7 +298,7 @@ def test_an_assignment_of_another_form_is_refused(text: str) -> None:
 
 
 def test_dashes_in_the_key_of_an_assignment_are_underscores_and_the_value_is_untouched() -> None:
-    assert from_assignment("task.my-key=a=b-c") == Stated("task.my_key", "a=b-c", "--set task.my-key=a=b-c")
+    assert from_assignment("task.my-key=a=b-c") == Override("task.my_key", "a=b-c", "--set task.my-key=a=b-c")
 
 
 # ------------------------------------------------------------------------------------------------------------- the run

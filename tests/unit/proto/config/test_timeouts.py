@@ -10,11 +10,11 @@ from isles.proto.config.timeouts import (
     CONSTANTS,
     RELATIONS,
     Relation,
+    broker_timeouts,
     check_times,
-    faults,
     is_constant,
+    timeout_errors,
     times_of,
-    times_told,
 )
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Limits
@@ -73,7 +73,7 @@ def test_a_relation_of_which_one_time_is_unknown_or_switched_off_holds(relation:
 
 @pytest.mark.parametrize("relation", MUSTS, ids=called)
 def test_times_that_cannot_work_are_refused_with_both_names_and_the_remedy(relation: Relation) -> None:
-    [describe_violation] = faults(broken(relation), [relation])
+    [describe_violation] = timeout_errors(broken(relation), [relation])
     assert relation.longer in describe_violation
     assert relation.shorter in describe_violation
     assert ("raise the first" in describe_violation) is not is_constant(relation.longer)
@@ -98,7 +98,7 @@ def test_times_that_somebody_may_want_are_said_and_taken(relation: Relation) -> 
 
 def test_all_times_in_force_are_said_once() -> None:
     log = ListLogger()
-    check_times({"worker.drain_timeout_seconds": 30.0} | times_told(Limits(outer_lease_seconds=4.0)), log)
+    check_times({"worker.drain_timeout_seconds": 30.0} | broker_timeouts(Limits(outer_lease_seconds=4.0)), log)
     [(level, event, fields)] = log.records
     assert (level, event) == ("info", "timeouts.checked")
     told = {"worker.drain_timeout_seconds": 30.0, "broker.outer_lease_seconds": 4.0, "client.stall_seconds": 15.0}

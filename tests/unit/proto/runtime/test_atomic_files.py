@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from isles.proto.runtime.atomic_files import replacing, write_whole
+from isles.proto.runtime.atomic_files import atomic_write, replacing
 
 
 def test_a_file_takes_the_place_of_the_one_before_and_of_what_a_crash_has_left(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
-    write_whole(path, "one")
+    atomic_write(path, "one")
     path.with_name("state.json.tmp").write_text("half of")
-    write_whole(path, b"two")
+    atomic_write(path, b"two")
     assert path.read_text() == "two"
     assert list(tmp_path.iterdir()) == [path]
 
@@ -25,7 +25,7 @@ def test_a_file_takes_the_place_of_the_one_before_and_of_what_a_crash_has_left(t
 def test_permissions_do_not_depend_on_those_that_the_process_gives(tmp_path: Path, mode: int) -> None:
     before = os.umask(0o077)
     try:
-        write_whole(tmp_path / "key", "secret", mode=mode)
+        atomic_write(tmp_path / "key", "secret", mode=mode)
     finally:
         os.umask(before)
     assert (tmp_path / "key").stat().st_mode & 0o777 == mode
@@ -33,7 +33,7 @@ def test_permissions_do_not_depend_on_those_that_the_process_gives(tmp_path: Pat
 
 def test_whatever_goes_wrong_meanwhile_leaves_the_file_as_it_was(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
-    write_whole(path, "one")
+    atomic_write(path, "one")
     with pytest.raises(KeyboardInterrupt), replacing(path) as partial:
         _interrupt(partial)
     assert path.read_text() == "one"
@@ -42,10 +42,10 @@ def test_whatever_goes_wrong_meanwhile_leaves_the_file_as_it_was(tmp_path: Path)
 
 def test_a_disk_that_refuses_raises_and_keeps_the_file(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
-    write_whole(path, "one")
+    atomic_write(path, "one")
     path.with_name("state.json.tmp").mkdir()
     with pytest.raises(OSError):
-        write_whole(path, "two")
+        atomic_write(path, "two")
     assert path.read_text() == "one"
 
 
@@ -60,7 +60,7 @@ def test_a_file_is_written_where_folders_cannot_be_made_durable(
         durable.append(os.fstat(descriptor).st_ino)
 
     monkeypatch.setattr(os, "fsync", sync)
-    write_whole(tmp_path / "model", "one")
+    atomic_write(tmp_path / "model", "one")
     assert (tmp_path / "model").read_text() == "one"
     assert durable == [(tmp_path / "model").stat().st_ino]
 
@@ -68,7 +68,7 @@ def test_a_file_is_written_where_folders_cannot_be_made_durable(
 def test_what_others_have_made_no_ordinary_file_is_not_replaced(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with pytest.raises(OSError, match="not a regular file"), replacing(pipe, has_rivals=True):
+    with pytest.raises(OSError, match="not a regular file"), replacing(pipe, is_concurrent=True):
         pass
     assert pipe.is_fifo()
 
@@ -76,9 +76,9 @@ def test_what_others_have_made_no_ordinary_file_is_not_replaced(tmp_path: Path) 
 def test_rivals_replace_a_file_one_after_the_other_and_touch_nothing_else(tmp_path: Path) -> None:
     path, other = tmp_path / "model", tmp_path / "model.tmp"
     other.write_text("of somebody")
-    with replacing(path, has_rivals=True) as first:
+    with replacing(path, is_concurrent=True) as first:
         first.write_text("one")
-        with replacing(path, has_rivals=True) as second:
+        with replacing(path, is_concurrent=True) as second:
             second.write_text("two")
         assert path.read_text() == "two"
     assert path.read_text() == "one"

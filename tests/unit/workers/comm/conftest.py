@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.client.protocol import Answered, Client, Hinted
+from isles.proto.client.protocol import Answered, Client, Notified
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
@@ -28,10 +28,10 @@ from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.thread import Courier
-from isles.workers.sync.delta import Account
+from isles.workers.comm.thread import CommThread
+from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import TakeAccount
+from isles.workers.sync.events import SubmitDelta
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
@@ -102,7 +102,7 @@ class Harness:
         self.accounts = DeltaBuffers(self.flat, sync)
         for fragment, count in enumerate(self.flat.num_values):
             self.accounts.open(fragment, torch.zeros(count), version=3, own=ID)
-        self.courier = Courier(
+        self.comm_thread = CommThread(
             self.connection,
             sync,
             self.flat,
@@ -118,19 +118,19 @@ class Harness:
         )
 
     def submit(self, order: Any) -> None:
-        self.courier.submit(order)
-        self.courier._run_commands()
+        self.comm_thread.submit(order)
+        self.comm_thread._run_commands()
 
     def answer(self, ask: Message, reply: Message) -> None:
-        self.courier._handle(Answered(ask, reply))
+        self.comm_thread._handle(Answered(ask, reply))
 
     def hint(self, kind: str, seq: int = 1, **fields: Any) -> None:
         hint = Hint.model_validate({"broker_incarnation": "bbbbbbbb", "seq": seq, "kind": kind, **fields})
-        self.courier._handle(Hinted(hint))
+        self.comm_thread._handle(Notified(hint))
 
     def pass_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
-        self.courier._run_timers()
+        self.comm_thread._run_timers()
 
     def wanted(self) -> list[int]:
         """Fragments whose version was asked for since the last look; each is answered: nothing new."""
@@ -142,8 +142,8 @@ class Harness:
         return [ask.fragment for ask in asks]
 
     def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30) -> None:
-        take = TakeAccount(fragment, ID._replace(fragment=fragment), 3, tokens, 3, 1.5, {4: 9})
-        account = Account(torch.zeros(self.flat.num_values[fragment]))
+        take = SubmitDelta(fragment, ID._replace(fragment=fragment), 3, tokens, 3, 1.5, {4: 9})
+        account = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
         self.submit(Encode(take, account, theta))
 
 

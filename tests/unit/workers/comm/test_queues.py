@@ -9,7 +9,7 @@ from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
 from isles.workers.comm.queues import Mailbox
-from isles.workers.sync.events import Cued, PayloadEncoded, VersionArrived
+from isles.workers.sync.events import PayloadEncoded, SyncRequested, VersionArrived
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 
@@ -18,8 +18,8 @@ def test_a_mailbox_keeps_one_version_and_one_cue_of_a_fragment_however_many_come
     mailbox = Mailbox()
     for version in range(100):
         mailbox.arrive(VersionArrived(0, version, None))
-        mailbox.sync_request(Cued(0, version))
-    assert mailbox.take() == [Cued(0, 99), VersionArrived(0, 99, None)]
+        mailbox.sync_request(SyncRequested(0, version))
+    assert mailbox.take() == [SyncRequested(0, 99), VersionArrived(0, 99, None)]
     assert mailbox.take() == []
 
 
@@ -27,13 +27,17 @@ def test_what_orders_nothing_now_waits_for_what_does() -> None:
     mailbox = Mailbox()
     mailbox.open_fragments.add(0)
     mailbox.post(PayloadEncoded(ID), is_urgent=False)
-    mailbox.sync_request(Cued(0, 3))
+    mailbox.sync_request(SyncRequested(0, 3))
     assert mailbox.is_quiet
     mailbox.open_fragments.discard(0)  # its contribution was closed meanwhile, so the cue asks for the next one
     assert not mailbox.is_quiet
-    assert mailbox.take() == [PayloadEncoded(ID), Cued(0, 3)]
+    assert mailbox.take() == [PayloadEncoded(ID), SyncRequested(0, 3)]
     assert mailbox.is_quiet
-    for bring in (lambda: mailbox.sync_request(Cued(1, 3)), lambda: mailbox.post(PayloadEncoded(ID)), mailbox.wake):
+    for bring in (
+        lambda: mailbox.sync_request(SyncRequested(1, 3)),
+        lambda: mailbox.post(PayloadEncoded(ID)),
+        mailbox.wake,
+    ):
         bring()
         assert not mailbox.is_quiet
         mailbox.take()

@@ -44,7 +44,7 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.comm.global_parameters import parameters_digest
 from isles.workers.comm.queues import DropPayload, FetchVersion, LeaveRun, RequestShards
-from isles.workers.sync.events import Cued, PayloadEncoded, PayloadFailed, StepTimesReported, VersionArrived
+from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
@@ -56,7 +56,7 @@ SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
 def test_an_account_is_encoded_and_offered_with_its_books(harness: Any) -> None:
     theta = torch.randn(harness.flat.num_values[0])
     harness.encode(theta.clone())
-    assert harness.courier.mailbox.take() == [PayloadEncoded(ID)]
+    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID)]
     (offer,) = harness.connection.take(Offer)
     contribution, payload = offer.contribution, harness.connection.payloads[-1]
     assert payload is not None
@@ -72,16 +72,16 @@ def test_an_account_is_encoded_and_offered_with_its_books(harness: Any) -> None:
 def test_an_account_that_was_handed_over_twice_is_encoded_once(harness: Any) -> None:
     for theta in (1.0, 2.0):
         harness.encode(torch.full((harness.flat.num_values[0],), theta))
-    assert harness.courier.mailbox.take() == [PayloadEncoded(ID)]
+    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID)]
     (offer,) = harness.connection.take(Offer)
-    assert offer.contribution.blob.digest == digest_of(harness.courier.payloads[ID])
+    assert offer.contribution.blob.digest == digest_of(harness.comm_thread.payloads[ID])
 
 
 def test_zeros_that_no_token_stands_for_are_not_offered(harness: Any) -> None:
     harness.encode(torch.zeros(harness.flat.num_values[0]), tokens=0)
-    assert harness.courier.mailbox.take() == [PayloadEncoded(ID, is_zero=True)]
+    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID, is_zero=True)]
     assert harness.connection.take(Offer) == []
-    assert harness.courier.payloads == {}
+    assert harness.comm_thread.payloads == {}
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
@@ -89,7 +89,7 @@ def test_what_is_not_finite_is_never_offered(harness: Any, value: float) -> None
     theta = torch.zeros(harness.flat.num_values[0])
     theta[1] = value
     harness.encode(theta)
-    (failed,) = harness.courier.mailbox.take()
+    (failed,) = harness.comm_thread.mailbox.take()
     assert isinstance(failed, PayloadFailed)
     assert failed.is_not_finite
     assert failed.reason.startswith("not finite")
@@ -98,14 +98,14 @@ def test_what_is_not_finite_is_never_offered(harness: Any, value: float) -> None
 
 def test_answers_from_which_something_follows_go_to_the_session_and_ask_for_the_version(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
-    harness.courier.mailbox.take()
+    harness.comm_thread.mailbox.take()
     (offer,) = harness.connection.take(Offer)
     for reply in (Accepted(id=ID), Expired(id=ID, head=9), Rejected(id=ID, reason="norm")):
         harness.answer(offer, reply)
         is_news = not isinstance(reply, Accepted)
-        assert harness.courier.mailbox.take() == ([reply] if is_news else [])
+        assert harness.comm_thread.mailbox.take() == ([reply] if is_news else [])
         assert harness.wanted() == ([0] if is_news else [])
-        harness.courier.mailbox.take()
+        harness.comm_thread.mailbox.take()
 
 
 def test_an_offer_that_the_broker_spoiled_is_made_again_with_the_same_bytes(harness: Any) -> None:
@@ -128,13 +128,13 @@ def test_an_offer_that_was_forgotten_is_not_made_again(harness: Any) -> None:
     harness.submit(DropPayload(ID))
     harness.pass_time(20.0)
     assert harness.connection.take(Offer) == []
-    assert harness.courier.payloads == {}
+    assert harness.comm_thread.payloads == {}
 
 
 def test_what_is_not_urgent_does_not_wake_the_courier(harness: Any) -> None:
-    harness.courier.submit(DropPayload(ID), is_urgent=False)
+    harness.comm_thread.submit(DropPayload(ID), is_urgent=False)
     assert harness.connection.num_wakes == 0
-    harness.courier.submit(FetchVersion(0))
+    harness.comm_thread.submit(FetchVersion(0))
     assert harness.connection.num_wakes == 1
 
 
@@ -160,9 +160,9 @@ def test_an_offer_that_breaks_the_rules_ends_the_learner_with_the_brokers_words(
 
 def test_the_hint_about_an_open_round_cues_everybody_but_its_own_learner(harness: Any) -> None:
     harness.hint("contribution", 1, fragment=1, version=3, learner="us-0")
-    assert harness.courier.mailbox.take() == []
+    assert harness.comm_thread.mailbox.take() == []
     harness.hint("contribution", 2, fragment=1, version=3, learner="eu-0")
-    assert harness.courier.mailbox.take() == [Cued(1, 3)]
+    assert harness.comm_thread.mailbox.take() == [SyncRequested(1, 3)]
 
 
 def test_hints_about_newer_versions_and_verdicts_ask_for_them(harness: Any) -> None:
@@ -205,7 +205,7 @@ def test_a_verdict_in_the_rows_is_asked_for_until_it_was_delivered(harness: Any)
     values = torch.zeros(harness.flat.num_values[0])
     head = VersionInfo(fragment=0, version=3, parameters_digest=parameters_digest(values))
     harness.answer(ask, VersionReply(head=head, row=row))
-    assert harness.courier.mailbox.take() == [VersionArrived(0, 3, row)]
+    assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 3, row)]
     harness.answer(AskHeads(), heads)
     assert harness.connection.take(AskVersion) == []
 
@@ -221,8 +221,8 @@ def bring_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None
     head = VersionInfo(fragment=0, version=4, parameters_digest=parameters_digest(values))
     row = Row(id=ID, state="merged", settled_in=4)
     harness.answer(ask, VersionReply(head=head, updates=(blob,), row=row))
-    harness.courier._handle(Fetched(blob, bytearray(update)))
-    assert harness.courier.mailbox.take() == [VersionArrived(0, 4, row)]
+    harness.comm_thread._handle(Fetched(blob, bytearray(update)))
+    assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, row)]
     account = harness.accounts.snapshots()[0]
     assert torch.equal(account.anchor, values)
     found: torch.Tensor = account.contribution(torch.zeros_like(values))
@@ -238,7 +238,7 @@ def test_a_version_is_taken_into_the_account_less_the_own_contribution_in_it(mak
 def test_a_contribution_that_was_closed_while_a_version_was_built_is_no_part_of_it(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     harness = make_harness(payloads={ID: encode("int8", torch.ones(count))})
-    account = bring_own_version(harness, lambda: harness.courier.submit(DropPayload(ID), is_urgent=False))
+    account = bring_own_version(harness, lambda: harness.comm_thread.submit(DropPayload(ID), is_urgent=False))
     assert torch.equal(account, torch.zeros(count))
 
 
@@ -258,21 +258,21 @@ def test_the_fleets_pace_goes_to_the_session_if_the_run_has_dynamic_intervals(
     harness = make_harness(sync=SYNC.model_copy(update={"has_dynamic_interval": has_dynamic_interval}))
     for typical in (0.2, 0.25):
         harness.answer(Progress(step_seconds=0.5), Alive(typical_step_seconds=typical))
-    assert not harness.courier.mailbox.wait(0.0)
-    assert harness.courier.mailbox.take() == wanted
-    assert harness.courier.mailbox.take() == []
+    assert not harness.comm_thread.mailbox.wait(0.0)
+    assert harness.comm_thread.mailbox.take() == wanted
+    assert harness.comm_thread.mailbox.take() == []
 
 
 def test_a_silent_broker_is_reported_once_and_its_return_once(harness: Any) -> None:
     harness.connection.client.heard_at = 0.0
     for _ in range(10):
         harness.pass_time(1.0)
-        harness.courier._watch_broker(harness.clock.now())
+        harness.comm_thread._watch_broker(harness.clock.now())
     assert harness.log.events() == ["broker.lost"]
     harness.connection.client.heard_at = harness.clock.now()
     for _ in range(3):
         harness.pass_time(1.0)
-        harness.courier._watch_broker(harness.clock.now())
+        harness.comm_thread._watch_broker(harness.clock.now())
     assert harness.log.events() == ["broker.lost", "broker.joined"]
 
 
@@ -281,7 +281,7 @@ def test_dropped_messages_are_told_now_and_then_but_not_while_the_broker_is_away
     for _ in range(3):
         harness.pass_time(6.0)
     assert harness.log.records == [("info", "messages.dropped", {"unsent": 1, "unread": 0, "hints": 3})]
-    harness.courier._lost_at, harness.connection.dropped = 1.0, {"unsent": 9, "unread": 0, "hints": 0}
+    harness.comm_thread._lost_at, harness.connection.dropped = 1.0, {"unsent": 9, "unread": 0, "hints": 0}
     harness.pass_time(6.0)
     assert harness.log.events().count("messages.dropped") == 1
 
@@ -294,13 +294,13 @@ def make_welcome(**fields: Any) -> Welcome:
 
 def test_a_broker_that_comes_back_without_the_run_ends_the_learner_with_what_to_do(harness: Any) -> None:
     with pytest.raises(RefusedError, match="store was emptied"):
-        harness.courier._handle(ClientWelcomed(make_welcome()))
+        harness.comm_thread._handle(ClientWelcomed(make_welcome()))
 
 
 def test_a_broker_that_comes_back_with_other_settings_ends_the_learner_with_what_to_do(harness: Any) -> None:
     record = make_record(SYNC.model_copy(update={"interval_steps": 1 + SYNC.interval_steps}))
     with pytest.raises(RefusedError, match=r"settings of the run were changed.*Restart this worker"):
-        harness.courier._handle(ClientWelcomed(make_welcome(run_record=record)))
+        harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=record)))
 
 
 def make_record(sync: SyncSettings) -> RunRecord:
@@ -310,7 +310,7 @@ def make_record(sync: SyncSettings) -> RunRecord:
 @pytest.mark.parametrize(("code", "error"), [("fenced", FencedError), ("manifest", RefusedError)])
 def test_a_refusal_ends_the_learner(harness: Any, code: str, error: type[Exception]) -> None:
     with pytest.raises(error):
-        harness.courier._handle(Refused(code, "for a reason"))
+        harness.comm_thread._handle(Refused(code, "for a reason"))
 
 
 def test_shards_are_asked_for_again_while_there_are_fewer_than_wanted(harness: Any) -> None:
@@ -318,7 +318,7 @@ def test_shards_are_asked_for_again_while_there_are_fewer_than_wanted(harness: A
     (ask,) = harness.connection.take(Shards)
     assert (ask.num_wanted, ask.returned) == (2, {9: 4})
     harness.answer(ask, ShardsLeased(shards={1: 0}))
-    assert harness.courier.shards == {1: 0}
+    assert harness.comm_thread.shards == {1: 0}
     harness.pass_time(6.0)
     assert harness.connection.take(Shards) == [Shards(num_wanted=2)]
     harness.answer(ask, ShardsLeased(shards={1: 0, 2: 5}))
@@ -332,7 +332,7 @@ def test_shards_that_were_lent_to_others_are_asked_for_anew(harness: Any) -> Non
     harness.answer(Progress(), Alive(has_lost_shards=True))
     (ask,) = harness.connection.take(Shards)
     harness.answer(ask, ShardsLeased(shards={7: 0, 8: 0}))
-    assert harness.courier.shards == {7: 0, 8: 0}
+    assert harness.comm_thread.shards == {7: 0, 8: 0}
 
 
 def test_what_is_returned_is_said_until_it_was_heard(harness: Any) -> None:
@@ -360,7 +360,7 @@ def test_the_goodbye_brings_the_last_counters_and_ends_the_thread(harness: Any) 
     harness.submit(LeaveRun())
     assert [type(message) for message in harness.connection.asked] == [Progress, Leave]
     harness.answer(harness.connection.asked[-1], Done())
-    assert harness.courier._is_stopping
+    assert harness.comm_thread._is_stopping
 
 
 def test_a_courier_that_dies_ends_the_learner_instead_of_leaving_it_alone(harness: Any) -> None:
@@ -368,7 +368,7 @@ def test_a_courier_that_dies_ends_the_learner_instead_of_leaving_it_alone(harnes
         raise RefusedError("not you")
 
     harness.connection.poll = poll
-    harness.courier.start()
-    harness.courier._thread.join()
-    assert isinstance(harness.courier.mailbox.failure, IslesError)
+    harness.comm_thread.start()
+    harness.comm_thread._thread.join()
+    assert isinstance(harness.comm_thread.mailbox.failure, IslesError)
     assert harness.connection.is_closed

@@ -44,10 +44,10 @@ from isles.proto.transport.memory import MemoryBroker
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.global_parameters import parameters_digest
 from isles.workers.comm.queues import FetchVersion
-from isles.workers.comm.thread import Courier
-from isles.workers.sync.delta import Account
+from isles.workers.comm.thread import CommThread
+from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import PayloadEncoded, TakeAccount, VersionArrived
+from isles.workers.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
@@ -119,7 +119,7 @@ class World:
         connection = Connection(hello, self.broker.connect(), SystemClock())
         self.accounts = DeltaBuffers(self.flat, SYNC)
         self.accounts.open(0, torch.zeros(self.count), version=0, own=ID)
-        self.courier = Courier(
+        self.comm_thread = CommThread(
             connection,
             SYNC,
             self.flat,
@@ -134,7 +134,7 @@ class World:
             worker=self.work,
         )
         connection.start()
-        self.courier.start()
+        self.comm_thread.start()
         self.serve(lambda: self.count_of(Progress) > 0)
 
     def count_of(self, kind: type[Message]) -> int:
@@ -189,26 +189,26 @@ def world() -> Iterator[World]:
     made = World()
     yield made
     made.work.release()
-    made.courier.stop()
+    made.comm_thread.stop()
 
 
 def test_a_heartbeat_does_not_wait_for_an_account_to_be_encoded(world: World) -> None:
-    take = TakeAccount(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.courier.submit(Encode(take, Account(torch.zeros(world.count)), torch.ones(world.count)))
+    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
     world.serve(lambda: world.work.num_given == 1)
     world.beats()
     assert world.count_of(Offer) == 0
     world.work.release()
     world.serve(lambda: world.count_of(Offer) == 1)
-    assert world.courier.mailbox.take() == [PayloadEncoded(take.id)]
+    assert world.comm_thread.mailbox.take() == [PayloadEncoded(take.id)]
 
 
 def test_a_heartbeat_does_not_wait_for_a_version_to_be_built_nor_for_the_own_payload_in_it(world: World) -> None:
-    world.courier.submit(FetchVersion(0))
+    world.comm_thread.submit(FetchVersion(0))
     arrivals: list[Any] = []
 
     def has_arrived() -> bool:
-        arrivals.extend(world.courier.mailbox.take())
+        arrivals.extend(world.comm_thread.mailbox.take())
         return bool(arrivals)
 
     for number in range(3):  # the update is decoded and added, the sum is checked, the own payload is subtracted
@@ -224,19 +224,19 @@ def test_a_heartbeat_does_not_wait_for_a_version_to_be_built_nor_for_the_own_pay
 
 
 def test_news_that_come_during_heavy_work_are_taken_afterwards_in_their_order(world: World) -> None:
-    take = TakeAccount(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.courier.submit(Encode(take, Account(torch.zeros(world.count)), torch.ones(world.count)))
+    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
     world.serve(lambda: world.work.num_given == 1)
     for seq in range(1, 4):
         hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="contribution", version=seq, learner="eu-0")
         world.broker.publish(pack(hint))
     world.beats()
-    assert world.courier.mailbox.take() == []
+    assert world.comm_thread.mailbox.take() == []
     world.work.release()
     cued: list[Any] = []
 
     def is_cued() -> bool:
-        cued.extend(event for event in world.courier.mailbox.take() if not isinstance(event, PayloadEncoded))
+        cued.extend(event for event in world.comm_thread.mailbox.take() if not isinstance(event, PayloadEncoded))
         return bool(cued) and cued[-1].version == 3
 
     world.serve(is_cued)
@@ -269,13 +269,13 @@ def test_a_courier_that_is_cut_off_by_the_end_of_its_process_says_nothing(
     died: list[Any] = []
 
     def refuse(*_: Any) -> None:
-        world.courier._is_stopping = True
+        world.comm_thread._is_stopping = True
         raise RuntimeError("cannot schedule new futures after shutdown")
 
     monkeypatch.setattr(threading, "excepthook", died.append)
     monkeypatch.setattr(world.work, "submit", refuse)
-    take = TakeAccount(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.courier.submit(Encode(take, Account(torch.zeros(world.count)), torch.ones(world.count)))
-    world.courier._thread.join(PATIENCE_SECONDS)
-    assert not world.courier._thread.is_alive()
-    assert (died, world.courier.mailbox.failure) == ([], None)
+    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
+    world.comm_thread._thread.join(PATIENCE_SECONDS)
+    assert not world.comm_thread._thread.is_alive()
+    assert (died, world.comm_thread.mailbox.failure) == ([], None)

@@ -107,9 +107,11 @@ def test_a_corpus_above_the_limit_is_refused(folder: Path, monkeypatch: pytest.M
         load_corpus(folder)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="the superuser reads every file")
-def test_a_file_that_cannot_be_read_is_refused_by_name(folder: Path) -> None:
-    (folder / "part0/000.txt").chmod(0)
+def test_a_file_that_cannot_be_read_is_refused_by_name(folder: Path, monkeypatch) -> None:
+    def deny(path):  # file modes do not stop the superuser
+        raise PermissionError(13, "Permission denied", str(path))
+
+    monkeypatch.setattr(Path, "read_bytes", deny)
     with pytest.raises(UsageError, match=r"000\.txt could not be read"):
         load_corpus(folder)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from isles.proto.ids import ContributionId
 from isles.proto.run_record import ApplyRule, Books, SyncSettings
-from isles.workers.sync.delta import Account, Replace, Subtract
+from isles.workers.sync.delta import PendingDelta, Replace, Subtract
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 EXACT = st.integers(-1000, 1000).map(Fraction)
@@ -52,7 +52,7 @@ def reference_theta(rule: ApplyRule, theta: Fraction, theta_w: Fraction, unmerge
 def test_with_exact_books_the_account_is_always_all_work_that_was_not_merged(
     rule: ApplyRule, events: list[tuple[str, Fraction]]
 ) -> None:
-    theta, account = Exact(Fraction(0)), Account(Exact(Fraction(0)), rule=rule)
+    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
     unmerged = Fraction(0)
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
@@ -78,7 +78,7 @@ def test_with_exact_books_the_account_is_always_all_work_that_was_not_merged(
 def test_versions_may_be_taken_in_at_any_time_and_the_parameters_follow_later(
     rule: ApplyRule, events: list[tuple[str, Fraction]]
 ) -> None:
-    theta, account = Exact(Fraction(0)), Account(Exact(Fraction(0)), rule=rule)
+    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
     unmerged = Fraction(0)
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
@@ -102,7 +102,7 @@ def test_versions_may_be_taken_in_at_any_time_and_the_parameters_follow_later(
 
 @given(events=EVENTS)
 def test_rebase_never_leaves_a_residual(events: list[tuple[str, Fraction]]) -> None:
-    theta, account = Exact(Fraction(0)), Account(Exact(Fraction(0)))
+    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)))
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
             theta = theta + Exact(value)
@@ -117,19 +117,19 @@ def test_how_rebase_follows_does_not_depend_on_the_live_parameters() -> None:
         raise AssertionError("the live parameters were read")
 
     for merged in (None, Exact(Fraction(3))):
-        change = Account(Exact(Fraction(1))).apply(1, Exact(Fraction(5)), merged, refuse)
+        change = PendingDelta(Exact(Fraction(1))).apply(1, Exact(Fraction(5)), merged, refuse)
         assert isinstance(change, Subtract)
 
 
 def test_hybrid_blends_what_contains_the_own_work_and_rebases_on_everything_else() -> None:
-    account = Account(Exact(Fraction(0)), rule="hybrid")
+    account = PendingDelta(Exact(Fraction(0)), rule="hybrid")
     assert isinstance(account.apply(1, Exact(Fraction(1)), None, lambda: Exact(Fraction(9))), Subtract)
     assert isinstance(account.apply(2, Exact(Fraction(2)), Exact(Fraction(1)), lambda: Exact(Fraction(9))), Replace)
 
 
 @pytest.mark.parametrize("rule", RULES)
 def test_published_books_never_have_a_residual(rule: ApplyRule) -> None:
-    account = Account(Exact(Fraction(0)), rule=rule, books="published")
+    account = PendingDelta(Exact(Fraction(0)), rule=rule, books="published")
     theta = Exact(Fraction(-8))
     theta = account.apply(1, Exact(Fraction(4)), Exact(Fraction(6)), lambda: theta).of(theta)
     assert account.residual is None
@@ -138,7 +138,7 @@ def test_published_books_never_have_a_residual(rule: ApplyRule) -> None:
 
 
 def test_an_open_contribution_is_subtracted_once_and_never_after_a_reset() -> None:
-    account, own = Account(Exact(Fraction(0))), ContributionId("us-0", 0, "aaaaaaaa", 1)
+    account, own = PendingDelta(Exact(Fraction(0))), ContributionId("us-0", 0, "aaaaaaaa", 1)
     account.open = own
     account.advance(1, Exact(Fraction(4)))
     assert account.open == own
@@ -156,10 +156,10 @@ def test_an_account_that_goes_on_under_another_rule_keeps_its_work(
     before: ApplyRule, after: ApplyRule, numbers: list[Fraction]
 ) -> None:
     start, first, stepped, second, own = map(Exact, numbers)
-    account = Account.under(SyncSettings(apply_rule=before), start)
+    account = PendingDelta.under(SyncSettings(apply_rule=before), start)
     theta = account.apply(1, first, None, lambda: stepped).of(stepped)
     unmerged = account.contribution(theta)
-    resumed = Account.under(SyncSettings(apply_rule=after), account.anchor, account.residual)
+    resumed = PendingDelta.under(SyncSettings(apply_rule=after), account.anchor, account.residual)
     assert resumed.contribution(theta).value == unmerged.value
     theta = resumed.apply(2, second, own, lambda: theta).of(theta)
     assert resumed.contribution(theta).value == (unmerged - own).value
@@ -167,7 +167,7 @@ def test_an_account_that_goes_on_under_another_rule_keeps_its_work(
 
 def test_a_snapshot_has_everything_and_does_not_follow() -> None:
     open_one = ContributionId("us-0", 0, "0" * 16, 1)
-    account = Account(Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one)
+    account = PendingDelta(Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one)
     assert all(getattr(account, one.name) != one.default for one in fields(account))
     snapshot = account.snapshot()
     assert snapshot == account
@@ -186,7 +186,7 @@ def test_tensors_in_single_precision_follow_a_float64_reference(rule: ApplyRule,
         return torch.randn(257, generator=generator) * scale
 
     start = draw(1.0)
-    single, double = Account.under(sync, start), Account.under(sync, start.double())
+    single, double = PendingDelta.under(sync, start), PendingDelta.under(sync, start.double())
     theta, theta_double = start.clone(), start.double()
     for index in range(40):
         work = draw(0.01)

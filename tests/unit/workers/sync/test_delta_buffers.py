@@ -15,7 +15,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import ApplyRule, Books, SyncSettings
-from isles.workers.sync.delta import Account, Subtract
+from isles.workers.sync.delta import PendingDelta, Subtract
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
@@ -49,7 +49,7 @@ class World:
         self.accounts = DeltaBuffers(self.flat, sync)
         anchor = self.flat.gather(0) + 0.01 * torch.randn(self.count)
         self.accounts.open(0, anchor, version=3)
-        self.account: Account[torch.Tensor] = Account.under(sync, anchor.clone(), version=3)
+        self.account: PendingDelta[torch.Tensor] = PendingDelta.under(sync, anchor.clone(), version=3)
         self.payload = encode(codec, 0.01 * torch.randn(self.count))
 
     def advance(self, version: int, *, is_own: bool = False) -> None:
@@ -73,7 +73,7 @@ class World:
         check_equal(self.accounts.snapshots()[0], self.account)
 
 
-def check_equal(one: Account[torch.Tensor], other: Account[torch.Tensor]) -> None:
+def check_equal(one: PendingDelta[torch.Tensor], other: PendingDelta[torch.Tensor]) -> None:
     assert one.version == other.version
     assert torch.equal(one.anchor, other.anchor)
     assert (one.residual is None) is (other.residual is None)

@@ -21,7 +21,7 @@ from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import Mailbox
 from isles.workers.sync.events import Boundary, VersionArrived, Welcomed
 from isles.workers.sync.executor import SyncExecutor
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
@@ -50,7 +50,7 @@ class Life:
         self.manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
         self.flat = FlatModel(tensors, self.manifest)
         sync = SyncSettings(num_fragments=1, interval_steps=INTERVAL_STEPS, apply_rule=rule)
-        self.session = Session(
+        self.session = SyncStateMachine(
             sync,
             "us-0",
             incarnation,
@@ -60,29 +60,29 @@ class Life:
         )
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         clock, log = ManualClock(), SilentLogger()
-        self.performer = SyncExecutor(
+        self.executor = SyncExecutor(
             self.session, self.flat, optimizer, {}, should_stop=lambda: False, clock=clock, log=log
         )
-        courier: Any = OnePayload({} if kept is None else dict(kept.payloads))
-        self.performer.courier = courier
-        self.payloads = courier.payloads
+        comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
+        self.executor.comm_thread = comm_thread
+        self.payloads = comm_thread.payloads
 
     def welcome(self, version: int, row: Row | None = None) -> None:
-        self.performer.dispatch(Welcomed([Head(fragment=0, version=version)], [] if row is None else [row]))
+        self.executor.dispatch(Welcomed([Head(fragment=0, version=version)], [] if row is None else [row]))
 
     def hear(self, version: int, row: Row | None = None) -> None:
         """The session is told of a version that its comm thread has taken in."""
-        self.performer.dispatch(VersionArrived(0, version, row, tokens_total=version))
-        self.performer.dispatch(Boundary())
+        self.executor.dispatch(VersionArrived(0, version, row, tokens_total=version))
+        self.executor.dispatch(Boundary())
 
     def step(self) -> None:
         with torch.no_grad():
             self.model.weight += 0.01 * torch.randn(5, 6)
-        self.performer.take_step(10, 1.0, {})
+        self.executor.take_step(10, 1.0, {})
 
     def cut(self, incarnation: str) -> Checkpoint:
-        self.performer._encoding.clear()
-        checkpoint = self.performer.cut("us-0", incarnation, "toy", self.manifest.digest, 0)
+        self.executor._encoding.clear()
+        checkpoint = self.executor.capture_checkpoint("us-0", incarnation, "toy", self.manifest.digest, 0)
         assert checkpoint is not None
         return checkpoint
 
@@ -91,7 +91,7 @@ class Life:
 def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: ApplyRule, tmp_path: Path) -> None:
     life = Life(rule, "aaaaaaaa")
     first = life.flat.gather(0)
-    life.performer.accounts.advance(0, 0, first.clone(), None, None)
+    life.executor.deltas.advance(0, 0, first.clone(), None, None)
     life.welcome(0)
     life.hear(0)
     while not life.payloads:
@@ -99,7 +99,7 @@ def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: Appl
     life.step()
     ((own, payload),) = life.payloads.items()
     row = Row(id=own, state="merged", settled_in=1)
-    life.performer.accounts.advance(0, 1, first + 0.01, own, payload)
+    life.executor.deltas.advance(0, 1, first + 0.01, own, payload)
     assert life.session.versions == {0: 0}
 
     write_checkpoint(tmp_path, life.cut("aaaaaaaa"))
@@ -109,13 +109,17 @@ def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: Appl
     assert kept is not None
     again = Life(rule, "bbbbbbbb", kept)
     again.welcome(1, row)
-    again.performer.restore(kept)
-    again.performer.accounts.advance(0, 1, first + 0.01, own, payload)  # its comm thread is told once more, for the row
+    again.executor.restore(kept)
+    again.executor.deltas.advance(0, 1, first + 0.01, own, payload)  # its comm thread is told once more, for the row
 
     for one in (life, again):
         one.hear(1, row)
-        assert (one.session.versions, one.session.books[0].open, one.session.books[0].tokens) == ({0: 1}, None, 10)
+        assert (one.session.versions, one.session.fragments[0].open, one.session.fragments[0].tokens) == (
+            {0: 1},
+            None,
+            10,
+        )
     assert torch.equal(life.flat.gather(0), again.flat.gather(0))
-    owed = [one.performer.accounts.snapshots()[0].contribution(one.flat.gather(0)) for one in (life, again)]
+    owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (life, again)]
     assert torch.equal(*owed)
     assert 0 < float(owed[0].abs().max()) < 0.1, "what was learned since the contribution, and its rounding"

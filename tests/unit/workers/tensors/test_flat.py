@@ -11,7 +11,7 @@ from torch import nn
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import ApplyRule
-from isles.workers.sync.delta import Account, Subtract
+from isles.workers.sync.delta import PendingDelta, Subtract
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
@@ -231,7 +231,7 @@ def test_no_rule_loses_work_of_a_narrow_model_to_rounding(dtype: torch.dtype, ru
     generator = torch.Generator().manual_seed(3)
     model = nn.Linear(16, 16, bias=False).to(dtype)
     flat, _ = make_flat(model, 1)
-    account: Account[torch.Tensor] = Account(torch.randn(256, generator=generator), rule=rule)
+    account: PendingDelta[torch.Tensor] = PendingDelta(torch.randn(256, generator=generator), rule=rule)
     flat.scatter(0, account.anchor)
     owed = torch.zeros(256, dtype=torch.float64)
     for turn in range(200):

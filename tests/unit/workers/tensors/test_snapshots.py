@@ -21,7 +21,7 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.tensors import snapshots
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.snapshots import Copies, SnapshotJob, SnapshotThread
+from isles.workers.tensors.snapshots import SnapshotJob, Snapshotter, SnapshotThread
 
 WAIT_SECONDS = 60.0
 
@@ -44,7 +44,7 @@ class Kit:
         self.flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 2))
         self.optimizer: Optimizer = given.get("optimizer") or SGD(self.model.parameters(), lr=0.5)
         self.clock = given.get("clock") or ManualClock()
-        self.copies = Copies(self.flat, self.optimizer, self.clock, thread)
+        self.copies = Snapshotter(self.flat, self.optimizer, self.clock, thread)
         self.copies.start()
         self.threads: list[int] = []
         """Those that ended a copy."""
@@ -154,7 +154,7 @@ def test_buffers_and_what_another_optimizer_trains_are_copied_at_once(make: Call
     names = [fragment.tensor_names for fragment in kit.flat.fragments]
     parameters = dict(kit.model.named_parameters())
     kit.copies.close()
-    kit.copies = Copies(kit.flat, SGD([parameters[name] for name in names[0]], lr=0.5), kit.clock, IdleThread())
+    kit.copies = Snapshotter(kit.flat, SGD([parameters[name] for name in names[0]], lr=0.5), kit.clock, IdleThread())
     kit.copies.start()
     kit.copies._optimizer.step()
     assert not is_late(kit, 1)

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.config.loader import RunSettings, Stated, resolve
+from isles.proto.config.loader import Override, RunSettings, resolve
 from isles.proto.errors import (
     ConfigError,
     FencedError,
@@ -27,10 +27,10 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.comm.run_record import explicit_settings, make_task, shared_task_settings
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.identity import Claim
+from isles.workers.training.identity import IdentityLock
 from isles.workers.training.lr_schedule import LearningRateSchedule
 from isles.workers.training.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
-from isles.workers.training.worker import _Worker, learner_seed, rate_shares
+from isles.workers.training.worker import _Worker, learner_seed, rate_fractions
 
 
 class FakeLearner:
@@ -165,7 +165,7 @@ class Bench:
             should_stop=lambda: self.is_stopped,
             clock=self.clock,
             sleep=self.clock.advance,
-            rate_shares=rate_shares(self.optimizer),
+            rate_fractions=rate_fractions(self.optimizer),
         )
 
 
@@ -375,7 +375,9 @@ class ScriptedWorker(_Worker):
 
 
 def worker_that(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
-    worker = ScriptedWorker(resolve({}), WorkerSettings(), ListLogger(), Event(), Claim("us-0"), torch.device("cpu"))
+    worker = ScriptedWorker(
+        resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), torch.device("cpu")
+    )
     for name, value in {"records": finds, "outcomes": list(outcomes), "trained": []}.items():
         object.__setattr__(worker, name, value)
     return worker
@@ -466,7 +468,7 @@ def test_another_corpus_is_refused(tmp_path: Any) -> None:
 def test_only_what_was_stated_on_purpose_must_agree_with_the_run() -> None:
     models = {"run": RunSettings, "sync": SyncSettings, "task": TaskSettings}
     flags = {"run.id": "night", "run.seed": "8", "run.tokens": "1000", "sync.quorum": "2", "task.layers": "3"}
-    stated = [Stated(key, value, "a flag") for key, value in {**flags, "task.corpus": "/here"}.items()]
+    stated = [Override(key, value, "a flag") for key, value in {**flags, "task.corpus": "/here"}.items()]
     found = explicit_settings(resolve(models, flags=stated))
     assert found == {
         "run": "night",

@@ -14,7 +14,7 @@ from isles.proto.auth.key_files import generate_pair
 from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey, KeyRole
 from isles.proto.auth.proofs import Prover, Verifier
 from isles.proto.messages import Contribution, Error, Hello, Initialised, Message, Offer, Role, Welcome
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 HOME = generate_pair()
 ROLES: dict[str, KeyRole] = {
@@ -46,10 +46,10 @@ def all_but(*names: str) -> AllowList:
 
 
 @dataclass
-class Behind(Member):
+class Behind(FakeClient):
     """A client behind a relay, which passes on what it says."""
 
-    relay: Member = field(kw_only=True)
+    relay: FakeClient = field(kw_only=True)
     signs_with: str = ""
     """The name of its key; empty = it proves nothing."""
 
@@ -77,19 +77,19 @@ class Behind(Member):
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> Stage:
-    return Stage(settings, allowed=allow(*ROLES), verify=Verifier(HOME).verify)
+def empty_stage(settings: RoutingSettings) -> BrokerHarness:
+    return BrokerHarness(settings, allowed=allow(*ROLES), verify=Verifier(HOME).verify)
 
 
-Come = Callable[..., Member]
+Come = Callable[..., FakeClient]
 
 
 @pytest.fixture
-def come(empty_stage: Stage) -> Come:
+def come(empty_stage: BrokerHarness) -> Come:
     """Has the owner of a key say HELLO to the broker itself."""
     numbers: Iterator[int] = count(1)
 
-    def run(key: str, role: Role, name: str = "", incarnation: str = "") -> Member:
+    def run(key: str, role: Role, name: str = "", incarnation: str = "") -> FakeClient:
         incarnation = incarnation or f"{next(numbers):016x}"
         member = empty_stage.member(role, name or key, incarnation, key=KEYS[key].public)
         assert isinstance(member.join(), Welcome)
@@ -99,13 +99,13 @@ def come(empty_stage: Stage) -> Come:
 
 
 @pytest.fixture
-def stage(empty_stage: Stage, come: Come, initialise: Callable[[Member], Initialised]) -> Stage:
+def stage(empty_stage: BrokerHarness, come: Come, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     initialise(come("admin", "operator", "founder"))
     return empty_stage
 
 
 @pytest.fixture
-def relay(stage: Stage, come: Come) -> Member:
+def relay(stage: BrokerHarness, come: Come) -> FakeClient:
     return come("relay-us", "relay")
 
 
@@ -116,14 +116,16 @@ Behinds = Callable[..., Behind]
 def behind() -> Behinds:
     """Makes a client behind a relay."""
 
-    def run(relay: Member, signs_with: str = "us-1", role: Role = "worker", name: str = "us-1", inc: str = A) -> Behind:
+    def run(
+        relay: FakeClient, signs_with: str = "us-1", role: Role = "worker", name: str = "us-1", inc: str = A
+    ) -> Behind:
         return Behind(relay.stage, role, name, inc, key=relay.key, relay=relay, signs_with=signs_with)
 
     return run
 
 
 @pytest.fixture
-def worker(relay: Member, behind: Behinds) -> Behind:
+def worker(relay: FakeClient, behind: Behinds) -> Behind:
     """The worker us-1, which came through the relay."""
     member = behind(relay)
     assert isinstance(member.join(region="us"), Welcome)
@@ -155,6 +157,6 @@ def refusal() -> Callable[[Message, str], str]:
 
 
 @pytest.fixture
-def session_of(empty_stage: Stage) -> Callable[[Member], Any]:
+def session_of(empty_stage: BrokerHarness) -> Callable[[FakeClient], Any]:
     """What the broker knows of a member's session."""
     return lambda member: empty_stage.router.state.sessions.get(member.session)

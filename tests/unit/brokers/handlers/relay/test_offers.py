@@ -33,21 +33,27 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Behinds = Callable[..., Any]
-Come = Callable[..., Member]
+Come = Callable[..., FakeClient]
 Contribute = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Keys = dict[str, ClientKey]
 Refusal = Callable[[Message, str], str]
-SessionOf = Callable[[Member], Any]
+SessionOf = Callable[[FakeClient], Any]
 
 A, B = "a1" * 8, "b2" * 8
 
 
 def test_a_relay_hands_over_what_a_learner_made(
-    stage: Stage, relay: Member, worker: Any, contribute: Contribute, payload: Payload, merge: Any, come: Come
+    stage: BrokerHarness,
+    relay: FakeClient,
+    worker: Any,
+    contribute: Contribute,
+    payload: Payload,
+    merge: Any,
+    come: Come,
 ) -> None:
     contribution = contribute(worker, 0)
     answer = relay.send(worker.offer(contribution), payload(worker, 0))
@@ -61,7 +67,7 @@ def test_a_relay_hands_over_what_a_learner_made(
 
 
 def test_what_two_relays_hand_over_at_once_is_accepted_once(
-    stage: Stage, relay: Member, worker: Any, contribute: Contribute, payload: Payload, come: Come
+    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload, come: Come
 ) -> None:
     stage.is_disk_slow = True
     contribution = contribute(worker, 0)
@@ -73,7 +79,7 @@ def test_what_two_relays_hand_over_at_once_is_accepted_once(
 
 
 def test_an_outbox_is_emptied_whether_or_not_its_learners_are_there(
-    stage: Stage, relay: Member, worker: Any, contribute: Contribute, payload: Payload
+    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload
 ) -> None:
     offer = worker.offer(contribute(worker, 0))
     stage.advance(1000)
@@ -98,7 +104,12 @@ def test_an_outbox_is_emptied_whether_or_not_its_learners_are_there(
     ],
 )
 def test_an_offer_that_its_learner_did_not_make_is_not_taken(
-    stage: Stage, relay: Member, worker: Any, contribute: Contribute, forge: Callable[[Offer, Keys], Offer], keys: Keys
+    stage: BrokerHarness,
+    relay: FakeClient,
+    worker: Any,
+    contribute: Contribute,
+    forge: Callable[[Offer, Keys], Offer],
+    keys: Keys,
 ) -> None:
     answer = relay.ask(forge(worker.offer(contribute(worker, 0)), keys))
     assert isinstance(answer, Error)
@@ -109,14 +120,14 @@ def test_an_offer_that_its_learner_did_not_make_is_not_taken(
 
 
 def test_a_relay_with_a_workers_key_makes_no_offer_for_the_learner_of_another(
-    stage: Stage, relay: Member, worker: Any, behind: Behinds, contribute: Contribute, refusal: Refusal
+    stage: BrokerHarness, relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute, refusal: Refusal
 ) -> None:
     thief = behind(relay, "eu-1", name="us-1", inc=A)
     assert "belongs to another key" in refusal(relay.ask(thief.offer(contribute(worker, 0))), "broken-rule")
 
 
 def test_a_relay_invents_no_learner(
-    stage: Stage, relay: Member, behind: Behinds, contribute: Contribute, refusal: Refusal
+    stage: BrokerHarness, relay: FakeClient, behind: Behinds, contribute: Contribute, refusal: Refusal
 ) -> None:
     ghost = behind(relay, "us-1", name="us-9")
     assert "never seen" in refusal(relay.ask(ghost.offer(contribute(ghost, 0))), "broken-rule")
@@ -124,15 +135,15 @@ def test_a_relay_invents_no_learner(
 
 
 def test_an_offer_of_another_run_is_not_taken(
-    relay: Member, worker: Any, contribute: Contribute, refusal: Refusal, keys: Keys
+    relay: FakeClient, worker: Any, contribute: Contribute, refusal: Refusal, keys: Keys
 ) -> None:
     offer = Prover(keys["us-1"]).prove(Offer(contribution=contribute(worker, 0)), "another store")
     assert "its proof is invalid" in refusal(relay.ask(offer), "broken-rule")
 
 
 def test_offers_of_an_incarnation_that_was_replaced_are_over(
-    stage: Stage,
-    relay: Member,
+    stage: BrokerHarness,
+    relay: FakeClient,
     worker: Any,
     behind: Behinds,
     contribute: Contribute,
@@ -152,7 +163,7 @@ def test_offers_of_an_incarnation_that_was_replaced_are_over(
 
 
 def test_offers_of_a_learner_in_quarantine_are_not_taken(
-    stage: Stage, relay: Member, worker: Any, contribute: Contribute, refusal: Refusal
+    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, refusal: Refusal
 ) -> None:
     assert isinstance(relay.ask(worker.offer(contribute(worker, 0))), Grant)
     with stage.index.transaction():
@@ -162,7 +173,7 @@ def test_offers_of_a_learner_in_quarantine_are_not_taken(
 
 
 def test_the_limit_of_offers_is_each_learners_own(
-    empty_stage: Stage, relay: Member, worker: Any, behind: Behinds, contribute: Contribute
+    empty_stage: BrokerHarness, relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute
 ) -> None:
     empty_stage.router.state.offers.per_minute_max = 3
     other = behind(relay, "eu-1", name="eu-1")
@@ -173,7 +184,7 @@ def test_the_limit_of_offers_is_each_learners_own(
 
 
 def test_two_learners_may_make_the_same_bytes(
-    relay: Member, worker: Any, behind: Behinds, contribute: Contribute
+    relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute
 ) -> None:
     other = behind(relay, "eu-1", name="eu-1")
     other.join()
@@ -184,7 +195,7 @@ def test_two_learners_may_make_the_same_bytes(
     assert [type(relay.send(offer, data)) for offer in offers] == [Accepted, Accepted]
 
 
-def test_a_relay_has_the_room_of_many(relay: Member, worker: Any, stage: Stage) -> None:
+def test_a_relay_has_the_room_of_many(relay: FakeClient, worker: Any, stage: BrokerHarness) -> None:
     settings = stage.settings
     num = settings.uploads_per_client_max + 1
     answers = [relay.ask(Upload(blob=blob_of(f"blob {number}".encode()))) for number in range(num)]
@@ -192,7 +203,7 @@ def test_a_relay_has_the_room_of_many(relay: Member, worker: Any, stage: Stage) 
 
 
 def test_what_init_refers_to_may_come_through_a_relay(
-    empty_stage: Stage, come: Come, first_init: Any, behind: Behinds
+    empty_stage: BrokerHarness, come: Come, first_init: Any, behind: Behinds
 ) -> None:
     relay = come("relay-us", "relay")
     worker = behind(relay)
@@ -209,9 +220,9 @@ def test_what_init_refers_to_may_come_through_a_relay(
 
 
 @pytest.fixture
-def open_stage(settings: RoutingSettings, initialise: Callable[[Member], Initialised]) -> Stage:
+def open_stage(settings: RoutingSettings, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     """A broker without keys, and a run at version 0."""
-    stage = Stage(settings)
+    stage = BrokerHarness(settings)
     founder = stage.member("operator", "founder")
     founder.join()
     initialise(founder)
@@ -219,7 +230,7 @@ def open_stage(settings: RoutingSettings, initialise: Callable[[Member], Initial
 
 
 def test_without_keys_everybody_behind_a_relay_is_believed(
-    open_stage: Stage, contribute: Contribute, payload: Payload, behind: Behinds
+    open_stage: BrokerHarness, contribute: Contribute, payload: Payload, behind: Behinds
 ) -> None:
     relay = open_stage.member("relay", "relay-us", B)
     assert isinstance(relay.join(), Welcome)
@@ -234,7 +245,7 @@ def test_without_keys_everybody_behind_a_relay_is_believed(
 
 
 def test_without_keys_a_learner_that_nobody_saw_offers_nothing(
-    open_stage: Stage, contribute: Contribute, refusal: Refusal, behind: Behinds
+    open_stage: BrokerHarness, contribute: Contribute, refusal: Refusal, behind: Behinds
 ) -> None:
     relay = open_stage.member("relay", "relay-us", B)
     relay.join()

@@ -34,21 +34,21 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from support.broker_harness import Member, Stage, blob_of
+from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Behinds = Callable[..., Any]
-Come = Callable[..., Member]
+Come = Callable[..., FakeClient]
 Contribute = Callable[..., Contribution]
-Payload = Callable[[Member, int], bytes]
+Payload = Callable[[FakeClient, int], bytes]
 Keys = dict[str, ClientKey]
 Refusal = Callable[[Message, str], str]
-SessionOf = Callable[[Member], Any]
+SessionOf = Callable[[FakeClient], Any]
 
 A, B = "a1" * 8, "b2" * 8
 
 
 def test_who_comes_through_a_relay_has_a_session_of_its_own_key(
-    stage: Stage, worker: Any, session_of: SessionOf, keys: Keys
+    stage: BrokerHarness, worker: Any, session_of: SessionOf, keys: Keys
 ) -> None:
     session = session_of(worker)
     assert (session.key_name, session.public, session.via) == ("us-1", keys["us-1"].public, "relay-us")
@@ -59,7 +59,7 @@ def test_who_comes_through_a_relay_has_a_session_of_its_own_key(
     assert isinstance(worker.ask(Leave()), Done)
 
 
-def test_an_evaluator_comes_through_a_relay_with_an_operators_key(relay: Member, behind: Behinds) -> None:
+def test_an_evaluator_comes_through_a_relay_with_an_operators_key(relay: FakeClient, behind: Behinds) -> None:
     assert isinstance(behind(relay, "admin", "evaluator", "evaluator").join(), Welcome)
 
 
@@ -74,19 +74,19 @@ def test_an_evaluator_comes_through_a_relay_with_an_operators_key(relay: Member,
     ],
 )
 def test_what_no_key_proves_opens_nothing(
-    relay: Member, behind: Behinds, signs_with: str, role: Role, name: str, why: str, refusal: Refusal
+    relay: FakeClient, behind: Behinds, signs_with: str, role: Role, name: str, why: str, refusal: Refusal
 ) -> None:
     assert why in refusal(behind(relay, signs_with, role, name).join(), "denied")
 
 
-def test_a_relay_cannot_change_whose_hello_it_passes(relay: Member, behind: Behinds, refusal: Refusal) -> None:
+def test_a_relay_cannot_change_whose_hello_it_passes(relay: FakeClient, behind: Behinds, refusal: Refusal) -> None:
     member = behind(relay)
     for change in ({"id": "us-2"}, {"incarnation": B}, {"rejoin": "00" * 16}, {"store": "00" * 16}):
         assert "its proof is invalid" in refusal(member.ask(member.hello().changed(**change)), "denied")
 
 
 def test_a_relay_cannot_make_a_hello_of_a_key_that_it_knows_the_name_of(
-    relay: Member, behind: Behinds, refusal: Refusal, keys: Keys
+    relay: FakeClient, behind: Behinds, refusal: Refusal, keys: Keys
 ) -> None:
     forger = behind(relay, "eu-1")
     hello = forger.hello()
@@ -96,7 +96,7 @@ def test_a_relay_cannot_make_a_hello_of_a_key_that_it_knows_the_name_of(
 
 
 def test_the_learner_of_one_key_is_not_anothers_through_a_relay_either(
-    worker: Any, relay: Member, behind: Behinds, refusal: Refusal
+    worker: Any, relay: FakeClient, behind: Behinds, refusal: Refusal
 ) -> None:
     assert "belongs to another key" in refusal(behind(relay, "eu-1", inc=B).join(), "denied")
     assert "with a key other than" in refusal(behind(relay, "eu-1", inc=A).join(), "denied")
@@ -104,7 +104,7 @@ def test_the_learner_of_one_key_is_not_anothers_through_a_relay_either(
 
 
 def test_an_id_is_given_through_a_relay_and_taken_again_with_a_proof_of_its_token(
-    relay: Member, behind: Behinds, refusal: Refusal
+    relay: FakeClient, behind: Behinds, refusal: Refusal
 ) -> None:
     member = behind(relay, "service", name="", inc=A)
     unnamed = member.hello()
@@ -117,21 +117,23 @@ def test_an_id_is_given_through_a_relay_and_taken_again_with_a_proof_of_its_toke
     assert isinstance(later.join(rejoin=welcome.rejoin), Welcome)
 
 
-def test_a_hello_of_an_incarnation_that_was_replaced_is_fenced(relay: Member, behind: Behinds, worker: Any) -> None:
+def test_a_hello_of_an_incarnation_that_was_replaced_is_fenced(relay: FakeClient, behind: Behinds, worker: Any) -> None:
     old = worker.hello()
     assert isinstance(behind(relay, inc=B).join(), Welcome)
     assert isinstance(worker.ask(old), Fenced)
     assert isinstance(worker.ask(AskHeads()), Fenced)
 
 
-def test_a_broker_that_cannot_verify_takes_no_relay(stage: Stage, refusal: Refusal, keys: Keys) -> None:
+def test_a_broker_that_cannot_verify_takes_no_relay(stage: BrokerHarness, refusal: Refusal, keys: Keys) -> None:
     stage.verify = None
     stage.restart()
     answer = stage.member("relay", "relay-us", A, key=keys["relay-us"].public).join()
     assert "pip install '.[relay]'" in refusal(answer, "denied")
 
 
-def test_a_relays_key_opens_only_a_relay_and_others_keys_none(stage: Stage, refusal: Refusal, keys: Keys) -> None:
+def test_a_relays_key_opens_only_a_relay_and_others_keys_none(
+    stage: BrokerHarness, refusal: Refusal, keys: Keys
+) -> None:
     member = stage.member("relay", "relay-us", A, key=keys["us-1"].public)
     assert "permits worker, not relay" in refusal(member.join(), "denied")
 
@@ -140,7 +142,7 @@ def test_a_relays_key_opens_only_a_relay_and_others_keys_none(stage: Stage, refu
 
 
 def test_a_relay_uses_no_session_that_was_opened_at_the_broker_itself(
-    stage: Stage, relay: Member, come: Come, refusal: Refusal, session_of: SessionOf
+    stage: BrokerHarness, relay: FakeClient, come: Come, refusal: Refusal, session_of: SessionOf
 ) -> None:
     direct = come("us-1", "worker")
     for said in (Progress(tokens=10**9), Leave(), AskHeads()):
@@ -156,7 +158,7 @@ def test_a_relay_uses_no_session_of_another_relays_clients(worker: Any, come: Co
 
 
 def test_in_the_session_of_its_client_a_relay_sends_no_payload(
-    stage: Stage, worker: Any, contribute: Contribute, refusal: Refusal
+    stage: BrokerHarness, worker: Any, contribute: Contribute, refusal: Refusal
 ) -> None:
     blob = blob_of(b"x" * 100)
     for said in (worker.offer(contribute(worker, 0)), Upload(blob=blob), Pardon(learner="us-1")):
@@ -167,7 +169,7 @@ def test_in_the_session_of_its_client_a_relay_sends_no_payload(
 
 
 def test_a_learner_that_changes_its_way_keeps_its_session(
-    stage: Stage, worker: Any, relay: Member, come: Come, refusal: Refusal, session_of: SessionOf
+    stage: BrokerHarness, worker: Any, relay: FakeClient, come: Come, refusal: Refusal, session_of: SessionOf
 ) -> None:
     direct = come("us-1", "worker", incarnation=A)
     assert direct.session == worker.session
@@ -180,7 +182,7 @@ def test_a_learner_that_changes_its_way_keeps_its_session(
 
 
 def test_what_was_begun_at_the_broker_itself_is_never_answered_to_a_relay(
-    stage: Stage, relay: Member, behind: Behinds, come: Come, contribute: Contribute, payload: Payload
+    stage: BrokerHarness, relay: FakeClient, behind: Behinds, come: Come, contribute: Contribute, payload: Payload
 ) -> None:
     """Its number would mean another question of the relay's."""
     direct = come("us-1", "worker", incarnation=A)
@@ -206,8 +208,8 @@ def test_what_was_begun_at_the_broker_itself_is_never_answered_to_a_relay(
 
 
 def test_a_worker_whose_key_is_revoked_is_out_behind_its_relay(
-    stage: Stage,
-    relay: Member,
+    stage: BrokerHarness,
+    relay: FakeClient,
     worker: Any,
     contribute: Contribute,
     refusal: Refusal,
@@ -230,7 +232,12 @@ def test_a_worker_whose_key_is_revoked_is_out_behind_its_relay(
 
 
 def test_a_relay_whose_key_is_revoked_takes_nobody_along(
-    stage: Stage, relay: Member, worker: Any, come: Come, refusal: Refusal, without: Callable[..., AllowList]
+    stage: BrokerHarness,
+    relay: FakeClient,
+    worker: Any,
+    come: Come,
+    refusal: Refusal,
+    without: Callable[..., AllowList],
 ) -> None:
     stage.admit(without("relay-us"))
     told = [send.message for send in stage.sent if send.connection == relay.connection][-1]
@@ -246,14 +253,14 @@ def test_a_relay_whose_key_is_revoked_takes_nobody_along(
 # --------------------------------------------------------------------------------------------------------------- beats
 
 
-def relays(member: Member) -> list[tuple[str, bool, int]]:
+def relays(member: FakeClient) -> list[tuple[str, bool, int]]:
     status = member.ask(AskStatus())
     assert isinstance(status, Status)
     return [(one.relay, one.is_live, one.facts.num_waiting) for one in status.relays]
 
 
 def test_beats_bring_the_allow_list_and_are_shown(
-    stage: Stage, relay: Member, come: Come, without: Callable[..., AllowList], keys: Keys
+    stage: BrokerHarness, relay: FakeClient, come: Come, without: Callable[..., AllowList], keys: Keys
 ) -> None:
     first = relay.ask(RelayBeat(facts=RelayFacts(region="us", num_waiting=3)))
     assert isinstance(first, RelayAlive)
@@ -270,7 +277,7 @@ def test_beats_bring_the_allow_list_and_are_shown(
     assert changed.keys_digest != first.keys_digest
 
 
-def test_a_relay_is_live_as_long_as_it_beats(stage: Stage, relay: Member, come: Come) -> None:
+def test_a_relay_is_live_as_long_as_it_beats(stage: BrokerHarness, relay: FakeClient, come: Come) -> None:
     admin = come("admin", "operator")
     assert relays(admin) == []
     relay.ask(RelayBeat(facts=RelayFacts(num_waiting=4)))
@@ -283,6 +290,6 @@ def test_a_relay_is_live_as_long_as_it_beats(stage: Stage, relay: Member, come: 
     assert relays(admin) == [("relay-us", False, 0)]
 
 
-def test_only_relays_beat(stage: Stage, come: Come, worker: Any, refusal: Refusal) -> None:
+def test_only_relays_beat(stage: BrokerHarness, come: Come, worker: Any, refusal: Refusal) -> None:
     refusal(come("eu-1", "worker").ask(RelayBeat()), "bad-message")
     refusal(worker.ask(RelayBeat()), "bad-message")

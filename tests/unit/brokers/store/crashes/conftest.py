@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import DiskEvent, DiskOrder
+from isles.brokers.core.events import DiskEvent, DiskInstruction
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.blobs import FolderBlobs
@@ -107,9 +107,9 @@ class LateDisk(InlineDisk):
 
     def __init__(self, blobs: Any, wake: Callable[[], None]) -> None:
         super().__init__(blobs, wake)
-        self._instructions: list[DiskOrder] = []
+        self._instructions: list[DiskInstruction] = []
 
-    def submit(self, instruction: DiskOrder) -> None:
+    def submit(self, instruction: DiskInstruction) -> None:
         self._instructions.append(instruction)
 
     def completed(self) -> list[DiskEvent]:

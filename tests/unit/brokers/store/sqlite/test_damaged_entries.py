@@ -11,7 +11,7 @@ import pytest
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.messages import AskHistory, History, Report
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 Read = Callable[[SqliteIndex], Any]
 
@@ -29,7 +29,7 @@ SPOILT = [b"", b"\xc1", b"\xa3abc", msgpack.packb({"fragment": 0}), msgpack.pack
 
 
 @pytest.fixture
-def index(stage: Stage, advance: Callable[[int, int], None]) -> SqliteIndex:
+def index(stage: BrokerHarness, advance: Callable[[int, int], None]) -> SqliteIndex:
     """Of a run whose fragment 0 has the versions 0, 1 and 2."""
     advance(0, 2)
     return stage.index
@@ -71,7 +71,7 @@ def test_a_damaged_row_is_named(reader: str, spoilt: bytes, index: SqliteIndex) 
         READERS_OF_ROWS[reader](index)
 
 
-def test_a_damaged_figure_is_named(stage: Stage) -> None:
+def test_a_damaged_figure_is_named(stage: BrokerHarness) -> None:
     onlooker = stage.member("evaluator", "e")
     onlooker.join()
     onlooker.ask(Report(name="validation_loss", value=1.0, versions={0: 0}))
@@ -80,7 +80,7 @@ def test_a_damaged_figure_is_named(stage: Stage) -> None:
         stage.index.reports(0, 9, 999)
 
 
-def test_entries_beside_a_damaged_one_are_still_given(index: SqliteIndex, outer: Member) -> None:
+def test_entries_beside_a_damaged_one_are_still_given(index: SqliteIndex, outer: FakeClient) -> None:
     index._do("UPDATE versions SET info = x'c1' WHERE fragment = 0 AND version = 2")
     found = outer.ask(AskHistory(fragment=0, first=0, num_max=2))
     assert isinstance(found, History)

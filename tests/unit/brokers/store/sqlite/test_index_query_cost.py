@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from isles.brokers.core.membership import ARCHIVE_SECONDS
-from isles.brokers.store.index import Commitment, RunTotals
+from isles.brokers.store.index import CommitStats, RunTotals
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.messages import (
     AskHeads,
@@ -26,7 +26,7 @@ from isles.proto.messages import (
     Settle,
     VersionInfo,
 )
-from support.broker_harness import Member, Stage
+from support.broker_harness import BrokerHarness, FakeClient
 
 GROWING = ("accepted", "answered", "incarnations", "learners", "reports", "rows", "versions", "work")
 """Tables that grow as long as a run lasts."""
@@ -54,9 +54,9 @@ def scans_of(index: SqliteIndex, act: Callable[[], object]) -> set[str]:
 
 
 def test_no_message_makes_the_broker_read_a_growing_table_from_end_to_end(
-    stage: Stage,
-    worker: Member,
-    outer: Member,
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
     offered: Make,
     advance: Callable[[int, int], None],
     checkpoint: Callable[..., object],
@@ -94,9 +94,9 @@ def steps_of(index: SqliteIndex, act: Callable[[], object]) -> int:
 
 
 def test_an_old_run_costs_no_more_than_a_young_one(
-    stage: Stage,
-    worker: Member,
-    outer: Member,
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
     advance: Callable[[int, int], None],
     checkpoint: Callable[..., object],
 ) -> None:
@@ -125,7 +125,11 @@ def test_an_old_run_costs_no_more_than_a_young_one(
 
 
 def test_learners_that_are_long_gone_cost_nothing(
-    stage: Stage, worker: Member, outer: Member, contribute: Make, payload: Callable[[Member, int], bytes]
+    stage: BrokerHarness,
+    worker: FakeClient,
+    outer: FakeClient,
+    contribute: Make,
+    payload: Callable[[FakeClient, int], bytes],
 ) -> None:
     def come_and_go(first: int, last: int) -> None:
         for number in range(first, last):
@@ -169,7 +173,7 @@ def test_heads_are_the_newest_versions_of_all_fragments_there_are() -> None:
         for fragment, last in newest.items():
             for version in range(last + 1):
                 info = VersionInfo(fragment=fragment, version=version, parameters_digest="0" * 64)
-                index.put_version(info, Commitment("", 0, 0, 0.0, 0))
+                index.put_version(info, CommitStats("", 0, 0, 0.0, 0))
         assert [(head.fragment, head.version) for head in index.heads()] == sorted(newest.items())
         index.close()
 
@@ -178,12 +182,12 @@ def test_sums_are_those_of_all_versions_that_were_committed() -> None:
     draw = random.Random(2)
     index = SqliteIndex(IN_MEMORY)
     assert index.sums() == RunTotals(0, 0, 0.0, 0, 0, 0)
-    written: list[tuple[VersionInfo, Commitment]] = []
+    written: list[tuple[VersionInfo, CommitStats]] = []
     for number in range(300):
         fragment, version = divmod(number, 60)
         update = BlobRef(digest=f"{number:064x}", size_bytes=draw.randrange(10**6))
         info = VersionInfo(fragment=fragment, version=version, parameters_digest="0" * 64, update=update)
-        stats = Commitment(f"{number:016x}", draw.randrange(10**9), draw.randrange(9), 0.25, draw.randrange(5))
+        stats = CommitStats(f"{number:016x}", draw.randrange(10**9), draw.randrange(9), 0.25, draw.randrange(5))
         with suppress(KeyError), index.transaction():
             index.put_version(info, stats)
             if draw.random() < 0.2:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.brokers.store.index import Commitment
+from isles.brokers.store.index import CommitStats
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.ops.planning.capacity.model import (
     Process,
@@ -169,7 +169,7 @@ def test_the_index_of_a_broker_grows_about_as_fast_as_planned(sites: int) -> Non
     names = [f"ip-10-0-12-{number:03d}-{number:08x}" for number in range(sites)]
     before = index._db.execute("PRAGMA page_count").fetchone()[0]
     for number in range(num_versions):
-        index.put_version(version_of(number, names), Commitment(f"{number:032x}", 10**6, sites, 1.0, 0))
+        index.put_version(version_of(number, names), CommitStats(f"{number:032x}", 10**6, sites, 1.0, 0))
     grown = 4096 * (index._db.execute("PRAGMA page_count").fetchone()[0] - before) / num_versions
     index.close()
     planned = settings(sites=sites)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from isles.ops.planning.goodput.event_driven import World
+from isles.ops.planning.goodput.event_driven import GoodputSimulator
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import Scenario, System
 from isles.ops.planning.goodput.trace import Stop, Trace, draw
@@ -30,7 +30,7 @@ def both(system: System, **given: object) -> tuple[Outcome, Outcome]:
     """What the world and the fast path make of one trace."""
     scenario = Scenario.model_validate({**BUSY, **given}).for_system(system)
     trace = draw(scenario)
-    return World(scenario, trace, system).run(), simulate(scenario, trace, system, has_rounds=True)
+    return GoodputSimulator(scenario, trace, system).run(), simulate(scenario, trace, system, has_rounds=True)
 
 
 @pytest.mark.parametrize("system", ["data-parallel", "elastic", "decoupled"])
@@ -83,7 +83,7 @@ def test_what_is_lost_with_the_memory_of_learners_is_about_the_same() -> None:
 def test_a_learner_that_is_frozen_loses_time_and_no_work() -> None:
     scenario = Scenario(**{**BUSY, "chip_failure_years": 1e5})
     trace = replace(draw(scenario), stops=(Stop(1, 100.0, 648.0, loses_memory=False),))
-    world, fast = World(scenario, trace, "decoupled").run(), simulate(scenario, trace, "decoupled")
+    world, fast = GoodputSimulator(scenario, trace, "decoupled").run(), simulate(scenario, trace, "decoupled")
     assert world.lost == fast.lost == 0
     assert world.goodput == pytest.approx(1 - 648 / (4 * trace.seconds))
     assert fast.goodput == pytest.approx(world.goodput)
@@ -98,7 +98,7 @@ def test_who_dies_while_its_work_is_under_way_loses_it_and_what_the_store_has_is
     quiet = Trace(seconds=200.0, times=nothing, chips=np.empty(0, dtype=np.int64), returns=nothing)
 
     def lost(start: float) -> float:
-        world = World(scenario, replace(quiet, stops=(Stop(0, start, 10.0),)), "decoupled")
+        world = GoodputSimulator(scenario, replace(quiet, stops=(Stop(0, start, 10.0),)), "decoupled")
         return world.run().lost * 2 * 200
 
     assert lost(40) == pytest.approx(40)

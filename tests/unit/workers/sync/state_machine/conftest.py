@@ -15,24 +15,24 @@ from isles.workers.sync.events import (
     Log,
     PayloadEncoded,
     StepTaken,
-    TakeAccount,
+    SubmitDelta,
     VersionArrived,
     Welcomed,
 )
-from isles.workers.sync.fragment_state import FragmentBooks
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.fragment_state import FragmentSyncState
+from isles.workers.sync.state_machine import SyncStateMachine
 
 INCARNATION = "aaaaaaaa"
 OLDER = ContributionId("us-0", 0, "bbbbbbbb", 7)
 OTHER = ContributionId("us-0", 0, "cccccccc", 7)
 
 
-def make_session(*, restored: list[FragmentBooks] | None = None, **settings: Any) -> Session:
+def make_session(*, restored: list[FragmentSyncState] | None = None, **settings: Any) -> SyncStateMachine:
     sync = SyncSettings(**{"num_fragments": 1, "interval_steps": 4, **settings})
-    return Session(sync, "us-0", INCARNATION, restored=restored)
+    return SyncStateMachine(sync, "us-0", INCARNATION, restored=restored)
 
 
-def make_started(version: int = 0, **settings: Any) -> Session:
+def make_started(version: int = 0, **settings: Any) -> SyncStateMachine:
     """A fresh learner that holds `version` of every fragment."""
     session = make_session(**settings)
     count = session.sync.num_fragments
@@ -44,21 +44,21 @@ def make_started(version: int = 0, **settings: Any) -> Session:
     return session
 
 
-def take_step(session: Session, tokens: int = 10) -> list[Instruction]:
+def take_step(session: SyncStateMachine, tokens: int = 10) -> list[Instruction]:
     return session.handle(StepTaken(tokens, 0.5, {3: session.num_steps + 1}), 0.0)
 
 
-def contribute(session: Session) -> TakeAccount:
+def contribute(session: SyncStateMachine) -> SubmitDelta:
     """Steps until the session takes an account, which encodes to something."""
     for _ in range(100):
         for one in take_step(session):
-            if isinstance(one, TakeAccount):
+            if isinstance(one, SubmitDelta):
                 session.handle(PayloadEncoded(one.id), 0.0)
                 return one
     raise AssertionError("no account was taken")
 
 
-def arrive(session: Session, version: int, row: Row | None, fragment: int = 0) -> list[Instruction]:
+def arrive(session: SyncStateMachine, version: int, row: Row | None, fragment: int = 0) -> list[Instruction]:
     session.handle(VersionArrived(fragment, version, row, tokens_total=100 * version), 0.0)
     return session.handle(Boundary(), 0.0)
 
@@ -72,7 +72,7 @@ def without_logs(instructions: list[Instruction]) -> list[Instruction]:
 
 
 def accounts(instructions: list[Instruction]) -> list[int]:
-    return [one.fragment for one in instructions if isinstance(one, TakeAccount)]
+    return [one.fragment for one in instructions if isinstance(one, SubmitDelta)]
 
 
 class Kit:

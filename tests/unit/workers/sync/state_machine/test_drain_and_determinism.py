@@ -6,15 +6,23 @@ from typing import Any
 
 import pytest
 
-from isles.workers.sync.events import ApplyVersion, Await, Boundary, Cued, DrainRequested, PayloadEncoded, TakeAccount
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.events import (
+    ApplyVersion,
+    Await,
+    Boundary,
+    DrainRequested,
+    PayloadEncoded,
+    SubmitDelta,
+    SyncRequested,
+)
+from isles.workers.sync.state_machine import SyncStateMachine
 
 
 def test_a_drain_hands_in_all_unmerged_work_at_once_and_is_done_when_it_is_merged(kit: Any) -> None:
     session = kit.make_started(num_fragments=2, interval_steps=100)
     kit.take_step(session)
     session.handle(DrainRequested(), 0.0)
-    taken = [one for one in session.handle(Boundary(), 0.0) if isinstance(one, TakeAccount)]
+    taken = [one for one in session.handle(Boundary(), 0.0) if isinstance(one, SubmitDelta)]
     assert [one.fragment for one in taken] == [0, 1]
     for one in taken:
         assert not session.is_drained
@@ -36,7 +44,7 @@ def test_a_drain_does_not_offer_zeros_for_ever(kit: Any) -> None:
     kit.take_step(session)
     session.handle(DrainRequested(), 0.0)
     (taken,) = session.handle(Boundary(), 0.0)
-    assert isinstance(taken, TakeAccount)
+    assert isinstance(taken, SubmitDelta)
     session.handle(PayloadEncoded(taken.id, is_zero=True), 0.0)
     assert session.handle(Boundary(), 0.0) == []
     assert session.is_drained
@@ -46,14 +54,14 @@ def test_an_exact_drain_offers_what_no_token_stands_for_until_it_encodes_to_zero
     session = kit.make_started()
     session.handle(DrainRequested(is_exact=True), 0.0)
     (taken,) = session.handle(Boundary(), 0.0)
-    assert isinstance(taken, TakeAccount)
+    assert isinstance(taken, SubmitDelta)
     assert taken.tokens == 0
     assert not session.is_drained
     session.handle(PayloadEncoded(taken.id, is_zero=True), 0.0)
     assert session.is_drained
 
 
-def make_deterministic(kit: Any, overlap_steps: float = 2.0) -> Session:
+def make_deterministic(kit: Any, overlap_steps: float = 2.0) -> SyncStateMachine:
     return kit.make_started(is_deterministic=True, overlap_steps=overlap_steps)
 
 
@@ -71,7 +79,7 @@ def test_a_deterministic_run_waits_for_the_version_when_tau_steps_have_passed(ki
     for _ in range(3):
         kit.take_step(session)
     orders = kit.take_step(session)
-    (taken,) = [one for one in orders if isinstance(one, TakeAccount)]
+    (taken,) = [one for one in orders if isinstance(one, SubmitDelta)]
     for _ in range(int(overlap_steps)):
         assert Await(0) not in orders
         orders = kit.take_step(session)
@@ -84,5 +92,5 @@ def test_a_deterministic_run_waits_for_the_version_when_tau_steps_have_passed(ki
 
 def test_a_deterministic_run_ignores_cues(kit: Any) -> None:
     session = make_deterministic(kit)
-    session.handle(Cued(0, 0), 0.0)
+    session.handle(SyncRequested(0, 0), 0.0)
     assert kit.take_step(session) == []

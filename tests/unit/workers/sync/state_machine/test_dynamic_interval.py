@@ -5,17 +5,17 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from isles.workers.sync.events import PayloadEncoded, StepTimesReported, TakeAccount
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.events import PayloadEncoded, StepTimesReported, SubmitDelta
+from isles.workers.sync.state_machine import SyncStateMachine
 
 
-def steps_between_contributions(kit: Any, session: Session, num_steps: int) -> list[int]:
+def steps_between_contributions(kit: Any, session: SyncStateMachine, num_steps: int) -> list[int]:
     """Steps from one contribution to the next, each of which is merged at once."""
     taken, since = [], 0
     for _ in range(num_steps):
         since += 1
         for one in kit.take_step(session):
-            if isinstance(one, TakeAccount):
+            if isinstance(one, SubmitDelta):
                 session.handle(PayloadEncoded(one.id), 0.0)
                 taken.append(since)
                 since = 0

@@ -11,7 +11,6 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Rejected
 from isles.workers.sync.events import (
     Boundary,
-    Cued,
     DrainRequested,
     FragmentNonFinite,
     Instruction,
@@ -19,10 +18,11 @@ from isles.workers.sync.events import (
     PayloadFailed,
     StepTaken,
     StepTimesReported,
-    TakeAccount,
+    SubmitDelta,
+    SyncRequested,
     VersionArrived,
 )
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 
 NUM_EVENTS = 400
 
@@ -31,8 +31,8 @@ class Pair:
     """Two sessions that hear the same; one of them looks at everything after each step."""
 
     def __init__(self, kit: Any, settings: dict[str, Any]) -> None:
-        self.quiet: Session = kit.make_started(num_fragments=3, interval_steps=5, **settings)
-        self.thorough: Session = kit.make_started(num_fragments=3, interval_steps=5, **settings)
+        self.quiet: SyncStateMachine = kit.make_started(num_fragments=3, interval_steps=5, **settings)
+        self.thorough: SyncStateMachine = kit.make_started(num_fragments=3, interval_steps=5, **settings)
         self.num_counted = 0
 
     def tell(self, event: Any) -> list[Instruction]:
@@ -57,7 +57,11 @@ def any_event(chance: random.Random, kit: Any, pair: Pair, opened: dict[int, Con
         return StepTaken(chance.choice((0, 10)), 0.5, {3: chance.randrange(9)})
     fragment = chance.randrange(3)
     version = pair.quiet.versions[fragment] + chance.randrange(2)
-    events: list[Any] = [Boundary(), Cued(fragment, version), StepTimesReported(1.0, chance.choice((0.5, 1.0, 2.0)))]
+    events: list[Any] = [
+        Boundary(),
+        SyncRequested(fragment, version),
+        StepTimesReported(1.0, chance.choice((0.5, 1.0, 2.0))),
+    ]
     events.append(FragmentNonFinite(fragment, "not finite"))
     if (named := opened.get(fragment)) is not None:
         states = [kit.row_of(named), kit.row_of(named, "merged", version), kit.row_of(named, "rejected", reason="bad")]
@@ -80,7 +84,7 @@ def test_a_step_that_is_only_counted_is_one_that_would_have_ordered_nothing(
     opened: dict[int, ContributionId] = {}
     for number in range(NUM_EVENTS):
         for order in pair.tell(any_event(chance, kit, pair, opened)):
-            if isinstance(order, TakeAccount):
+            if isinstance(order, SubmitDelta):
                 opened[order.fragment] = order.id
         if number % 7 == 0:
             pair.compare_books()

@@ -11,14 +11,14 @@ from isles.workers.sync.events import (
     ApplyVersion,
     AskVersion,
     Boundary,
-    Cued,
     ForgetPayload,
     FragmentNonFinite,
     Log,
     PayloadFailed,
     Reset,
     Stop,
-    TakeAccount,
+    SubmitDelta,
+    SyncRequested,
     VersionArrived,
 )
 
@@ -27,12 +27,12 @@ def test_an_expired_contribution_is_closed_and_its_work_waits_for_a_newer_base(k
     session = kit.make_started()
     taken = kit.contribute(session)
     assert session.handle(Expired(id=taken.id, head=9), 0.0) == [ForgetPayload(taken.id), AskVersion(0, 0)]
-    assert (session.books[0].hold, session.books[0].tokens) == (9, 40)
-    session.handle(Cued(0, 8), 0.0)
+    assert (session.fragments[0].hold, session.fragments[0].tokens) == (9, 40)
+    session.handle(SyncRequested(0, 8), 0.0)
     assert kit.accounts(kit.take_step(session)) == []
     offered = kit.arrive(session, 9, None)
     assert kit.accounts(offered) == [0]
-    (again,) = [one for one in offered if isinstance(one, TakeAccount)]
+    (again,) = [one for one in offered if isinstance(one, SubmitDelta)]
     assert again.id != taken.id
     assert (again.tokens, again.base_version, again.since_version) == (50, 9, 0), "it is no younger for that"
 
@@ -41,7 +41,7 @@ def test_the_answer_merged_does_nothing_before_a_version_that_contains_it_is_app
     session = kit.make_started()
     taken = kit.contribute(session)
     assert session.handle(Merged(id=taken.id, version=1), 0.0) == [AskVersion(0, 0)]
-    assert session.books[0].open is not None
+    assert session.fragments[0].open is not None
     assert kit.without_logs(session.handle(Boundary(), 0.0)) == []
     assert kit.without_logs(kit.arrive(session, 1, kit.row_of(taken.id, "merged", 1)))[0] == ApplyVersion(
         0, 1, taken.id
@@ -56,7 +56,7 @@ def test_a_rejected_contribution_resets_the_fragment_at_the_next_boundary_and_co
     assert (reset, forget) == (Reset(0, None), ForgetPayload(taken.id))
     assert isinstance(log, Log)
     assert (log.event, log.fields["tokens"], log.fields["reason"]) == ("learner.reset", 50, "norm 9 is above 3")
-    books = session.books[0]
+    books = session.fragments[0]
     assert (books.tokens, books.steps, books.seconds, books.open, books.last) == (0, 0, 0.0, None, taken.id)
 
 
@@ -82,7 +82,7 @@ def test_a_local_nan_is_never_offered_and_resets_fragment_and_inner_optimizer(ki
     session.handle(PayloadFailed(taken.id, "not finite: nan in wte", is_not_finite=True), 0.0)
     orders = kit.take_step(session)
     assert Reset(0, None, is_not_finite=True) in orders
-    assert session.books[0].last is None
+    assert session.fragments[0].last is None
 
 
 def test_spoiled_parameters_reset_a_fragment_but_its_open_contribution_may_still_be_merged(kit: Any) -> None:
@@ -93,7 +93,7 @@ def test_spoiled_parameters_reset_a_fragment_but_its_open_contribution_may_still
     assert [kit.accounts(kit.take_step(session)) for _ in range(8)] == [[]] * 8
     orders = kit.without_logs(kit.arrive(session, 1, kit.row_of(taken.id, "merged", 1)))
     assert orders[:2] == [ApplyVersion(0, 1, None), ForgetPayload(taken.id)]
-    assert session.books[0].tokens == 80
+    assert session.fragments[0].tokens == 80
 
 
 def test_spoiled_parameters_are_reset_to_a_version_that_already_has_the_open_contribution(kit: Any) -> None:
@@ -102,7 +102,7 @@ def test_spoiled_parameters_are_reset_to_a_version_that_already_has_the_open_con
     session.handle(FragmentNonFinite(0, "not finite"), 0.0)
     assert kit.arrive(session, 2, kit.row_of(taken.id, "merged", 2))[0] == Reset(0, 2, is_not_finite=True)
     assert session.handle(Boundary(), 0.0) == [ForgetPayload(taken.id)]
-    assert (session.books[0].open, session.books[0].last) == (None, taken.id)
+    assert (session.fragments[0].open, session.fragments[0].last) == (None, taken.id)
 
 
 @pytest.mark.parametrize("is_offered", [True, False])
@@ -114,7 +114,7 @@ def test_a_contribution_that_fails_after_its_work_was_discarded_is_just_dropped(
     event = Rejected(id=taken.id, reason="norm") if is_offered else PayloadFailed(taken.id, "not finite", True)
     session.handle(event, 0.0)
     assert kit.take_step(session) == [ForgetPayload(taken.id)]
-    assert session.books[0].tokens == 10
+    assert session.fragments[0].tokens == 10
 
 
 def test_answers_about_another_contribution_are_ignored(kit: Any) -> None:
@@ -125,7 +125,7 @@ def test_answers_about_another_contribution_are_ignored(kit: Any) -> None:
         for answer in (Expired(id=other, head=3), Rejected(id=other, reason="x"), Merged(id=other, version=2)):
             assert session.handle(answer, 0.0) == []
     assert kit.without_logs(session.handle(Boundary(), 0.0)) == []
-    assert session.books[0].open is not None
+    assert session.fragments[0].open is not None
 
 
 def test_a_fenced_learner_stops_and_does_nothing_more(kit: Any) -> None:
@@ -142,7 +142,7 @@ def test_a_version_with_the_own_contribution_subtracts_it_and_its_tokens(kit: An
     kit.take_step(session)
     orders = kit.without_logs(kit.arrive(session, 1, kit.row_of(taken.id, "merged", 1)))
     assert orders == [ApplyVersion(0, 1, taken.id), ForgetPayload(taken.id)]
-    books = session.books[0]
+    books = session.fragments[0]
     assert (books.tokens, books.steps, books.seconds, books.last, books.open) == (10, 1, 0.5, taken.id, None)
 
 
@@ -158,9 +158,9 @@ def test_a_version_without_the_own_contribution_subtracts_nothing(kit: Any) -> N
     session = kit.make_started()
     taken = kit.contribute(session)
     for row in (kit.row_of(taken.id), kit.row_of(kit.OLDER, "merged", 1), None):
-        version = (session.books[0].base or 0) + 1
+        version = (session.fragments[0].base or 0) + 1
         assert kit.without_logs(kit.arrive(session, version, row)) == [ApplyVersion(0, version, None)]
-    assert session.books[0].open is not None
+    assert session.fragments[0].open is not None
 
 
 def test_a_row_that_settles_in_a_later_version_is_not_subtracted_yet(kit: Any) -> None:
@@ -203,4 +203,4 @@ def test_overwrite_with_published_books_loses_the_tokens_of_the_work_it_loses(ki
     session = kit.make_started(apply_rule="overwrite", books="published")
     kit.take_step(session)
     kit.arrive(session, 1, None)
-    assert session.books[0].tokens == 0
+    assert session.fragments[0].tokens == 0

@@ -17,7 +17,7 @@ from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.auth.key_files import read_client_key, write_client_key
 from isles.proto.client import failover
-from isles.proto.client.connection import Connection, News
+from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError
@@ -63,7 +63,7 @@ class Worker:
     def close(self) -> None:
         self.connection.close()
 
-    def wait_for(self, is_wanted: Callable[[News], bool]) -> News:
+    def wait_for(self, is_wanted: Callable[[ClientEvent], bool]) -> ClientEvent:
         clock = SystemClock()
         deadline, beat_at = clock.now() + WAIT_SECONDS, 0.0
         while clock.now() < deadline:
@@ -87,7 +87,7 @@ class Worker:
 def test_a_relay_that_is_gone_is_replaced_by_the_home_broker_and_comes_back(
     house: House, link: Network, key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failover, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(failover, "PROBE_INTERVAL_SECONDS", 2.0)
     relay = str(link.addresses["relay"])
     with closing(Worker(Route(house.address, key, relay, RELAY_TIMEOUT_SECONDS))) as worker:
         session = worker.enter()

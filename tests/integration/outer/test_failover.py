@@ -195,7 +195,7 @@ def test_a_newer_incarnation_ends_the_older_one(world: Any, learners: Any) -> No
 def test_an_outer_that_finds_no_broker_gives_up_with_one_sentence(bare_world: Any) -> None:
     bare_world.broker = None
     bare_world.outer("first")
-    with pytest.raises(UnreachableError, match="is it running there"):
+    with pytest.raises(UnreachableError, match="Check that it is running"):
         bare_world.run(130.0)
 
 

@@ -15,8 +15,8 @@ import pytest
 
 from isles.ops.simulation.event_queue import Timeline
 from isles.outer.rounds import events as outer_orders
-from isles.outer.rounds.state_machine import Rounds
-from isles.proto.config.timeouts import cue_doubt
+from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.proto.config.timeouts import grace_window_warning
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
@@ -32,7 +32,7 @@ from isles.proto.messages import (
 from isles.proto.presets import QUORUM_MAX, Preset
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.sync import events
-from isles.workers.sync.state_machine import Session
+from isles.workers.sync.state_machine import SyncStateMachine
 
 INCARNATION: Final = "ab" * 8
 STEP_SECONDS: Final = 1.0
@@ -58,7 +58,7 @@ class Fragment:
         self.pending: dict[str, Contribution] = {}
         self.rows: dict[str, Row] = {}
         self.num_merged = 0
-        self.rounds = Rounds(number, world.sync, Budget(tokens=1 << 40))
+        self.rounds = RoundStateMachine(number, world.sync, Budget(tokens=1 << 40))
 
     def tell(self, event: outer_orders.Event) -> None:
         for order in self.rounds.handle(event, self.world.timeline.now):
@@ -88,8 +88,10 @@ class Fragment:
         self.rows[learner] = Row(id=contribution.id, state="pending")
         for other, session in self.world.learners.items():
             if other != learner:
-                self.world.later(MESSAGE_SECONDS, session.handle, events.Cued(self.number, self.head.version), 0.0)
-        self.tell(outer_orders.Hinted())
+                self.world.later(
+                    MESSAGE_SECONDS, session.handle, events.SyncRequested(self.number, self.head.version), 0.0
+                )
+        self.tell(outer_orders.Notified())
 
     def commit(self, plan: outer_orders.Plan) -> None:
         version = self.head.version + 1
@@ -117,7 +119,7 @@ class Simulation:
         self.timeline = Timeline()
         self.sync = SyncSettings(**{"interval_steps": 12, "num_fragments": 3, "quorum": 1, **settings})
         chance = random.Random(seed)
-        self.learners = {name: Session(self.sync, name, INCARNATION) for name in NAMES}
+        self.learners = {name: SyncStateMachine(self.sync, name, INCARNATION) for name in NAMES}
         self.fragments = [Fragment(number, self) for number in range(self.sync.num_fragments)]
         for session in self.learners.values():
             session.handle(events.Welcomed([Head(fragment=one.number, version=0) for one in self.fragments], []), 0.0)
@@ -132,10 +134,10 @@ class Simulation:
     def later(self, seconds: float, call: Callable[..., Any], *arguments: Any) -> None:
         self.timeline.plan(self.timeline.now + seconds, call, *arguments)
 
-    def step(self, session: Session, seconds: float) -> None:
+    def step(self, session: SyncStateMachine, seconds: float) -> None:
         self.later(seconds, self.step, session, seconds)
         for order in session.handle(events.StepTaken(10, seconds), self.timeline.now):
-            if isinstance(order, events.TakeAccount):
+            if isinstance(order, events.SubmitDelta):
                 session.handle(events.PayloadEncoded(order.id), self.timeline.now)
                 self.later(TRANSFER_SECONDS, self.fragments[order.fragment].take, contribution_of(order))
 
@@ -162,7 +164,7 @@ INFOS: Final = tuple(
 )
 
 
-def contribution_of(order: events.TakeAccount) -> Contribution:
+def contribution_of(order: events.SubmitDelta) -> Contribution:
     name: ContributionId = order.id
     return Contribution(
         id=name,
@@ -201,7 +203,7 @@ def test_a_window_shorter_than_a_step_makes_many_rounds_of_few_and_is_doubted(
     num_rounds, share = world.run()
     assert num_rounds > 2
     assert share < 0.8
-    assert cue_doubt(world.sync)
+    assert grace_window_warning(world.sync)
 
 
 @SEEDS
@@ -213,16 +215,16 @@ def test_a_window_of_a_step_and_an_exchange_holds_everybody_once_in_an_interval(
     num_rounds, share = world.run()
     assert num_rounds < 1.2
     assert share > 0.95
-    assert cue_doubt(world.sync) == ""
+    assert grace_window_warning(world.sync) == ""
 
 
 def test_without_cues_nobody_is_called_again() -> None:
     world = Simulation(0, overlap_steps=1.0, has_cues=False)
     num_rounds, _ = world.run()
     assert num_rounds <= NUM_LEARNERS
-    assert cue_doubt(world.sync) == ""
+    assert grace_window_warning(world.sync) == ""
 
 
 @pytest.mark.parametrize("preset", get_args(Preset))
 def test_no_preset_is_doubted(preset: Preset) -> None:
-    assert cue_doubt(SyncSettings(preset=preset)) == ""
+    assert grace_window_warning(SyncSettings(preset=preset)) == ""

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from isles.workers.comm import join
-from isles.workers.comm import thread as courier
+from isles.workers.comm import thread as comm_thread
 
 
 @pytest.fixture
 def deaf_world(world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Nobody hears a hint, not the first ones after subscribing and no later one; all who look again do so soon."""
     world.transport.publish = lambda header: None
-    monkeypatch.setattr(courier, "REFRESH_SECONDS", 0.1)
-    monkeypatch.setattr(join, "LOOK_AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(comm_thread, "REFRESH_SECONDS", 0.1)
+    monkeypatch.setattr(join, "RUN_POLL_SECONDS", 0.1)
     return world
 
 
@@ -38,7 +38,7 @@ def test_without_any_hint_learners_find_the_run_each_other_and_all_versions(deaf
 def test_without_any_hint_a_verdict_reaches_its_learner(deaf_world: Any) -> None:
     with deaf_world.make() as toy:
         toy.train_until(lambda: deaf_world.reject_pending(0, "too odd for this test") == 1)
-        toy.train_until(lambda: toy.learner._running.session.books[0].open is None)
+        toy.train_until(lambda: toy.learner._running.session.fragments[0].open is None)
         deaf_world.start_outer()
         toy.train_to(1)
     assert deaf_world.status().totals.rejected == 1

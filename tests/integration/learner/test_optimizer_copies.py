@@ -54,11 +54,11 @@ def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(m
         for version in range(1, 4):
             busy.train_to(version)
             while idle.version < version:
-                idle.learner._running.courier.mailbox.wait(0.01)
+                idle.learner._running.comm_thread.mailbox.wait(0.01)
                 take_empty_step(idle)
-        performer = idle.learner._running.performer
-        for fragment, held in performer.accounts.held.items():
-            assert torch.allclose(performer._flat.gather(fragment), held.values, atol=1e-5)
+        executor = idle.learner._running.executor
+        for fragment, held in executor.deltas.held.items():
+            assert torch.allclose(executor._flat.gather(fragment), held.values, atol=1e-5)
         assert not torch.allclose(idle.values, first, atol=1e-3)
         assert distances(idle).abs().max() < 1e-5
 
