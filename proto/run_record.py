@@ -294,6 +294,5 @@ class RunRecord(BaseModel):
                     return f"this run has no setting {key}"
                 node = node[part]
             if node != stated[key]:
-                return f"{key} is {node!r} in this run and {stated[key]!r} here: omit the setting or use the run's "
-                "value"
+                return f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
         return None
