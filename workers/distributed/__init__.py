@@ -1,0 +1,1 @@
+"""Learners that span several ranks: DDP, DTensor sharding and pipeline stages."""

@@ -1,0 +1,1 @@
+"""Callbacks and a sampler that connect training frameworks to a run."""
