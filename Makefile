@@ -54,7 +54,6 @@ lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/mypy $(wildcard benchmarks examples)
 
 check: lint ## lint, import contracts and the fast tests
-	$(BIN)/lint-imports --no-logo
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -q -n 2 -m "not slow and not long and not soak" \
 	  $(wildcard tests/unit tests/conformance tests/repo) $(TEST_FLAGS)
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ast
+import json
 import subprocess
 import sys
 from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
 
-import grimp
+import pytest
 
 PURE_MODULES = (
     "brokers.core.membership",
@@ -42,10 +43,25 @@ def pure_contract(project: dict[str, Any]) -> dict[str, Any]:
     return next(contract for contract in contracts if contract["name"].startswith("pure cores"))
 
 
-def test_the_import_contracts_hold(root: Path) -> None:
+@pytest.fixture
+def linked(root, project, tmp_path):
+    """A folder with the packages below `isles/`, where static analysis can find them."""
+    (tmp_path / "isles").mkdir()
+    for name in project["tool"]["importlinter"]["root_packages"]:
+        (tmp_path / name.replace(".", "/")).symlink_to(root / name.removeprefix("isles."))
+    return tmp_path
+
+
+def test_the_import_contracts_hold(root: Path, linked: Path) -> None:
     result = subprocess.run(
-        [Path(sys.executable).with_name("lint-imports"), "--no-logo", "--no-cache"],
-        cwd=root,
+        [
+            Path(sys.executable).with_name("lint-imports"),
+            "--no-logo",
+            "--no-cache",
+            "--config",
+            root / "pyproject.toml",
+        ],
+        cwd=linked,
         capture_output=True,
         text=True,
         check=False,
@@ -82,7 +98,14 @@ def test_no_module_imports_everything_from_another(trees: dict[Path, ast.Module]
     assert stars == []
 
 
-def test_there_is_no_import_cycle(project):
-    graph = grimp.build_graph(*project["tool"]["importlinter"]["root_packages"], cache_dir=None)
-    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
-    assert set(TopologicalSorter(imports).static_order()) == graph.modules
+LIST_IMPORTS = """
+import grimp, json, sys
+graph = grimp.build_graph(*sys.argv[1:], cache_dir=None)
+print(json.dumps({name: list(graph.find_modules_directly_imported_by(name)) for name in graph.modules}))
+"""
+
+
+def test_there_is_no_import_cycle(project, linked):
+    command = [sys.executable, "-c", LIST_IMPORTS, *project["tool"]["importlinter"]["root_packages"]]
+    order = list(TopologicalSorter(json.loads(subprocess.check_output(command, cwd=linked))).static_order())
+    assert order.index("isles.proto.errors") < order.index("isles.workers.learner")

@@ -56,7 +56,7 @@ NAMES_BY_VALUE = {
     "workers/comm/global_parameters.py": "dtypes, which a manifest has only from a closed table",
     "workers/sync/executor.py": "the level of a log line of ours",
     "workers/tasks/custom.py": "members of the user's own task",
-    "workers/tasks/base.py": "a task that was given to this process by its owner; never the one of a run record",
+    "workers/tasks/discovery.py": "a task that was given to this process by its owner; never the one of a run record",
 }
 """Files in which an attribute or a module is named by a value, and whose value: none is a peer's."""
 

@@ -118,7 +118,7 @@ def test_frozen_values_that_differ_are_refused_by_name(make_world: Callable[...,
         other = copy.deepcopy(model)
         other.table.data[3] = 3.5
         late = world.make("us-1", model=other)
-        with pytest.raises(ManifestMismatchError, match=r"The frozen tensor 'table' has different values"):
+        with pytest.raises(ManifestMismatchError, match=r"the frozen tensor 'table' has different values"):
             late.learner.start()
 
 

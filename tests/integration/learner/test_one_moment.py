@@ -103,7 +103,7 @@ def test_a_learner_with_a_checkpoint_does_not_begin_a_run_on_a_store_that_was_em
     world.kill_broker()
     world.folder = tmp_path / "another"
     world.start_broker()
-    with pytest.raises(RefusedError, match=r"belongs to run toy.*the old store.*empty checkpoint folder"):
+    with pytest.raises(RefusedError, match=r"belongs to (the )?run toy.*the old store.*empty checkpoint folder"):
         world.make(run=run, seed=8, checkpoint_dir=tmp_path / "checkpoint").learner.start()
     status = world.status()
     assert status.run == "", "random weights did not become the model"

@@ -156,9 +156,9 @@ def test_buffers_and_what_another_optimizer_trains_are_copied_at_once(make: Call
     kit.copies.close()
     kit.copies = Snapshotter(kit.flat, SGD([parameters[name] for name in names[0]], lr=0.5), kit.clock, IdleThread())
     kit.copies.start()
-    kit.copies._optimizer.step()
+    kit.copies._optimizers[0].step()
     assert not is_late(kit, 1)
-    kit.copies._optimizer.step()
+    kit.copies._optimizers[0].step()
     assert is_late(kit, 0)
 
 
@@ -314,14 +314,14 @@ import os, threading
 import torch
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.manifest import Manifest
-from isles.workers.tensors.snapshots import Copies
+from isles.workers.tensors.snapshots import Snapshotter
 from isles.workers.tensors.inspection import describe
 from isles.workers.tensors.flat import FlatModel
 
 model = torch.nn.Linear(3, 3)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 tensors = describe(model)
-copies = Copies(FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1)), optimizer, SystemClock())
+copies = Snapshotter(FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1)), optimizer, SystemClock())
 begun, may_end = threading.Event(), threading.Event()
 copies.start()
 optimizer.step()

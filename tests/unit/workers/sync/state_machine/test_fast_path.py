@@ -46,7 +46,7 @@ class Pair:
 
     def compare_books(self) -> None:
         """Not after every event: it is what makes the books count."""
-        assert self.quiet.books == self.thorough.books
+        assert self.quiet.fragments == self.thorough.fragments
         assert self.quiet._pending == self.thorough._pending
         assert self.quiet.is_drained == self.thorough.is_drained
 
