@@ -236,6 +236,11 @@ class Manifest:
         return sum(fragment.num_values for fragment in self.fragments if not fragment.is_buffers)
 
     @property
+    def names(self) -> frozenset[str]:
+        """All tensor names, including aliases."""
+        return frozenset((*self._by_name, *self.aliases))
+
+    @property
     def num_parameter_fragments(self) -> int:
         """Number of parameter fragments, P. The buffer fragment, if any, has ID P."""
         return sum(not fragment.is_buffers for fragment in self.fragments)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import math
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType, TracebackType
-from typing import Final, Self
+from types import TracebackType
+from typing import Final, Self, SupportsInt
 
 from torch import nn
 from torch.optim import Optimizer
@@ -42,13 +42,16 @@ from isles.workers.environment import (
     resolve_route,
     worker_settings,
 )
-from isles.workers.sync.counters import Counters, check_step
+from isles.workers.sync.counters import Counters, parse_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import ModelTensors, ModelWatch, check_optimizer, describe
+from isles.workers.tensors.inspection import check_optimizer, describe
+from isles.workers.tensors.load_watch import LoadWatch
+from isles.workers.tensors.model_watch import ModelWatch
+from isles.workers.tensors.optimizers import as_optimizers
 from isles.workers.training.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 
 LEAVE_SECONDS: Final = 2.0
@@ -57,7 +60,6 @@ NAME_RULE: Final = (
     f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, starting and ending with a "
     "letter or digit"
 )
-NO_CURSOR: Final[Mapping[int, int]] = MappingProxyType({})
 CHECKPOINT_TIME_FRACTION_MAX: Final = 0.01
 """Largest fraction of time spent capturing checkpoints. Large models checkpoint less often than configured."""
 
@@ -71,6 +73,7 @@ class _Started:
     session: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread
+    loads: LoadWatch
 
 
 class Learner:
@@ -96,7 +99,7 @@ class Learner:
 
     Args:
         model: The model to train, already on its device.
-        optimizer: The inner optimizer. It must train only parameters of `model`.
+        optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
         broker: The broker's address, or a `Route` with its own key and optional relay. Defaults to
             `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
         key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
@@ -135,7 +138,7 @@ class Learner:
     def __init__(
         self,
         model: nn.Module,
-        optimizer: Optimizer,
+        optimizer: Optimizer | Sequence[Optimizer],
         *,
         broker: str | Route | FromEnv = FROM_ENV,
         key: Path | FromEnv | None = FROM_ENV,
@@ -173,7 +176,7 @@ class Learner:
             if name is not None and not is_name(name):
                 raise ConfigError(f"{what} = {name!r} is not a valid name. Use {NAME_RULE}.")
         self._model = model
-        self._optimizer = optimizer
+        self._optimizers = as_optimizers(optimizer)
         self._route = resolve_route(broker, key)
         self._address = self._route.address
         self._requested_name = learner or ""
@@ -212,10 +215,10 @@ class Learner:
         self._is_left = False
         self.tokens = 0
         """Tokens that this learner trained on, including those restored from a checkpoint."""
-        self._seconds_in_step = 0.0
         self._counters = Counters()
-        self._stepped_at = self._next_checkpoint = 0.0
+        self._seconds_in_step = self._stepped_at = self._next_checkpoint = 0.0
         self._is_flushing = False
+        self._checkpointed_steps = 0
         self._counts_peers = True
         self._shard_request: RequestShards | None = None
         self._report_at_tokens = 0.0
@@ -257,14 +260,14 @@ class Learner:
             self.close()
             raise
 
-    def step(self, tokens: int, cursor: Mapping[int, int] | None = None) -> None:
+    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None = None) -> None:
         """Record one inner step, apply new versions and submit the work that is due.
 
         Call it after each optimizer step. It never waits for another machine, except for a version that is due in a
         deterministic run.
 
         Args:
-            tokens: Number of tokens in the step; 0 if the step was skipped.
+            tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar.
             cursor: Data shard -> items consumed from it since the run began.
 
         Raises:
@@ -272,10 +275,12 @@ class Learner:
             RefusedError: If the broker refuses this learner permanently.
             ManifestError: If the model's structure or frozen values have changed.
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
-            UsageError: If an argument is out of range, or the learner is not in a run.
+            UsageError: If an argument is out of range, other weights were loaded, or the learner is not in a run.
+            ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
         """
-        check_step(tokens, cursor)
-        executor = self._joined.executor
+        tokens, cursor = parse_step(tokens, cursor)
+        started = self._joined
+        started.loads.check()
         begun = self._clock.now()
         seconds = begun - self._stepped_at
         if self._is_flushing:
@@ -283,11 +288,10 @@ class Learner:
             self._running.session.resume()
         self.tokens += tokens
         self._counters.count(tokens, seconds)
-        executor.take_step(tokens, seconds, cursor or NO_CURSOR)
+        started.executor.take_step(tokens, seconds, cursor)
         if self.tokens >= self._report_at_tokens:
             self._report_now()
-        if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
-            self._checkpoint()
+        self._checkpoint_if_due()
         self._stepped_at = self._clock.now()
         self._seconds_in_step += self._stepped_at - begun
 
@@ -303,6 +307,7 @@ class Learner:
             Whether none of this learner's work is left unmerged.
         """
         started = self._joined
+        started.loads.check()
         if self._is_flushing:
             started.comm_thread.mailbox.wait(timeout_seconds)
         started.executor.process_pending(DrainRequested())
@@ -310,6 +315,8 @@ class Learner:
         if not self._is_flushing:
             self._is_flushing = True
             self._report_now()
+        if self._checkpointed_steps != self._counters.steps:
+            self._checkpoint_if_due()
         self._stepped_at = self._clock.now()  # idle time is not part of the next step
         return started.session.is_drained
 
@@ -318,7 +325,7 @@ class Learner:
         self._counts_peers = False
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
-        """Submit all work, wait until it is merged, and leave the run. No step may follow.
+        """Write a checkpoint, submit all work, wait until it is merged, and leave the run. No step may follow.
 
         Leaving the `with` block without an exception calls this. Raises the same errors as `step`.
 
@@ -333,17 +340,21 @@ class Learner:
         if self._is_left:
             return session.is_drained
         limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
-        deadline = self._clock.now() + limit
+        started.loads.check()
+        executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
+        started.loads.close()
         try:
+            # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
+            if limit > 0 and not session.is_drained and started.comm_thread.mailbox.failure is None:
+                self._checkpoint_now()
+            deadline = self._clock.now() + limit
             executor.process_pending(DrainRequested())
             while not session.is_drained and started.comm_thread.mailbox.wait(deadline - self._clock.now()):
                 executor.process_pending()
         finally:  # write the checkpoint even after an interrupt
-            if self._writer is not None and not executor.is_inconsistent:
-                self._writer.wait()
-                self._checkpoint(is_last=True)
+            self._checkpoint_now()
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
@@ -355,6 +366,7 @@ class Learner:
         if self._started is not None:
             self._is_left = True
             try:
+                self._started.loads.close()
                 self._started.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 self._started.comm_thread.stop()
@@ -522,7 +534,7 @@ class Learner:
     def _join(self) -> None:
         deadline = self._clock.now() + self._join_timeout_seconds
         tensors = describe(self._model)
-        check_optimizer(self._model, self._optimizer)
+        check_optimizer(self._model, *self._optimizers)
         connection = self._open()
         try:
             joined = Joiner(
@@ -538,12 +550,13 @@ class Learner:
             ).join()
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
-            self._started = started = self._begin(connection, joined, tensors)
+            self._started = started = self._begin(connection, joined)
         except BaseException:
             connection.close()
             raise
         started.comm_thread.start()
         started.executor.start()
+        started.loads.start()
         self._await_heads(started, joined, deadline)
         self._stepped_at = self._clock.now()
         self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
@@ -565,9 +578,9 @@ class Learner:
             ),
         )
 
-    def _begin(self, connection: Connection, joined: Joined, tensors: ModelTensors) -> _Started:
+    def _begin(self, connection: Connection, joined: Joined) -> _Started:
         """Build the components, restoring the parts of the checkpoint that agree with the broker's ledger."""
-        record = joined.record
+        record, tensors = joined.record, joined.tensors
         checkpoint = None
         if self._checkpoint_dir is not None:
             checkpoint = read_checkpoint(
@@ -589,15 +602,18 @@ class Learner:
         )
         instructions = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
         flat = FlatModel(tensors, joined.manifest)
+        watch = ModelWatch(tensors, self._optimizers)
         executor = SyncExecutor(
             session,
             flat,
-            self._optimizer,
+            self._optimizers,
             tensors.buffers,
+            check_model=watch.check_structure,
             should_stop=self._should_stop,
             clock=self._clock,
             log=self._log,
         )
+        executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             executor.restore(checkpoint)
             self.tokens = checkpoint.tokens
@@ -613,10 +629,11 @@ class Learner:
             progress=self._report,
             clock=self._clock,
             log=self._log,
-            check_model=ModelWatch(self._model, self._optimizer, tensors).check,
+            check_model=watch.check_frozen,
         )
         executor.execute(instructions)
-        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread)
+        loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
+        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads)
 
     def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
         """Wait for the versions that were newest when this learner joined."""
@@ -666,6 +683,15 @@ class Learner:
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
+    def _checkpoint_if_due(self) -> None:
+        if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
+            self._checkpoint()
+
+    def _checkpoint_now(self) -> None:
+        if self._writer is not None and not self._running.executor.is_inconsistent:
+            self._writer.wait()
+            self._checkpoint(is_last=True)
+
     def _checkpoint(self, *, is_last: bool = False) -> None:
         begun, record = self._clock.now(), self._running.record
         checkpoint = self._running.executor.capture_checkpoint(
@@ -676,5 +702,6 @@ class Learner:
             self._next_checkpoint = ended + max(
                 self._checkpoint_seconds, (ended - begun) / CHECKPOINT_TIME_FRACTION_MAX
             )
+            self._checkpointed_steps = self._counters.steps
             checkpoint.store = self._running.store
             self._writer.start(checkpoint)

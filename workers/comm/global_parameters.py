@@ -30,6 +30,7 @@ from isles.proto.messages import (
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.tensors.flat import fit
+from isles.workers.tensors.names import named_tensors
 
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -102,8 +103,7 @@ class GlobalParameters:
     @torch.no_grad()
     def load_into(self, model: nn.Module) -> None:
         """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
-        own: dict[str, Tensor] = dict(model.named_parameters(remove_duplicate=False))
-        own |= dict(model.named_buffers(remove_duplicate=False))
+        own = named_tensors(model, self.manifest.names)
         for name, values in self.tensors().items():
             tensor = own.get(name)
             if tensor is None or tensor.shape != values.shape:

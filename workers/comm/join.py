@@ -20,7 +20,7 @@ from isles.proto.errors import FencedError, ManifestError, ManifestMismatchError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Hello, Init, Initialised, Message, Stored, Upload, VersionInfo, Welcome
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run_record import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS, Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.checkpoint import origin_of
 from isles.workers.comm.global_parameters import PARAMETERS_CODEC, parameters_digest
@@ -28,7 +28,7 @@ from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import ModelTensors
+from isles.workers.tensors.inspection import ModelTensors, describe
 
 RUN_POLL_SECONDS: Final = 2.0
 """Poll interval while waiting for a run to start, in case the notification is lost."""
@@ -51,6 +51,7 @@ class NewRun:
 
     def record(self, manifest: Manifest) -> RunRecord:
         """Build the run record for a model with this manifest."""
+        has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         return RunRecord(
             run=self.run,
             seed=self.seed,
@@ -61,6 +62,7 @@ class NewRun:
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
+            features=(FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS) if has_averages else (FIXED_ORDER_SUMS,),
         )
 
 
@@ -71,6 +73,8 @@ class Joined:
     welcome: Welcome
     record: RunRecord
     manifest: Manifest
+    tensors: ModelTensors
+    """The model's tensors under the manifest's names."""
 
 
 class Joiner:
@@ -143,7 +147,11 @@ class Joiner:
         return self._check(welcome, welcome.run_record)
 
     def _check(self, welcome: Welcome, record: RunRecord) -> Joined:
-        manifest = Manifest.build(self._tensors.specs, self._tensors.aliases, record.sync.num_fragments)
+        tensors = self._tensors
+        manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
+        if manifest.digest != record.manifest_digest:  # the run may be stored with wrapper prefixes
+            tensors = describe(tensors.model, Manifest.from_text(record.manifest).names)
+            manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
         if manifest.digest != record.manifest_digest:
             difference = manifest.difference(Manifest.from_text(record.manifest))
             advice = (
@@ -157,7 +165,7 @@ class Joiner:
         update = {"run": record.run, "manifest_digest": manifest.digest}
         self._connection.client.hello = hello.model_copy(update=update)
         self._log.info("broker.joined", address=self._address, run=record.run)
-        return Joined(welcome, record, manifest)
+        return Joined(welcome, record, manifest, tensors)
 
     # --------------------------------------------------------------------------------------------------------- waiting
 

@@ -63,6 +63,7 @@ from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesRe
 from isles.workers.sync.progress_estimate import Estimate
 from isles.workers.sync.state_machine import NOT_FINITE
 from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import allows_threads
 
 _Result = TypeVar("_Result")
 
@@ -133,7 +134,8 @@ class CommThread:
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
         self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
-        self._versions = VersionBuilder(connection, flat.num_values, log, deltas.held, own=flat.gather, work=self._work)
+        own = flat.gather if allows_threads(flat.device) else None
+        self._versions = VersionBuilder(connection, flat.num_values, log, deltas.held, own=own, work=self._work)
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from operator import index
-from typing import Final
+from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX, Progress
@@ -42,18 +43,25 @@ class Counters:
         )
 
 
-def check_step(tokens: object, cursor: Mapping[int, int] | None) -> None:
-    """Raise UsageError for invalid arguments of `step` at the call, instead of when they are sent much later."""
-    is_right = isinstance(tokens, int) and 0 <= tokens <= TOKENS_MAX
-    if is_right and not cursor:
-        return
-    places: list[tuple[int, int]] = []
-    try:
-        places = [(index(shard), index(taken)) for shard, taken in (cursor or {}).items()]
-    except TypeError:
-        is_right = False
-    if not is_right or not all(0 <= shard < SHARDS_MAX and 0 <= taken <= COUNT_MAX for shard, taken in places):
-        raise UsageError(
-            f"Invalid step(tokens={tokens!r}, cursor={cursor or {}!r}): tokens is a count up to {TOKENS_MAX}, "
-            f"and cursor maps shards 0..{SHARDS_MAX - 1} to item counts up to {COUNT_MAX}"
-        )
+def parse_step(tokens: object, cursor: Mapping[int, int] | None) -> tuple[int, dict[int, int]]:
+    """Return the arguments of `step` as Python integers. Raises UsageError now, instead of when they are sent."""
+    if type(tokens) is int and 0 <= tokens <= TOKENS_MAX and not cursor:
+        return tokens, {}
+    with suppress(TypeError, ValueError):
+        places = {_count(shard, SHARDS_MAX - 1): _count(taken, COUNT_MAX) for shard, taken in (cursor or {}).items()}
+        return _count(tokens, TOKENS_MAX), places
+    raise UsageError(
+        f"Invalid step(tokens={tokens!r}, cursor={cursor or {}!r}): tokens is a count up to {TOKENS_MAX}, "
+        f"and cursor maps shards 0..{SHARDS_MAX - 1} to item counts up to {COUNT_MAX}. Pass single integers."
+    )
+
+
+def _count(value: Any, limit: int) -> int:
+    """Convert an integer, or a torch or numpy scalar with a whole value, such as the sum of a float mask."""
+    if getattr(value, "ndim", None) == 0:
+        value = value.item()
+        if isinstance(value, float) and value.is_integer():
+            value = int(value)
+    if not 0 <= (count := index(value)) <= limit:
+        raise ValueError(count)
+    return count

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch.optim import Optimizer
 
-from isles.proto.errors import ConfigError, FencedError, RefusedError, UnreachableError, UsageError
+from isles.proto.errors import ConfigError, FencedError, ManifestError, RefusedError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
@@ -36,7 +36,7 @@ from isles.workers.sync.events import (
 from isles.workers.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import BufferSlot
-from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
+from isles.workers.tensors.optimizers import InnerOptimizers
 from isles.workers.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
@@ -55,24 +55,28 @@ class SyncExecutor:
         self,
         session: SyncStateMachine,
         flat: FlatModel,
-        optimizer: Optimizer,
+        optimizer: Optimizer | Sequence[Optimizer],
         buffers: Mapping[str, BufferSlot],
         *,
         should_stop: Callable[[], bool],
         clock: Clock,
         log: Logger,
+        check_model: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up the executor. `buffers` are the persistent buffers to checkpoint; `should_stop` ends waits."""
+        """Set up the executor. `buffers` are the persistent buffers to checkpoint; `should_stop` ends waits.
+
+        `check_model` runs before the model is read or written, and raises ManifestError if it has changed.
+        """
         self._session = session
         self._flat = flat
-        self._optimizer = optimizer
+        self._optimizers = InnerOptimizers(optimizer)
+        self._check_model = check_model
         self._buffers = buffers
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
         self.deltas = DeltaBuffers(flat, session.sync)
         self.snapshots = Snapshotter(flat, optimizer, clock)
-        self.shadows = OptimizerParamCopies(optimizer)
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
         self._awaited: set[int] = set()
@@ -94,11 +98,11 @@ class SyncExecutor:
     def start(self) -> None:
         """Install the optimizer hooks."""
         self.snapshots.start()
-        self.shadows.start()
+        self._optimizers.start()
 
     def close(self) -> None:
         """Remove the optimizer hooks. Idempotent; instructions are still executed afterwards."""
-        self.shadows.close()
+        self._optimizers.close()
         self.snapshots.close()
 
     # ----------------------------------------------------------------------------------------------------------- events
@@ -181,6 +185,8 @@ class SyncExecutor:
 
     def execute(self, instructions: Sequence[Instruction]) -> None:
         """Execute instructions in order. Raises FencedError or RefusedError for Stop."""
+        if any(isinstance(one, SubmitDelta | ApplyVersion | Reset) for one in instructions):
+            self.check_model()
         is_non_finite = False
         for one in instructions:
             match one:
@@ -207,6 +213,14 @@ class SyncExecutor:
         if is_non_finite:
             self._reset_non_finite()
 
+    def check_model(self) -> None:
+        """Raise ManifestError, now and in later steps, if the model has changed in an unsupported way."""
+        try:
+            self._check_model()
+        except ManifestError as error:
+            self._mailbox.fail(error)
+            raise
+
     def _submit_delta(self, instruction: SubmitDelta) -> None:
         """Copy the live parameters to the host and queue them for encoding. This is the only copy made.
 
@@ -222,7 +236,7 @@ class SyncExecutor:
     def _apply(self, instruction: ApplyVersion) -> None:
         """Move the live parameters toward the anchor, which the communication thread has already advanced."""
         self.snapshots.finish()
-        with self.shadows.following(self._flat.parameters(instruction.fragment)):
+        with self._optimizers.following(self._flat.parameters(instruction.fragment)):
             unneeded = self.deltas.follow(instruction.fragment, is_own=instruction.subtract is not None)
         self.snapshots.free_in_background(instruction.fragment, unneeded)
 
@@ -231,10 +245,10 @@ class SyncExecutor:
         self.snapshots.finish()
         parameters = self._flat.parameters(instruction.fragment)
         is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
-        with self.shadows.following(parameters):
+        with self._optimizers.following(parameters):
             self.deltas.reset(instruction.fragment)
         if is_non_finite:
-            self.shadows.forget(parameters)
+            self._optimizers.forget(parameters)
 
     def _reset_non_finite(self) -> None:
         """Reset all non-finite fragments together; otherwise NaN returns through the gradients."""
@@ -276,6 +290,7 @@ class SyncExecutor:
         deltas = {} if self._encoding else self.deltas.snapshots()
         if self._encoding or self.deltas.is_inconsistent:
             return None
+        self.check_model()
         states = self._session.checkpoint_states()
         opened = [one.open.id for one in states if one.open is not None and one.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
@@ -301,9 +316,9 @@ class SyncExecutor:
             lives=lives,
             lags=lags,
             buffers={name: one for name, slot in self._buffers.items() if (one := slot.saved()) is not None},
-            optimizer_name=type(self._optimizer).__name__,
-            optimizer_state=_copied(self._optimizer.state_dict()),
-            shadows=dict(self.shadows.is_copy_by_key),
+            optimizer_name=self._optimizers.name,
+            optimizer_state=self._optimizers.save(),
+            shadows=self._optimizers.is_copy_by_key,
         )
 
     def restore(self, checkpoint: Checkpoint) -> None:
@@ -311,14 +326,13 @@ class SyncExecutor:
 
         Raises ConfigError if the checkpoint was written with another inner optimizer.
         """
-        name = type(self._optimizer).__name__
+        name = self._optimizers.name
         if checkpoint.optimizer_name != name:
             raise ConfigError(
                 f"The checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder."
             )
-        self._restore_optimizer(checkpoint.optimizer_state)
-        self.shadows.is_copy_by_key = dict(checkpoint.shadows)
+        self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:
                 self._buffers[buffer].put(values)
@@ -329,39 +343,10 @@ class SyncExecutor:
             opened = state.open if fragment not in checkpoint.subtracted else None
             self.deltas.open(
                 fragment,
-                checkpoint.anchors[fragment],
-                checkpoint.residuals.get(fragment),
+                checkpoint.anchors[fragment].clone(),  # a view would keep the whole checkpoint file mapped
+                checkpoint.residuals[fragment].clone() if fragment in checkpoint.residuals else None,
                 version=checkpoint.anchor_versions.get(fragment, state.base),
                 own=opened.id if opened is not None and opened.has_payload else None,
             )
         for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
             self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
-
-    def _restore_optimizer(self, saved: dict[str, Any]) -> None:
-        """Restore the state exactly. `load_state_dict` alone rounds float32 state to the parameters' dtype."""
-        try:
-            self._optimizer.load_state_dict(saved)
-        except ValueError as error:
-            raise ConfigError(
-                f"The checkpoint's optimizer does not match this worker's ({error}). Pass the parameters in the same "
-                "groups and order, or use another checkpoint folder."
-            ) from error
-        parameters = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
-        for number, kept in saved.get("state", {}).items():
-            if not isinstance(number, int) or not isinstance(kept, dict):
-                continue  # not per-parameter state
-            found = self._optimizer.state[parameters[number]]
-            for key, value in kept.items():
-                if isinstance(value, torch.Tensor) and found[key].dtype != value.dtype:
-                    found[key] = value.to(found[key].device)
-
-
-def _copied(tree: Any) -> Any:
-    """Copy nested containers, with their tensors on the host."""
-    if isinstance(tree, torch.Tensor):
-        return tree.detach().to("cpu", copy=True).contiguous()
-    if isinstance(tree, dict):
-        return {key: _copied(value) for key, value in tree.items()}
-    if isinstance(tree, list | tuple):
-        return type(tree)(_copied(value) for value in tree)
-    return tree

@@ -41,8 +41,8 @@ def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         limit = torch.finfo(dtype).max
         return values.clamp(-limit, limit).to(dtype)
     limits = torch.iinfo(dtype)
-    counts = values.to(HOST, torch.float64).round_().clamp_(max(limits.min, -COUNTER_MAX), min(limits.max, COUNTER_MAX))
-    return counts.to(dtype)
+    counts = values.to(HOST).double()  # move first: not every device supports float64
+    return counts.round_().clamp_(max(limits.min, -COUNTER_MAX), min(limits.max, COUNTER_MAX)).to(dtype)
 
 
 @dataclass(slots=True)

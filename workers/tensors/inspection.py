@@ -13,7 +13,7 @@ its name and a remedy.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Final
@@ -34,6 +34,7 @@ from isles.proto.manifest import (
     Role,
     TensorSpec,
 )
+from isles.workers.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
 
 HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
@@ -62,7 +63,7 @@ class BufferSlot:
     def saved(self) -> torch.Tensor | None:
         """Return a serialisable host copy, with complex numbers as pairs, or None if that is impossible."""
         tensor = self.tensor
-        if not _has_memory(tensor):
+        if not has_memory(tensor):
             return None
         plain = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
         return plain.detach().to("cpu", copy=True).contiguous()
@@ -76,7 +77,7 @@ class BufferSlot:
         if (old.shape, old.dtype) == (values.shape, values.dtype):
             old.copy_(values)
         else:
-            setattr(self.module, self.key, values.to(old.device))
+            setattr(self.module, self.key, values.to(old.device, copy=True))
 
 
 @dataclass(frozen=True)
@@ -90,23 +91,29 @@ class ModelTensors:
     """Owner's name -> synchronised parameter."""
     buffers: Mapping[str, BufferSlot]
     """Owner's name -> persistent buffer, merged or not."""
+    model: nn.Module
 
 
-def describe(model: nn.Module) -> ModelTensors:
+def describe(model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
     """Describe all tensors of a model's state, counting tied ones once.
+
+    Names are those of the plain model, unless an existing run has `stored` them with wrapper prefixes.
 
     Hashing the frozen tensors takes about a second per 1 to 4 GB. Raises ManifestError, naming the tensor, if one
     cannot be synchronised or compared.
     """
     owners: dict[_Place, TensorSpec] = {}
     aliases: dict[str, str] = {}
-    parameters = _describe_parameters(model, owners, aliases)
-    buffers = _describe_buffers(model, owners, aliases)
+    _check_unsharded(model)
+    rename = renamer(model, stored)
+    named = {rename(path): one for path, one in model.named_parameters(remove_duplicate=False)}
+    parameters = _describe_parameters(model, sorted(named.items()), owners, aliases)
+    buffers = _describe_buffers(_named_slots(model, rename, stored), owners, aliases)
     _check_overlaps(owners)
     frozen = {spec.name for spec in owners.values() if spec.role == "frozen"}
-    digests = _digests({name: one for name, one in model.named_parameters(remove_duplicate=False) if name in frozen})
+    digests = _digests({name: one for name, one in named.items() if name in frozen})
     specs = [replace(spec, values_digest=digests.get(spec.name, "")) for spec in owners.values()]
-    return ModelTensors(tuple(specs), aliases, parameters, buffers)
+    return ModelTensors(tuple(specs), aliases, parameters, buffers, model)
 
 
 def check_frozen(model: nn.Module, manifest: Manifest) -> None:
@@ -115,7 +122,7 @@ def check_frozen(model: nn.Module, manifest: Manifest) -> None:
     Raises ManifestMismatchError, naming the tensor.
     """
     frozen = {spec.name: spec.values_digest for spec in manifest.tensors if spec.role == "frozen"}
-    own = {name: one for name, one in model.named_parameters(remove_duplicate=False) if name in frozen}
+    own = {name: one for name, one in named_tensors(model, manifest.names).items() if name in frozen}
     digests = _digests(own)
     for name, digest in frozen.items():
         if digests.get(name) != digest:
@@ -125,66 +132,48 @@ def check_frozen(model: nn.Module, manifest: Manifest) -> None:
             )
 
 
-def check_optimizer(model: nn.Module, optimizer: Optimizer) -> None:
-    """Raise ManifestError if the optimizer trains a parameter outside the model."""
-    for parameter in _trained_beside(optimizer, {id(parameter) for parameter in model.parameters()}):
-        raise ManifestError(
-            f"The optimizer trains a parameter of shape {tuple(parameter.shape)} that is not in the model and cannot "
-            "be synchronised. Add it to the model, or create the optimizer after the last change to the model (such "
-            "as .to(...) of a new copy, or a parametrisation)."
-        )
+def check_optimizer(model: nn.Module, *optimizers: Optimizer) -> None:
+    """Raise ManifestError if an optimizer trains a tensor outside the model.
 
-
-def _trained_beside(optimizer: Optimizer, known: Container[int]) -> Iterator[nn.Parameter]:
-    """Yield the optimizer's trainable parameters whose `id` is not in `known`."""
-    for group in optimizer.param_groups:
-        yield from (one for one in group["params"] if one.requires_grad and id(one) not in known)
-
-
-class ModelWatch:
-    """Detects changes to frozen values and to the set of trained parameters after the learner has started."""
-
-    def __init__(self, model: nn.Module, optimizer: Optimizer, described: ModelTensors) -> None:
-        named = dict(model.named_parameters(remove_duplicate=False))
-        self._optimizer = optimizer
-        self._trained = {id(one): one for one in named.values() if one.requires_grad}
-        self._digests = {spec.name: spec.values_digest for spec in described.specs if spec.role == "frozen"}
-        self._frozen = {name: named[name] for name in self._digests if not named[name].is_inference()}
-        self._changes = {name: _num_changes(one) for name, one in self._frozen.items()}
-
-    def check(self) -> None:
-        """Raise ManifestError for a change that would not be synchronised. Cheap and thread-safe."""
-        for name, parameter in self._frozen.items():
-            if self._changes[name] == (num_changes := _num_changes(parameter)):
-                continue
-            self._changes[name] = num_changes
-            if not parameter.requires_grad and _digest(parameter) != self._digests[name]:
-                raise ManifestError(
-                    f"Parameter {name!r} is frozen and was changed, so it differs between learners. Make it a buffer "
-                    "(register_buffer), which is merged and checkpointed."
-                )
-        for parameter in _trained_beside(self._optimizer, self._trained):
+    torch steps any tensor that is given a gradient. One that requires none is therefore taken for a master copy if some
+    trainable parameter is in no optimizer.
+    """
+    own = {id(one): one for one in model.parameters()}
+    held = {id(one): one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}
+    is_covered = all(key in held for key, one in own.items() if one.requires_grad)
+    for tensor in (one for key, one in held.items() if key not in own):
+        has_state = any(getattr(one, "state", {}).get(tensor) for one in optimizers)
+        if tensor.requires_grad or tensor.grad is not None or has_state or not is_covered:
             raise ManifestError(
-                f"The optimizer trains a parameter of shape {tuple(parameter.shape)} that was frozen or absent when "
-                "the learner started, so it is not synchronised. Unfreeze or replace layers before starting, "
-                "identically in all learners."
+                f"The optimizer trains a parameter of shape {tuple(tensor.shape)} that is not in the model and cannot "
+                "be synchronised. Add it to the model, or create the optimizer after the last change to the model "
+                "(such as .to(...) of a new copy, or a parametrisation). Master or offloaded copies in param_groups "
+                "are not supported: optimize the model's own parameters."
             )
 
 
-def _num_changes(parameter: nn.Parameter) -> int:
-    """Return the number of in-place modifications, excluding those through `.data`."""
-    return parameter._version  # noqa: SLF001 - torch has no other name for it
+def allows_threads(device: torch.device) -> bool:
+    """Return whether background threads may use the device. torch's MPS backend is not thread-safe."""
+    return device.type != "mps"
+
+
+def _check_unsharded(model: nn.Module) -> None:
+    is_wrapped = any(hasattr(module, "_fsdp_wrapped_module") for module in model.modules())
+    if is_wrapped or any(getattr(one, "_fsdp_flattened", False) for one in model.parameters()):
+        raise ManifestError(
+            "The model uses FullyShardedDataParallel (FSDP1), whose flat shards cannot be synchronised. Build the "
+            "model without it."
+        )
 
 
 # ---------------------------------------------------------------------------------------------------------- parameters
 
 
 def _describe_parameters(
-    model: nn.Module, owners: dict[_Place, TensorSpec], aliases: dict[str, str]
+    model: nn.Module, named: list[tuple[str, nn.Parameter]], owners: dict[_Place, TensorSpec], aliases: dict[str, str]
 ) -> dict[str, nn.Parameter]:
     """Fill `owners` and `aliases`, and return the synchronised parameters."""
     found: dict[str, nn.Parameter] = {}
-    named = sorted(model.named_parameters(remove_duplicate=False))
     for name, parameter in named:
         _check_parameter(name, parameter)
     embedded = {
@@ -219,7 +208,7 @@ def _check_parameter(name: str, parameter: nn.Parameter) -> None:
             f"Parameter {name!r} is a quantised tensor. Dequantise it, or store its codes and scales as frozen "
             "parameters of plain dtypes."
         )
-    if not _has_memory(parameter):
+    if not has_memory(parameter):
         raise ManifestError(
             f"Parameter {name!r} has unsupported type {type(parameter.data).__name__}. Wrapper tensors such as DTensor "
             "(FSDP2, tensor parallelism) are not supported. Pass a model with plain tensors."
@@ -250,11 +239,11 @@ def _check_tie(name: str, parameter: nn.Parameter, owner: TensorSpec) -> None:
 
 
 def _describe_buffers(
-    model: nn.Module, owners: dict[_Place, TensorSpec], aliases: dict[str, str]
+    slots: Mapping[str, BufferSlot], owners: dict[_Place, TensorSpec], aliases: dict[str, str]
 ) -> dict[str, BufferSlot]:
     """Fill `owners` and `aliases`, and return the buffers that are not aliases."""
     found: dict[str, BufferSlot] = {}
-    for name, slot in sorted(_slots(model), key=lambda pair: pair[0]):
+    for name, slot in sorted(slots.items()):
         tensor = slot.tensor
         if isinstance(tensor, UninitializedBuffer) or tensor.device.type == "meta":
             raise ManifestError(
@@ -269,18 +258,24 @@ def _describe_buffers(
     return found
 
 
+def _named_slots(model: nn.Module, rename: Callable[[str], str], stored: Collection[str]) -> dict[str, BufferSlot]:
+    """Return the persistent buffers, under each of their names."""
+    slots = dict(_slots(model))
+    kept = set(map(rename, model.state_dict(keep_vars=True)))
+    wrapped = {rename(path) for path in slots if CHECKPOINT_WRAPPER in path}
+    if stored and wrapped.isdisjoint(stored):  # earlier releases left these buffers out of a run
+        kept -= wrapped
+    return {name: slot for path, slot in slots.items() if (name := rename(path)) in kept}
+
+
 def _slots(model: nn.Module) -> Iterator[tuple[str, BufferSlot]]:
-    """Yield the persistent buffers, under each of their names."""
-    kept = model.state_dict(keep_vars=True).keys()
     for path, module in model.named_modules(remove_duplicate=False):
         for key, _ in module.named_buffers(recurse=False):
-            name = f"{path}.{key}" if path else key
-            if name in kept:
-                yield name, BufferSlot(module, key)
+            yield f"{path}.{key}" if path else key, BufferSlot(module, key)
 
 
 def _buffer_role(tensor: torch.Tensor) -> Role:
-    if not _has_memory(tensor) or _covers_itself(tensor):
+    if not has_memory(tensor) or _covers_itself(tensor):
         return "buffer_skip"
     if _type(tensor) in FLOAT_DTYPES:
         return "buffer_average" if bool(torch.isfinite(tensor).all()) else "buffer_skip"
@@ -298,7 +293,7 @@ def _spec(name: str, tensor: torch.Tensor, role: Role) -> TensorSpec:
     return TensorSpec(name, tuple(tensor.shape), _type(tensor), role)
 
 
-def _has_memory(tensor: torch.Tensor) -> bool:
+def has_memory(tensor: torch.Tensor) -> bool:
     """Return whether the tensor has dense storage. Wrapper tensors do not."""
     if tensor.layout != torch.strided or tensor.is_quantized:
         return False
@@ -310,7 +305,7 @@ def _has_memory(tensor: torch.Tensor) -> bool:
 
 def _place(name: str, tensor: torch.Tensor) -> _Place:
     """Return a key that is equal for identical views of one storage. A tensor without data gets a unique key."""
-    if not _has_memory(tensor) or not tensor.numel():
+    if not has_memory(tensor) or not tensor.numel():
         return (name, 0, 0, (), ())
     return (str(tensor.device), tensor.data_ptr(), tensor.element_size(), tuple(tensor.shape), tensor.stride())
 
@@ -343,10 +338,13 @@ def _check_overlaps(owners: Mapping[_Place, TensorSpec]) -> None:
 
 def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
     """Return name -> digest of the row-major bytes. Hashing releases the GIL, so it runs in parallel."""
+    if not all(allows_threads(one.device) for one in tensors.values()):
+        return {name: values_digest(one) for name, one in tensors.items()}
     with ThreadPoolExecutor(HASH_THREADS, "digest") as threads:
-        return dict(zip(tensors, threads.map(_digest, tensors.values()), strict=True))
+        return dict(zip(tensors, threads.map(values_digest, tensors.values()), strict=True))
 
 
-def _digest(tensor: torch.Tensor) -> str:
+def values_digest(tensor: torch.Tensor) -> str:
+    """Return the digest that the manifest records for a frozen tensor."""
     flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
     return digest_of(flat.view(torch.uint8).numpy().data)[:VALUES_DIGEST_CHARACTERS]

@@ -15,7 +15,7 @@ subtracted from the pending delta on merge.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from threading import Lock, Thread, get_ident
 from typing import Any, Final
@@ -29,6 +29,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.runtime.clock import Clock
 from isles.workers.tensors.flat import FlatModel, copy_parts
 from isles.workers.tensors.fork_safety import abandon_after_fork
+from isles.workers.tensors.optimizers import as_optimizers
 
 COPY_SECONDS: Final = 60.0
 """Longest wait for a running copy. 10 GB take a few seconds, even on a busy machine."""
@@ -111,32 +112,37 @@ class Snapshotter:
     """Takes a learner's parameter snapshots. Use it only on the training thread."""
 
     def __init__(
-        self, flat: FlatModel, optimizer: Optimizer, clock: Clock, thread: SnapshotThread | None = None
+        self,
+        flat: FlatModel,
+        optimizer: Optimizer | Sequence[Optimizer],
+        clock: Clock,
+        thread: SnapshotThread | None = None,
     ) -> None:
         """Set up snapshots. By default a thread is started at the first background copy."""
         self._flat = flat
-        self._optimizer = optimizer
+        self._optimizers = as_optimizers(optimizer)
         self._clock = clock
-        trained = {id(one) for group in optimizer.param_groups for one in group["params"]}
+        trained = {id(one) for each in self._optimizers for group in each.param_groups for one in group["params"]}
         self._guarded = frozenset(
             fragment.fragment_id
             for fragment in flat.fragments
             if not fragment.is_buffers and all(id(one) in trained for one in flat.parameters(fragment.fragment_id))
         )
-        """Fragments that nothing but this optimizer changes: buffers change in the forward pass."""
+        """Fragments that nothing but these optimizers change: buffers change in the forward pass."""
         self._thread = thread or SnapshotThread()
         self._ordered: deque[SnapshotJob] = deque()
-        self._hook: RemovableHandle | None = None
-        self._has_waited = False
-        """Whether a step of the optimizer has run the hook since the last copy."""
+        self._hooks: list[RemovableHandle] = []
+        self._waited: set[int] = set()
+        """IDs of the optimizers that have run the hook since the last copy."""
         self.seconds_waited = 0.0
         """Time that steps of the optimizer had to wait."""
         abandon_after_fork(self)
 
     def start(self) -> None:
         """Install the hook that makes optimizer steps wait. An optimizer wrapper may not support hooks."""
-        if hasattr(self._optimizer, "_optimizer_step_pre_hooks"):
-            self._hook = self._optimizer.register_step_pre_hook(self._before_step)
+        for optimizer in self._optimizers:
+            if hasattr(optimizer, "_optimizer_step_pre_hooks"):
+                self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
 
     def take(self, fragment: int, then: Callable[[torch.Tensor], None]) -> None:
         """Call `then` with a new copy of a fragment's exact values, [num_values] float32 on the host.
@@ -144,8 +150,9 @@ class Snapshotter:
         This runs in the background if the values are on the host, only the optimizer changes them, and its last step
         ran the hook (compiled steps do not). Otherwise it completes before returning.
         """
-        lives = self._flat.held(fragment) if self._has_waited and fragment in self._guarded else None
-        self._has_waited = False
+        will_wait = len(self._waited) >= len(self._optimizers)
+        lives = self._flat.held(fragment) if will_wait and fragment in self._guarded else None
+        self._waited.clear()
 
         def take() -> None:
             num_values, is_pinned = self._flat.num_values[fragment], self._flat.device.type == "cuda"
@@ -194,10 +201,9 @@ class Snapshotter:
 
     def close(self) -> None:
         """Drop unstarted copies and remove the hook. Idempotent; later snapshots are synchronous."""
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
-        self._has_waited = False
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._waited.clear()
         running = [copy for copy in self._ordered if not copy.begin()]
         self._ordered.clear()
         for copy in running:
@@ -209,12 +215,10 @@ class Snapshotter:
         self._ordered.clear()
         self.close()
 
-    def _before_step(self, *_: Any) -> None:
-        if self._has_waited and not self._ordered:
-            return
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling():
             return
-        self._has_waited = True
+        self._waited.add(id(optimizer))
         if self._ordered:
             begun = self._clock.now()
             self.finish()

@@ -23,6 +23,7 @@ from isles.proto.messages import Message
 from isles.workers.comm.join import NewRun, offer_first_version
 from isles.workers.comm.run_record import make_task, own_task_settings, shared_task_settings
 from isles.workers.tensors.inspection import ModelTensors, describe
+from isles.workers.tensors.names import renamer
 from isles.workers.training.run_plan import plan_budget, plan_sync
 
 WELCOME_SECONDS: Final = 30.0
@@ -91,10 +92,10 @@ def load_weights(model: nn.Module, path: Path) -> None:
         UsageError: If the file is unreadable or has non-finite values.
         ManifestMismatchError: If a tensor does not match the model. The first one is named.
     """
-    tensors = describe(model)
-    own: dict[str, torch.Tensor] = model.state_dict(keep_vars=True)
     with _open(path) as file:
         given = set(file.keys())
+        tensors, rename = describe(model, given), renamer(model, given)
+        own: dict[str, torch.Tensor] = {rename(key): one for key, one in model.state_dict(keep_vars=True).items()}
         for name in sorted(given - own.keys()):
             raise _mismatch(path, name, "is not in the model")
         for name in sorted(given):

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import NonFiniteError, UnreachableError
@@ -171,7 +171,10 @@ class Trainer:
     def _set_learning_rate(self) -> float:
         rate = self._task.schedule.at(self._learner.progress)
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
-            group["lr"] = rate * share
+            if isinstance(group.get("lr"), Tensor):
+                group["lr"].fill_(rate * share)
+            else:
+                group["lr"] = rate * share
         return rate
 
     def _take_inner_step(self) -> int:

@@ -1,0 +1,136 @@
+"""Detect weights that `load_state_dict` put into a running learner's model and that are still there at its next step.
+
+The learner would submit the jump as training and undo the work of the whole run. Temporary swaps (EMA, SAM) are
+harmless. To tell them apart, hooks sample each parameter's own values, at `state_dict` and before the first load, and
+the loaded ones. A load is in effect if the parameters are nearer to the loaded values than to their own.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from isles.proto.errors import UsageError
+from isles.workers.tensors.inspection import ModelTensors
+
+SAMPLE_VALUES: Final = 1024
+"""Approximate number of values compared per tensor."""
+OWN_SAMPLES_MAX: Final = 8
+"""Samples kept per tensor between two steps; more than the swaps of one evaluation."""
+FAR: Final = 1e30
+"""Stands in for NaN and infinity in distances."""
+
+
+class _ModuleHook:
+    """A hook that becomes a no-op in a copied or pickled model, which then needs neither the learner nor isles."""
+
+    def __init__(self, call: Callable[..., None]) -> None:
+        self._call = call
+
+    def __call__(self, *arguments: Any) -> None:
+        self._call(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, ("".format,)  # a built-in that ignores its arguments
+
+
+class LoadWatch:
+    """Watches `load_state_dict` on a model and its submodules. Use it only on the training thread."""
+
+    def __init__(self, tensors: ModelTensors, optimizers: Sequence[Optimizer], before_load: Callable[[], None]) -> None:
+        """Set up the watch. `before_load` must block until the parameters may be changed."""
+        self._tensors = tensors
+        self._optimizers = optimizers
+        self._before_load = before_load
+        self._names = {id(one): name for name, one in tensors.parameters.items()}
+        self._hooks: list[RemovableHandle] = []
+        self._own: dict[str, deque[Tensor]] = defaultdict(lambda: deque(maxlen=OWN_SAMPLES_MAX))
+        self._loaded: dict[str, Tensor] = {}
+        self._trained_on: set[str] = set()
+        """Parameters whose loaded values an optimizer has stepped from."""
+
+    def start(self) -> None:
+        """Install the hooks."""
+        on_save, on_load = _ModuleHook(self._on_save), _ModuleHook(self._on_load)
+        base: Any = nn.Module  # TorchScript modules hide these methods, but run the hooks
+        for module in self._tensors.model.modules():
+            if any(self._watched(module)):
+                self._hooks.append(base.register_state_dict_pre_hook(module, on_save))
+                self._hooks.append(base.register_load_state_dict_pre_hook(module, on_load))
+        for optimizer in self._optimizers:
+            if hasattr(optimizer, "_optimizer_step_pre_hooks"):
+                self._hooks.append(optimizer.register_step_pre_hook(self._on_step))
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def check(self) -> None:
+        """Raise UsageError if loaded weights are in effect. Call it before the learner reads or writes the model."""
+        if not self._own:
+            return
+        if names := self._trained_on or self._in_effect():
+            raise UsageError(
+                f"load_state_dict changed parameter {min(names)!r} after the learner started, and the run would take "
+                "the change for training. Load weights before starting the learner or after leaving it. To swap them "
+                "temporarily, restore a copy of state_dict() before the next step."
+            )
+        self._own.clear()
+        self._loaded.clear()
+
+    def _watched(self, module: nn.Module) -> Iterator[tuple[str, str, Tensor]]:
+        """Yield the key, run name and tensor of each synchronised parameter that the module holds directly."""
+        for key, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
+            if name := self._names.get(id(parameter)):
+                yield key, name, parameter
+
+    def _on_save(self, module: nn.Module, *_: Any) -> None:
+        if torch.compiler.is_compiling():
+            return
+        for _key, name, parameter in self._watched(module):
+            if name not in self._loaded:
+                self._own[name].append(_sample(parameter))
+
+    def _on_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+        self._before_load()
+        self._on_save(module)
+        for key, name, parameter in self._watched(module):
+            values = state.get(prefix + key)
+            if isinstance(values, Tensor) and values.shape == parameter.shape:
+                self._loaded[name] = _sample(values).to(parameter.dtype)
+                self._trained_on.discard(name)
+
+    def _on_step(self, *_: Any) -> None:
+        """Decide before the optimizer moves the parameters, which blurs the comparison."""
+        if not torch.compiler.is_compiling() and self._loaded and not self._trained_on:
+            self._trained_on = self._in_effect()
+            if not self._trained_on:
+                self._loaded.clear()
+
+    def _in_effect(self) -> set[str]:
+        names, margin = set(), 0.0
+        for name, loaded in self._loaded.items():
+            if all(_distance(loaded, own) for own in self._own[name]):
+                live = _sample(self._tensors.parameters[name])
+                margin += min(_distance(live, own) for own in self._own[name]) - _distance(live, loaded)
+                names.add(name)
+        return names if margin > 0 else set()
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    """Copy evenly spaced values without waiting for the device. An odd stride avoids sampling one column only."""
+    return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLE_VALUES | 1].clone()
+
+
+def _distance(first: Tensor, second: Tensor) -> float:
+    if first.shape != second.shape:
+        return FAR
+    return float(torch.dist(*(one.cpu().double().nan_to_num(FAR, FAR, -FAR) for one in (first, second))))

@@ -1,0 +1,58 @@
+"""Name tensors as the plain model does, whatever wraps it or its submodules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import Final
+
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+CHECKPOINT_WRAPPER: Final = "_checkpoint_wrapped_module"
+RESERVED: Final = frozenset({"_orig_mod", CHECKPOINT_WRAPPER})
+"""Attributes in which `torch.compile` and activation checkpointing keep the wrapped module."""
+PARALLEL_PREFIX: Final = "module."
+"""Added by DDP and DataParallel. Plain models use this name too, so these wrappers are recognised by type."""
+
+
+def renamer(model: nn.Module, stored: Iterable[str] = ()) -> Callable[[str], str]:
+    """Return a function from a tensor's path or `state_dict` key to its name in a run.
+
+    That is its name in the plain model, unless `stored`, the names in an existing run or file, has it with wrapper
+    prefixes.
+    """
+    prefixes = [
+        _without_reserved(f"{path}.{PARALLEL_PREFIX}".lstrip("."))
+        for path, module in model.named_modules(remove_duplicate=False)
+        if isinstance(module, nn.DataParallel | DistributedDataParallel)
+    ]
+
+    def plain(path: str) -> str:
+        name = _without_reserved(path)
+        for prefix in reversed(prefixes):  # innermost first
+            if name.startswith(prefix):
+                name = prefix.removesuffix(PARALLEL_PREFIX) + name.removeprefix(prefix)
+        return name
+
+    known = {_without_reserved(name): name for name in stored}
+    if not known:
+        return plain
+    spellings: list[Callable[[str], str]] = [plain, _without_reserved, lambda path: PARALLEL_PREFIX + plain(path)]
+    paths = _by_path(model)
+    best = max(spellings, key=lambda spell: sum(spell(path) in known for path in paths))
+    return lambda path: known.get(best(path)) or plain(path)
+
+
+def named_tensors(model: nn.Module, stored: Iterable[str] = ()) -> dict[str, Tensor]:
+    """Return all parameters and buffers by their names in a run. See `renamer` for `stored`."""
+    rename = renamer(model, stored)
+    return {rename(path): tensor for path, tensor in _by_path(model).items()}
+
+
+def _by_path(model: nn.Module) -> dict[str, Tensor]:
+    return dict(chain(model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False)))
+
+
+def _without_reserved(path: str) -> str:
+    return ".".join(part for part in path.split(".") if part not in RESERVED)

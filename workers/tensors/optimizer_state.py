@@ -1,0 +1,143 @@
+"""Convert an optimizer's state to plain containers and dense host tensors for a checkpoint, and restore it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from isles.proto.errors import ConfigError
+from isles.workers.tensors.inspection import has_memory
+
+KIND: Final = "__isles_kind__"
+"""Marks a dict that stands for a value that JSON and safetensors cannot hold."""
+
+
+def save_state(optimizer: Optimizer) -> dict[str, Any]:
+    """Return a copy of the state. Raises ConfigError if it holds a value that cannot be stored."""
+    return dict(_pack(optimizer.state_dict(), type(optimizer).__name__))
+
+
+def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
+    """Restore the result of `save_state` exactly. Raises ConfigError if it does not fit.
+
+    Existing groups and tensors are updated in place, since the loop or a captured graph may refer to them.
+    """
+    saved = _unpack(packed)
+    groups = [(group, dict(group)) for group in optimizer.param_groups]
+    states = {key: dict(state) for key, state in getattr(optimizer, "state", {}).items() if isinstance(state, dict)}
+    try:
+        optimizer.load_state_dict(saved)
+    except ValueError as error:
+        raise ConfigError(
+            f"The checkpoint's optimizer does not match this worker's ({error}). Pass the parameters in the same "
+            "groups and order, or use another checkpoint folder."
+        ) from error
+    for number, (group, before) in enumerate(groups):
+        group.update({key: _reuse(before.get(key), value) for key, value in optimizer.param_groups[number].items()})
+        optimizer.param_groups[number] = group
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    for number, kept in saved.get("state", {}).items():
+        if not isinstance(number, int) or not isinstance(kept, dict):
+            continue  # not per-parameter state
+        found, before = optimizer.state[parameters[number]], states.get(parameters[number], {})
+        for key in kept.keys() & found.keys():
+            found[key] = _reuse(before.get(key), _uncast(kept[key], found[key]))
+
+
+def _uncast(saved: Any, loaded: Any) -> Any:
+    """Undo the damage of `load_state_dict`, which casts tensors to the parameter's dtype and garbles strings."""
+    if isinstance(saved, Tensor) and isinstance(loaded, Tensor) and saved.dtype != loaded.dtype:
+        return saved.to(loaded.device)
+    if type(saved) in (list, tuple) and type(loaded) is type(saved):
+        return type(saved)(map(_uncast, saved, loaded))
+    return saved if isinstance(saved, str) else loaded
+
+
+@torch.no_grad()
+def _reuse(old: Any, new: Any) -> Any:
+    """Return `new`, written into the tensors of `old` where they fit."""
+    if old is new:
+        return new
+    if type(old) in (list, tuple) and type(new) is type(old) and len(old) == len(new):
+        return type(new)(map(_reuse, old, new))
+    if isinstance(old, Tensor) and isinstance(new, float):
+        return old.fill_(new)
+    if isinstance(old, Tensor) and isinstance(new, Tensor):
+        fits = (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout)
+        return old.copy_(new) if fits else new
+    return new
+
+
+def _pack(value: Any, path: str) -> Any:
+    match value:
+        case None | int() | float() | str() | np.generic():
+            return value
+        case torch.dtype() | torch.device():
+            return {KIND: type(value).__name__, "name": str(value)}
+        case dict() if all(isinstance(key, int | str) for key in value):
+            return {key: _pack(one, f"{path}.{key}") for key, one in value.items()}
+        case list() | tuple():
+            return (list if isinstance(value, list) else tuple)(_pack(one, path) for one in value)
+        case Tensor() if (parts := _decompose(value)) is not None:
+            return _pack(parts, path)
+        case Tensor() if has_memory(copy := value.detach().to("cpu", copy=True)):
+            return copy.contiguous()
+    raise ConfigError(
+        f"The optimizer state {path}, a {type(value).__name__}, cannot be checkpointed. Use an optimizer whose state "
+        "is tensors and numbers, or start this learner without a checkpoint folder."
+    )
+
+
+def _decompose(tensor: Any) -> dict[str, Any] | None:
+    """Return the parts of a sparse tensor or a traceable subclass, such as 8-bit state. None for other tensors."""
+    if tensor.is_sparse:
+        tensor = tensor.coalesce()
+        return {KIND: "sparse", "parts": (tensor.indices(), tensor.values(), tensor.shape)}
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return None
+    names, context = tensor.__tensor_flatten__()
+    inner = {name: getattr(tensor, name) for name in names}
+    return {KIND: "subclass", "name": _name(type(tensor)), "parts": (inner, context, tensor.shape, tensor.stride())}
+
+
+def _unpack(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return value.clone()  # a view would keep the whole checkpoint file mapped
+    if isinstance(value, list | tuple):
+        return type(value)(map(_unpack, value))
+    if not isinstance(value, dict):
+        return value
+    fields = {key: _unpack(one) for key, one in value.items()}
+    return _compose(fields[KIND], fields.get("name", ""), fields.get("parts", ())) if KIND in fields else fields
+
+
+def _compose(kind: str, name: str, parts: tuple[Any, ...]) -> Any:
+    """Rebuild a value from types that this process has loaded. A checkpoint never causes an import."""
+    if kind == "sparse":
+        return torch.sparse_coo_tensor(*parts, check_invariants=True)
+    if kind == "device":
+        return torch.device(name)
+    if kind == "dtype" and isinstance(dtype := vars(torch).get(name.removeprefix("torch.")), torch.dtype):
+        return dtype
+    for subclass in _subclasses(Tensor):
+        if _name(subclass) == name:
+            return subclass.__tensor_unflatten__(*parts)
+    raise ConfigError(
+        f"The checkpoint's optimizer state has the unknown type {name}. Use the library version that wrote it, or "
+        "another checkpoint folder."
+    )
+
+
+def _subclasses(base: type) -> Iterator[Any]:
+    for subclass in base.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)
+
+
+def _name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"

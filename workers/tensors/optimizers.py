@@ -1,0 +1,78 @@
+"""Treat a learner's one or more inner optimizers as a unit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from isles.proto.errors import ConfigError
+from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
+from isles.workers.tensors.optimizer_state import load_state, save_state
+
+
+def as_optimizers(given: Optimizer | Sequence[Optimizer]) -> tuple[Optimizer, ...]:
+    """Return one optimizer or several as a tuple. Raises ConfigError for anything else."""
+    found = tuple(given) if isinstance(given, Sequence) else (given,)
+    if not found or not all(hasattr(one, "param_groups") for one in found):
+        raise ConfigError(f"optimizer = {given!r:.80} is invalid. Pass an optimizer or a non-empty list of optimizers.")
+    return found
+
+
+class InnerOptimizers:
+    """The optimizers' state and their copies of the parameters. Use it only on the training thread."""
+
+    def __init__(self, given: Optimizer | Sequence[Optimizer]) -> None:
+        self._optimizers = as_optimizers(given)
+        self._is_single = len(self._optimizers) == 1
+        self._copies = {
+            "" if self._is_single else f"{number}.": OptimizerParamCopies(one)
+            for number, one in enumerate(self._optimizers)
+        }
+        """By the prefix of the optimizer's keys in `is_copy_by_key`."""
+        self.name = " + ".join(type(one).__name__ for one in self._optimizers)
+
+    def start(self) -> None:
+        """Install the hooks that find parameter copies."""
+        for copies in self._copies.values():
+            copies.start()
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        for copies in self._copies.values():
+            copies.close()
+
+    @contextmanager
+    def following(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+        """On exit, add the parameters' changes to their copies."""
+        with ExitStack() as stack:
+            for copies in self._copies.values():
+                stack.enter_context(copies.following(parameters))
+            yield
+
+    def forget(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Clear the state of these parameters."""
+        for copies in self._copies.values():
+            copies.forget(parameters)
+
+    @property
+    def is_copy_by_key(self) -> dict[str, bool]:
+        """State key -> whether it holds parameter copies."""
+        return {prefix + key: flag for prefix, one in self._copies.items() for key, flag in one.is_copy_by_key.items()}
+
+    def save(self) -> dict[str, Any]:
+        """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
+        states = [save_state(one) for one in self._optimizers]
+        return states[0] if self._is_single else {"optimizers": states}
+
+    def load(self, saved: dict[str, Any], is_copy_by_key: Mapping[str, bool]) -> None:
+        """Restore what optimizers of the same `name` saved. Raises ConfigError if it does not fit."""
+        for optimizer, state in zip(self._optimizers, [saved] if self._is_single else saved["optimizers"], strict=True):
+            load_state(optimizer, state)
+        for prefix, copies in self._copies.items():
+            copies.is_copy_by_key = {
+                key.removeprefix(prefix): flag for key, flag in is_copy_by_key.items() if key.startswith(prefix)
+            }
