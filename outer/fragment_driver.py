@@ -86,6 +86,7 @@ class FragmentDriver:
             num_required=settings.require_learners,
             limits=settings.limits,
             is_buffers=manifest.fragments[fragment].is_buffers,
+            features=record.features,
         )
         self.timer_at: float | None = None
         self._fragment = fragment

@@ -28,10 +28,10 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.run_record import NotNegative, RunRecord, Scalar, Share
+from isles.proto.run_record import FEATURES, Features, NotNegative, RunRecord, Scalar, Share
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 0
+PROTOCOL_MINOR: Final = 1
 
 HEADER_BYTES_MAX: Final = 8 << 20
 """Maximum header size. Fits a run record with a manifest of 50,000 tensors."""
@@ -243,6 +243,8 @@ class Recipe(Part):
     grace_seconds: NotNegative = 0.0
     waited_seconds: NotNegative = 0.0
     conduct: Conduct = Conduct()
+    features: Features = ()
+    """The run's features, which select the arithmetic of this version."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""
@@ -444,7 +446,7 @@ class Hello(Message):
 
     tag = 1
     protocol_min: tuple[Count, Count] = (PROTOCOL_MAJOR, 0)
-    protocol_max: tuple[Count, Count] = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
+    protocol_max: tuple[Count, Count] = (PROTOCOL_MAJOR, 0)
     run: Annotated[str, Field(max_length=64)] = ""
     """Run name. Empty accepts any run."""
     role: Role
@@ -462,6 +464,13 @@ class Hello(Message):
     """Rejoin token from WELCOME, required to reuse a broker-assigned ID."""
     proof: Proof | None = None
     """Required when a relay forwards the message to a broker that uses keys."""
+    features: Features = ()
+    """Run features that the client implements. A 3.0 relay drops this field, as it drops the run record's."""
+
+    def with_capabilities(self) -> Self:
+        """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""
+        own = {"protocol_max": (PROTOCOL_MAJOR, PROTOCOL_MINOR), "features": FEATURES}
+        return self.changed(**{name: value for name, value in own.items() if name not in self.model_fields_set})
 
 
 class Welcome(Message):

@@ -74,6 +74,14 @@ Runs stored before any other setting existed are read with its default. That def
 behaviour, must never change, and must not be overridden by a preset.
 """
 
+FIXED_ORDER_SUMS: Final = "fixed-order-sums"
+"""Feature: the outer's arithmetic does not depend on the processor."""
+ABSOLUTE_BUFFERS: Final = "absolute-buffers"
+"""Feature: contributions carry the values of averaged buffers instead of their deltas."""
+FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS)
+"""The features that this release implements. Protocol 3.0 has none."""
+
+Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NotNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
@@ -266,6 +274,8 @@ class RunRecord(BaseModel):
     corpus_digest: Annotated[str, Field(max_length=64)] = ""
     past_sync: Annotated[tuple[SyncSettings, ...], Field(max_length=SETTINGS_EPOCHS_MAX, fail_fast=True)] = ()
     """Earlier sync settings, oldest first. `sync` belongs to settings epoch `len(past_sync)`."""
+    features: Features = ()
+    """Changes to the arithmetic that this run uses, fixed at its start. A client that lacks one it needs is refused."""
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:

@@ -33,10 +33,12 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run_record import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS, RunRecord
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
+FEATURE_ROLES: Final = {FIXED_ORDER_SUMS: ("outer",), ABSOLUTE_BUFFERS: ("outer", "worker", "relay")}
+"""Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"
 """Counts the incarnations stored in the index, per key name."""
 
@@ -254,6 +256,13 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
     if hello.run and hello.run != record.run:
         text = f"this broker serves run {record.run}, {hello.role} {hello.id} wants {hello.run}: check the address"
         return Error(code="run", text=text)
+    for feature in record.features:
+        if feature not in hello.features and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
+            return Error(
+                code="protocol",
+                text=f"Run {record.run} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "
+                "there, and on its relay if it uses one.",
+            )
     if hello.manifest_digest and hello.manifest_digest != record.manifest_digest:
         return Error(
             code="manifest",

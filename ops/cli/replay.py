@@ -31,7 +31,8 @@ TEXT: Final = """Recompute the versions of a run and compare them with the commi
 
 RUN is a folder of `isles up` or a broker's store, running or stopped. Replay starts at the oldest stored checkpoint
 (see broker.versions_kept and `isles up --keep-history`). Updates, parameters, momentum and residuals must match bit for
-bit, which is guaranteed with the builds of isles, numpy and zstd that produced the run.
+bit, which needs the build of zstd that produced the run. A run started under protocol 3.0 also needs the same kind of
+processor and build of numpy.
 
 Reports the first failing version. Exits with 0 if all match, 1 if one differs, 6 if stored data is missing or damaged,
 and 8 if a running broker pruned it first.

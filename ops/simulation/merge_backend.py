@@ -71,9 +71,11 @@ class Sum:
                 return Unreadable(index, str(error))
         return None
 
-    def finish(self, start: Values) -> Version:
-        update, state = make_version(start, self._deltas)
-        return Version(state, update.encode())
+    def finish(self, start: Values, update: bytes | None = None) -> Version | str:
+        computed, state = make_version(start, self._deltas)
+        if update is not None and Pair.decode(update) != computed:
+            return "the stored update differs from the exact one"
+        return Version(state, computed.encode())
 
 
 class ExactMergeBackend:

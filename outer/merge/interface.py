@@ -68,8 +68,11 @@ class PayloadSink(Protocol):
 class Merge(PayloadSink, Protocol):
     """Merges the inputs of one merge record."""
 
-    def finish(self, start: State) -> StepResult | str:
-        """Apply the outer step to `start`, or return the failure reason. Call after adding all payloads."""
+    def finish(self, start: State, update: bytes | None = None) -> StepResult | str:
+        """Apply the outer step to `start`, or return the failure reason. Call after adding all payloads.
+
+        Recovery passes the committed `update`, which is decoded instead of quantising the step again.
+        """
 
 
 class Peaks(PayloadSink, Protocol):

@@ -99,12 +99,14 @@ class TensorMerge(DeltaDecoder):
         self._merge = start_merge(recipe, slices, sync)
         super().__init__(self._merge, slices[-1].stop)
 
-    def finish(self, start: FragmentState) -> NewVersion | str:
+    def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
         gradient = self._merge.result()
         try:
-            return finish_version(start, gradient, self._recipe, self._sync, self._slices, self.take_memory())
-        except (NonFiniteError, RangeError) as error:
+            return finish_version(
+                start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update
+            )
+        except (NonFiniteError, PayloadError, RangeError) as error:
             return str(error)
 
 

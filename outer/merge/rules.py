@@ -8,6 +8,8 @@ mean of dissimilar deltas has a small norm, which would shrink the outer step as
 payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings always
 use the mean: a row's norm depends on its token's frequency, so a norm shared by all rows is meaningless.
 
+For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`).
+
 Sums use one float32 vector for any number of deltas. The same order gives bit-identical results regardless of how the
 deltas are batched.
 """
@@ -16,18 +18,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Final, Literal, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
+from isles.outer.merge.buffers import interpolate, is_absolute
 from isles.outer.rounds.weights import normalise_weights
+from isles.proto.codec.sums import sum_of_squares
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Recipe
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 Vector = npt.NDArray[np.float32]
-Rule = Literal["mean", "rda", "advance"]
+Rule = Literal["mean", "rda", "advance", "absolute"]
 
 CHUNK_VALUES: Final = 1 << 16
 """Values processed per chunk. 256 KiB of float32 and its scratch space fit in an L2 cache."""
@@ -80,12 +85,12 @@ def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSetting
     clips = [merge_input.clip for merge_input in recipe.ingredients]
     regions: list[_Region] = []
     for one in slices:
-        rule = tensor_rule(one, sync)
+        rule: Rule = "absolute" if is_absolute(one, recipe) else tensor_rule(one, sync)
         if regions and rule == regions[-1].rule != "rda":
             regions[-1] = regions[-1]._replace(stop=one.stop)
         else:
             regions.append(_Region(one.start, one.stop, rule))
-    return _Merge(parts, clips, regions)
+    return _Merge(parts, clips, regions, is_fixed_order=FIXED_ORDER_SUMS in recipe.features)
 
 
 def tensor_rule(one: TensorSlice, sync: SyncSettings) -> Rule:
@@ -110,9 +115,14 @@ class _Merge:
     sum. `rda` rounds once more when it rescales u.
     """
 
-    def __init__(self, parts: Sequence[float], clips: Sequence[float], regions: Sequence[_Region]) -> None:
+    def __init__(
+        self, parts: Sequence[float], clips: Sequence[float], regions: Sequence[_Region], *, is_fixed_order: bool
+    ) -> None:
         """Store each input's normalised weight (`parts`) and clip factor (`clips`)."""
         self._parts, self._clips, self._regions = parts, clips, regions
+        self._is_fixed_order = is_fixed_order
+        self._norm = _fixed_order_norm if is_fixed_order else _float32_norm
+        self._totals = list(accumulate(part * clip for part, clip in zip(parts, clips, strict=True)))
         self._num_added = 0
         self._is_scaled = False
         self._vector: Vector = np.empty(regions[-1].stop, np.float32)
@@ -137,16 +147,29 @@ class _Merge:
                 if region.rule == "advance":
                     for number, part in enumerate(parts, first):  # the sign of a delta is anchor - current
                         np.minimum(running, part, out=running) if number else np.copyto(running, part)
-                    continue
-                factors = [self._factor(index, number, part) for number, part in enumerate(parts, first)]
-                _add_scaled(running, parts, factors, is_first=first == 0)
+                    if self._is_fixed_order:
+                        running += 0  # processors disagree on the minimum of 0 and -0
+                elif region.rule == "absolute":
+                    for number, part in enumerate(parts, first):
+                        self._add_to_mean(running, number, part)
+                else:
+                    factors = [self._factor(index, number, part) for number, part in enumerate(parts, first)]
+                    _add_scaled(running, parts, factors, is_first=first == 0)
+
+    def _add_to_mean(self, running: Vector, number: int, part: Vector) -> None:
+        """Update a running mean, which unlike a sum of rounded products stays within its inputs."""
+        if number == 0:
+            running[:] = part
+        elif weight := self._parts[number] * self._clips[number]:
+            for span in spans(part.size):
+                running[span] = interpolate(running[span], part[span], weight / self._totals[number])
 
     def _factor(self, index: int, number: int, part: Vector) -> float:
         """Return the coefficient of delta `number` in region `index`. For `rda`, also accumulate its norm."""
         region, weight, clip = self._regions[index], self._parts[number], self._clips[number]
         if region.rule == "mean":
             return weight * clip
-        norm = _float32_norm(part)
+        norm = self._norm(part)
         self._radii[index] += weight * clip * norm
         return weight / norm if norm else 0.0
 
@@ -158,7 +181,8 @@ class _Merge:
             with np.errstate(over="ignore", invalid="ignore"):
                 for region, radius in zip(self._regions, self._radii, strict=True):
                     if region.rule == "rda":
-                        _set_norm(self._vector[region.start : region.stop], radius)
+                        values = self._vector[region.start : region.stop]
+                        _set_norm(values, self._norm(values), radius)
         return self._vector
 
 
@@ -204,8 +228,14 @@ def _add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[floa
                 total += _scaled(part[span], factor, out=product[: total.size])
 
 
+def _fixed_order_norm(values: Vector) -> float:
+    """Return the L2 norm to float32 accuracy, with the same bits on every processor."""
+    total = sum_of_squares(values, np.float32)
+    return math.sqrt(total if FLOAT32_SAFE_MIN <= total <= FLOAT32_SAFE_MAX else sum_of_squares(values, np.float64))
+
+
 def _float32_norm(values: Vector) -> float:
-    """Return the L2 norm to float32 accuracy, several times faster than `l2_norm`.
+    """Return the L2 norm to float32 accuracy, as runs without `fixed-order-sums` compute it.
 
     Blocks of SQUARES_AT_ONCE are summed in float32, in an order that depends on the NumPy build, and the block sums in
     float64. Falls back to `l2_norm` near the limits of the float32 range.
@@ -216,9 +246,8 @@ def _float32_norm(values: Vector) -> float:
     return math.sqrt(total) if FLOAT32_SAFE_MIN <= total <= FLOAT32_SAFE_MAX else l2_norm(values)
 
 
-def _set_norm(values: Vector, radius: float) -> None:
-    """Scale u in place to the norm `radius`."""
-    norm = _float32_norm(values)
+def _set_norm(values: Vector, norm: float, radius: float) -> None:
+    """Scale u in place from `norm` to the norm `radius`."""
     if norm < DIRECTION_NORM_MIN:
         values[:] = 0
         return

@@ -1,7 +1,7 @@
 """The outer Nesterov step and the quantised update that it publishes, all in float32.
 
 Live merges, recovery and replay all compute versions with the merge rules and `finish_version`. Equal inputs give
-identical bytes on the same build of NumPy and zstd.
+identical values: on any processor with `fixed-order-sums`, otherwise on the same kind and the same build of NumPy.
 """
 
 from __future__ import annotations
@@ -9,17 +9,19 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Context, Decimal
 
 import numpy as np
 import numpy.typing as npt
 
+from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.proto.codec import decode, encode
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import Recipe
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 Vector = npt.NDArray[np.float32]
 
@@ -70,6 +72,8 @@ def finish_version(
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
     spares: Sequence[Vector] = (),
+    *,
+    update: bytes | None = None,
 ) -> NewVersion:
     """Compute version v + 1 from the state of version v and the outer gradient D.
 
@@ -84,13 +88,21 @@ def finish_version(
         remainder <- exact - parameters
 
     lr comes from the merge record, falling back to the settings. With f = 1 this is Nesterov momentum as in
-    `torch.optim.SGD`. Buffers use no momentum, and their merge records have lr = 1.
+    `torch.optim.SGD`. Buffers use no momentum, and their merge records have lr = 1. Those sent as values step as in
+    `isles.outer.merge.buffers`. Recovery passes the committed `update`, which replaces Q.
 
     Raises NonFiniteError if a new value is NaN or infinite, and RangeError if the codec cannot encode the update.
+    Raises PayloadError if `update` is invalid.
     """
     for_wanted, for_decoded = (*spares, None, None)[:2]
+    absolute = [slice(one.start, one.stop) for one in slices if is_absolute(one, recipe)]
+    share = step_share(recipe) if absolute else 0.0
+    moves = [update_toward(state.parameters[span], gradient[span], share) for span in absolute]
     momentum, wanted = take_step(state, gradient, recipe, sync, slices, for_wanted)
-    update = encode(codecs_of(slices[0], sync).down, wanted)
+    for span, move in zip(absolute, moves, strict=True):
+        wanted[span] = move  # without the downlink residual, which could carry a value out of its range
+    if update is None:
+        update = encode(codecs_of(slices[0], sync).down, wanted, is_fixed_order=FIXED_ORDER_SUMS in recipe.features)
     parameters, remainder = advance(state, wanted, decode(update, num_values=wanted.size, out=for_decoded))
     new_state = FragmentState(parameters, momentum, remainder)
     return NewVersion(new_state, update, parameters_digest(parameters), optimizer_digest(new_state))
@@ -111,7 +123,7 @@ def take_step(
     """
     mu = 0.0 if slices[0].is_buffers else sync.outer_momentum
     rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
-    fraction, decay = np.float32(recipe.fraction), np.float32(mu**recipe.fraction)
+    fraction, decay = np.float32(recipe.fraction), np.float32(_decay(mu, recipe))
     ahead, factor = np.float32(mu), np.float32(-rate * recipe.fraction)
     wanted = gradient if not mu else np.empty_like(gradient) if spare is None else spare
     scratch = np.empty((2, min(CHUNK_VALUES, gradient.size)), np.float32)
@@ -132,6 +144,13 @@ def take_step(
             if mu:
                 part[:] = momentum
     return gradient if mu else None, wanted
+
+
+def _decay(mu: float, recipe: Recipe) -> float:
+    """Return mu^f. The last bit of the C library's `pow` depends on the platform; `decimal` uses only integers."""
+    if mu and FIXED_ORDER_SUMS in recipe.features:
+        return float(Context(prec=20).power(Decimal(mu), Decimal(recipe.fraction)))
+    return float(mu**recipe.fraction)
 
 
 def advance(state: FragmentState, wanted: Vector, decoded: Vector) -> tuple[Vector, Vector]:

@@ -19,7 +19,7 @@ from isles.outer.rounds.weights import (
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import FEATURES, Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
 
@@ -32,6 +32,7 @@ def make_merge_record(
     head_version: Version,
     learning_rate: float | None,
     is_buffers: bool = False,
+    features: Features = (),
     averages: Averages,
     grace_seconds: float,
     waited_seconds: float,
@@ -42,8 +43,8 @@ def make_merge_record(
     Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
     constant. `decision` supplies the weight limits, the clip factors and the next round's screening statistics.
 
-    Buffers always scale the step by the fraction of learners in the round. Consecutive full steps from several
-    learners, or full steps from a stale base, would overshoot a running variance and make it negative.
+    Buffers always scale the step by the fraction of learners in the round. With full steps, the last or stalest
+    learner would replace the statistics of all others.
     """
     known = by_name(learners)
     merged = sorted(contributions, key=lambda contribution: contribution.id)
@@ -85,6 +86,7 @@ def make_merge_record(
         grace_seconds=grace_seconds,
         waited_seconds=waited_seconds,
         conduct=decision.conduct,
+        features=features,
     )
 
 
@@ -117,6 +119,8 @@ def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
         return f"the merge record uses rule {recipe.merge_rule!r}, but the run uses {sync.merge_rule!r}"
     if recipe.settings_digest != sync.digest:
         return f"the merge record was computed under other settings (digest {recipe.settings_digest[:12]})"
+    if unknown := [feature for feature in recipe.features if feature not in FEATURES]:
+        return f"the merge record uses the feature {unknown[0]!r}, which this release lacks: upgrade isles"
     if recipe.fraction == 0:
         return "the merge record is invalid: its step fraction is 0"
     return None

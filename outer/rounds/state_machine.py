@@ -61,7 +61,7 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, Features, SyncSettings
 
 
 class ScreeningResults:
@@ -163,6 +163,7 @@ class RoundStateMachine:
         budget: Budget,
         *,
         is_buffers: bool = False,
+        features: Features = (),
         list_seconds: float = LIST_SECONDS,
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
@@ -172,6 +173,7 @@ class RoundStateMachine:
         self.sync = sync
         self.budget = budget
         self.is_buffers = is_buffers
+        self._features = features
         self.state = State.STANDBY
         self.epoch = 0
         self._list_seconds = list_seconds
@@ -440,6 +442,7 @@ class RoundStateMachine:
             head_version=self._head.version,
             learning_rate=BUFFER_RATE if self.is_buffers else outer_rate(self.sync, progress),
             is_buffers=self.is_buffers,
+            features=self._features,
             averages=self._averages,
             grace_seconds=self._grace_seconds,
             waited_seconds=now - self._opened_at,

@@ -185,7 +185,22 @@ class RecoveryDriver:
                 raise RefusedError(f"{where} was merged but is not a valid delta: {failure.reason}")
             self._fail(f"{where}: {failure.reason}", is_lost=failure.is_lost)
             return
-        self._context.work(partial(merge.finish, self._state), partial(self._handle_recomputed, instruction))
+        then = partial(self._handle_update, instruction, merge)
+        if instruction.info.update is None:
+            then(None)
+        else:
+            self._context.fetch(instruction.info.update, then, bytes_max=self._backend.payload_bytes_max)
+
+    def _handle_update(self, instruction: Recompute, merge: Merge, found: Payload | Unavailable | None) -> None:
+        """Step with the stored update, since this processor may quantise differently. Encode a lost one again."""
+        if self._is_over:
+            return
+        if isinstance(found, Unavailable) and not found.is_lost:
+            where = f"the update of fragment {self._fragment}, version {instruction.info.version}"
+            self._fail(f"{where} is unavailable: {found.text}", is_lost=False)
+            return
+        update = None if found is None or isinstance(found, Unavailable) else bytes(found)
+        self._context.work(partial(merge.finish, self._state, update), partial(self._handle_recomputed, instruction))
 
     def _handle_recomputed(self, instruction: Recompute, made: StepResult | str) -> None:
         if self._is_over:

@@ -25,7 +25,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import IslesError, NonFiniteError, PayloadError, RangeError, RemoteDataError, UsageError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, RunRecord, SyncSettings
 
 PAGE_VERSIONS: Final = 64
 """Versions per history page, which is a few hundred kilobytes including merge records."""
@@ -324,7 +324,9 @@ def _compare(info: VersionInfo, made: NewVersion) -> None:
     if info.optimizer_digest is not None and made.optimizer_digest != info.optimizer_digest:
         differing.append("momentum and downlink residual")
     if differing:
+        is_portable = info.recipe is not None and FIXED_ORDER_SUMS in info.recipe.features
+        cause = "another build of zstd" if is_portable else "another kind of processor or build of numpy or zstd"
         raise _DiffersError(
             f"the recomputed {', '.join(differing)} differ from the committed values. Either the merge record "
-            "was changed, or the version was created with another build of numpy or zstd"
+            f"was changed, or the version was created with {cause}"
         )

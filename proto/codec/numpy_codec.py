@@ -30,21 +30,23 @@ CHUNK_BLOCKS: Final = 512
 CHUNK_VALUES: Final = CHUNK_BLOCKS * BLOCK_VALUES
 
 
-def encode(name: str, values: Vector) -> bytes:
+def encode(name: str, values: Vector, *, is_fixed_order: bool = True) -> bytes:
     """Encode `values` ([n] float32, n >= 1) deterministically with codec `name`.
+
+    Without `is_fixed_order`, step codecs use the processor-dependent sums of runs that lack `fixed-order-sums`.
 
     Raises NonFiniteError for NaN or infinity, RangeError for a value too large for the codec, ConfigError for an
     unknown codec, and TypeError or ValueError if `values` is not a float32 vector.
     """
-    return encode_with_stats(name, values).payload
+    return encode_with_stats(name, values, is_fixed_order=is_fixed_order).payload
 
 
-def encode_with_stats(name: str, values: Vector) -> Encoded:
+def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True) -> Encoded:
     """Encode like `encode`, and also report whether the payload decodes to all zeros."""
     codec = codec_named(name)
     vector = _checked(values)
     if isinstance(codec, StepCodec):
-        return encode_steps(codec, vector)
+        return encode_steps(codec, vector, is_fixed_order=is_fixed_order)
     if isinstance(codec, BlockCodec):
         return _encode_blocks(codec, vector)
     return _encode_planes(codec, vector)

@@ -32,6 +32,7 @@ from isles.proto.codec.scales import (
     read_step_scales,
     store_step_scales,
 )
+from isles.proto.codec.sums import row_sums
 
 Energies = npt.NDArray[np.float64]
 
@@ -43,19 +44,21 @@ SQUARES_SAFE_MIN: Final = 2.0**-50
 """Blocks with a peak in this range can be squared and summed in float32. Others need float64."""
 
 
-def encode_steps(codec: StepCodec, vector: Vector, fill: Fill = fill_nothing) -> Encoded:
+def encode_steps(
+    codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True
+) -> Encoded:
     """Encode `vector` ([n] float32, n >= 1), calling `fill` to populate it.
 
     Raises NonFiniteError for NaN or infinity, and RangeError for a value that is too large.
     """
     if codec.has_runs:
-        found = numpy_sparse.quantise_vector(codec, vector, fill)
+        found = numpy_sparse.quantise_vector(codec, vector, fill, is_fixed_order=is_fixed_order)
         check_magnitudes(codec, found.largest.peaks, span=STEP_BLOCK_VALUES)
         least = least_step_scale(found.scales)
         if ((found.scales > 0) & (found.scales < least)).any():  # rare; the minimum depends on all scales
-            found = numpy_sparse.quantise_vector(codec, vector, scale_min=least)
+            found = numpy_sparse.quantise_vector(codec, vector, scale_min=least, is_fixed_order=is_fixed_order)
         return packed_levels(codec, vector.size, found.scales, found.runs)
-    peaks, energies = measure(vector, fill)
+    peaks, energies = measure(vector, fill, is_fixed_order=is_fixed_order)
     check_magnitudes(codec, peaks, span=STEP_BLOCK_VALUES)
     scales = choose_step_scales(codec, peaks, energies, vector.size)
     return packed_levels(codec, vector.size, scales, quantise_vector(codec, vector, scales))
@@ -86,7 +89,7 @@ def packed_levels(codec: StepCodec, num_values: int, scales: Vector, levels: Ite
     return Encoded(payload, bool(is_zero.all()))
 
 
-def measure(vector: Vector, fill: Fill = fill_nothing) -> tuple[Vector, Energies]:
+def measure(vector: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True) -> tuple[Vector, Energies]:
     """Return each block's peak magnitude (propagating NaN) and sum of squares, both [blocks]."""
     blocks = -(-vector.size // STEP_BLOCK_VALUES)
     peaks, energies = np.empty(blocks, np.float32), np.empty(blocks)
@@ -95,11 +98,16 @@ def measure(vector: Vector, fill: Fill = fill_nothing) -> tuple[Vector, Energies
         for first, last in spans(blocks, CHUNK_BLOCKS):
             fill(first * STEP_BLOCK_VALUES, min(last * STEP_BLOCK_VALUES, vector.size))
             chunk = rows(vector, first, last, STEP_BLOCK_VALUES)
-            peak = np.abs(chunk, out=scratch[: len(chunk)]).max(axis=1, out=peaks[first:last])
-            energies[first:last] = np.vecdot(chunk, chunk)
+            magnitudes, peak = np.abs(chunk, out=scratch[: len(chunk)]), peaks[first:last]
+            magnitudes.view(np.uint32).max(axis=1, out=peak.view(np.uint32))  # faster; NaN has the largest bits
+            if is_fixed_order:
+                energies[first:last] = row_sums(np.square(magnitudes, out=magnitudes))
+            else:
+                energies[first:last] = np.vecdot(chunk, chunk)
             is_unsafe = ~((peak >= SQUARES_SAFE_MIN) & (peak <= SQUARES_SAFE_MAX))
             if is_unsafe.any():  # includes all-zero blocks
-                energies[first:last][is_unsafe] = np.square(chunk[is_unsafe], dtype=np.float64).sum(axis=1)
+                squares = np.square(chunk[is_unsafe], dtype=np.float64)
+                energies[first:last][is_unsafe] = row_sums(squares) if is_fixed_order else squares.sum(axis=1)
     return peaks, energies
 
 

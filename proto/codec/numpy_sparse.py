@@ -22,6 +22,7 @@ from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, sp
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, StepCodec
 from isles.proto.codec.rle import Places, RunWriter
 from isles.proto.codec.scales import choose_sparse_scales
+from isles.proto.codec.sums import row_sums
 
 CHUNK_BLOCKS: Final = 512
 """Blocks per chunk (1.9 MiB of values), balancing call overhead against L2 cache misses."""
@@ -65,7 +66,7 @@ class Quantised(NamedTuple):
 
 
 def quantise_vector(
-    codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, scale_min: float = 0.0
+    codec: StepCodec, vector: Vector, fill: Fill = fill_nothing, *, scale_min: float = 0.0, is_fixed_order: bool = True
 ) -> Quantised:
     """Measure and quantise a vector ([n] float32, n >= 1) in one pass.
 
@@ -81,9 +82,10 @@ def quantise_vector(
             chunk = rows(vector, first, last, STEP_BLOCK_VALUES)
             magnitudes = np.abs(chunk, out=scratch[: last - first])
             largest = Largest(*(part[first:last] for part in found))
-            _measure(codec, magnitudes, out=largest)
+            _measure(codec, magnitudes, out=largest, is_fixed_order=is_fixed_order)
             if last == blocks:
-                measure_tail(codec, vector[vector.size // STEP_BLOCK_VALUES * STEP_BLOCK_VALUES :], largest)
+                tail = vector[vector.size // STEP_BLOCK_VALUES * STEP_BLOCK_VALUES :]
+                measure_tail(codec, tail, largest, is_fixed_order=is_fixed_order)
             chosen = choose_sparse_scales(codec, largest.peaks, largest.means)
             chosen[chosen < scale_min] = 0
             scales[first:last] = chosen
@@ -91,23 +93,30 @@ def quantise_vector(
     return Quantised(found, scales, runs)
 
 
-def _measure(codec: StepCodec, magnitudes: Vector, *, out: Largest) -> None:
+def _measure(codec: StepCodec, magnitudes: Vector, *, out: Largest, is_fixed_order: bool) -> None:
     """Compute the statistics of full blocks from their `magnitudes` [blocks, STEP_BLOCK_VALUES]."""
     num = num_largest(codec)
     magnitudes.max(axis=1, out=out.peaks)
     sample = magnitudes[:, SAMPLE].copy()
     sample.view(np.uint32).partition(SAMPLE_VALUES - num, axis=1)  # non-negative floats sort like their bits
     largest = sample[:, -num:]
-    out.means[:] = largest.mean(axis=1, dtype=np.float64)
+    out.means[:] = _means(largest) if is_fixed_order else largest.mean(axis=1, dtype=np.float64)
     out.leasts[:] = largest[:, 0]
 
 
-def measure_tail(codec: StepCodec, tail: Vector, found: Largest) -> None:
+def measure_tail(codec: StepCodec, tail: Vector, found: Largest, *, is_fixed_order: bool = True) -> None:
     """Recompute the statistics of a partial last block, `tail`, without its zero padding."""
     if tail.size:
         sample = np.sort(np.abs(tail[SAMPLE]))
         largest = sample[-num_largest(codec, sample.size) :]
-        found.means[-1], found.leasts[-1] = largest.mean(dtype=np.float64), largest[0]
+        found.means[-1] = _means(largest[None])[0] if is_fixed_order else largest.mean(dtype=np.float64)
+        found.leasts[-1] = largest[0]
+
+
+def _means(largest: Vector) -> Vector:
+    """Return each row's mean. Rows are sorted first, since `partition` orders them differently on each processor."""
+    ordered = np.sort(largest.view(np.uint32), axis=1).view(np.float32)
+    return (row_sums(ordered.astype(np.float64)) / largest.shape[1]).astype(np.float32)
 
 
 def thresholds(scales: Vector, leasts: Vector) -> tuple[Vector, Vector]:

@@ -50,6 +50,12 @@ def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encode
     fragment = command.take.fragment
     codec = codecs_of(flat.fragments[fragment], sync).up
     theta = command.theta
+    if command.delta.absolute is not None:
+        change = command.delta.contribution(theta)
+        if not change.any():
+            return None
+        payload = encode_with_stats(codec, torch.where(command.delta.absolute, theta, change)).payload
+        return Encoded(_contribution(command.take, codec, payload), payload)
     encoded = encode_with_stats(codec, theta, partial(contribution_in, theta, command.delta, theta))
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None

@@ -18,7 +18,7 @@ The vector type is generic: fp32 tensors in production, exact integers in tests.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Generic, Protocol, Self, TypeVar
 
 from isles.proto.ids import ContributionId
@@ -80,6 +80,8 @@ class PendingDelta(Generic[V]):
     """The anchor's version."""
     open: ContributionId | None = None
     """The contribution to subtract once a version contains it."""
+    absolute: V | None = None
+    """Mask of the values whose payload is theta instead of U (see `averaged_buffers`)."""
 
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:
@@ -88,7 +90,7 @@ class PendingDelta(Generic[V]):
 
     def snapshot(self) -> PendingDelta[V]:
         """Return a shallow copy."""
-        return PendingDelta(self.anchor, self.residual, self.rule, self.alpha, self.books, self.version, self.open)
+        return replace(self)
 
     def contribution(self, theta: V) -> V:
         """Return U, the content of a contribution made now."""

@@ -12,7 +12,7 @@ of memory: its correction overwrites the old anchor, unless that still has a rea
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from threading import Lock
@@ -24,8 +24,10 @@ from isles.proto.codec.chunks import spans
 from isles.proto.codec.torch_codec import decode_parts
 from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
-from isles.proto.run_record import SyncSettings
+from isles.proto.manifest import Manifest, TensorSlice
+from isles.proto.run_record import ABSOLUTE_BUFFERS, SyncSettings
 from isles.workers.comm.version_builder import CachedVersion
+from isles.workers.sync.averaged_buffers import AveragedBuffers
 from isles.workers.sync.delta import PendingDelta, Replace
 from isles.workers.tensors.flat import FlatModel, FlatViews
 
@@ -69,6 +71,16 @@ class DeltaBuffers:
         """Fragment -> the reader that shares its vectors."""
         self._corrections: dict[int, FlatViews] = {}
         """Fragment -> its residual, ready to be subtracted from the live parameters."""
+        self._absolute: list[TensorSlice] = []
+        """The buffers that are sent as values."""
+        self._averaged: dict[int, AveragedBuffers] = {}
+
+    def use_features(self, features: Sequence[str], manifest: Manifest) -> None:
+        """Adopt the features of the run record. Call before any delta is opened."""
+        assert not self._deltas
+        if ABSOLUTE_BUFFERS in features:
+            slices = manifest.slices(manifest.fragments[-1].fragment_id)
+            self._absolute = [one for one in slices if one.role == "buffer_average"]
 
     def __iter__(self) -> Iterator[int]:
         """Iterate over the fragments held."""
@@ -92,6 +104,9 @@ class DeltaBuffers:
         delta = PendingDelta.under(self._sync, anchor, residual, version)
         if self._flat.fragments[fragment].is_buffers:  # buffer changes that other rules defer would go stale
             delta.rule = "rebase"
+            if self._absolute:
+                self._averaged[fragment] = AveragedBuffers(self._flat, fragment, self._absolute, version)
+                delta.absolute = self._averaged[fragment].mask
         delta.open = own
         self._deltas[fragment] = delta
 
@@ -110,7 +125,10 @@ class DeltaBuffers:
                 self.open(fragment, values, version=version)
             elif version > delta.version:
                 own = payload if merged == delta.open else None
-                residual = self._residual_on(delta, values, own, is_read=fragment in self._readers)
+                if own is not None and fragment in self._averaged:
+                    residual = self._averaged[fragment].residual_on(delta, values, own)
+                else:
+                    residual = self._residual_on(delta, values, own, is_read=fragment in self._readers)
                 delta.set_anchor(version, values, residual, is_own=own is not None)
                 self._readers.pop(fragment, None)
                 self._corrections[fragment] = self._flat.views(fragment, residual)
@@ -146,6 +164,8 @@ class DeltaBuffers:
         with self._locks[named.fragment]:
             delta = self._deltas[named.fragment]
             delta.open = named
+            if named.fragment in self._averaged:
+                self._averaged[named.fragment].begin_contribution(delta)
             self._readers.setdefault(named.fragment, named)
             return delta.snapshot()
 
@@ -156,7 +176,9 @@ class DeltaBuffers:
         """
         with self._locks[fragment]:
             delta, correction = self._deltas[fragment], self._corrections.pop(fragment, None)
-            if not delta.is_rebased(is_own=is_own):
+            if fragment in self._averaged:
+                self._averaged[fragment].follow(delta)
+            elif not delta.is_rebased(is_own=is_own):
                 self._follow_in_buckets(fragment, delta)
             elif delta.residual is not None:
                 correction = correction or self._flat.views(fragment, delta.residual)
@@ -169,6 +191,8 @@ class DeltaBuffers:
         with self._locks[fragment]:
             self._corrections.pop(fragment, None)
             self._flat.scatter(fragment, self._deltas[fragment].reset().values)
+            if fragment in self._averaged:
+                self._averaged[fragment].version = self._deltas[fragment].version
 
     def snapshots(self) -> dict[int, PendingDelta[torch.Tensor]]:
         """Return fragment -> snapshot. The vectors are never modified afterwards."""

@@ -298,3 +298,24 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: BrokerHa
     answer = stage.member("worker", "us-1").join(stated={"sync.merge_rule": "x" * 4000})
     assert isinstance(answer, Error)
     assert answer.code == "settings"
+
+
+@pytest.mark.parametrize("role", ["worker", "outer", "relay", "evaluator", "operator"])
+@pytest.mark.parametrize(
+    ("feature", "roles"), [("fixed-order-sums", {"outer"}), ("absolute-buffers", {"outer", "worker", "relay"})]
+)
+def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_stage, first_init, initialise, feature, roles, role):
+    founder = empty_stage.member("worker", "founder")
+    founder.join()
+    object.__setattr__(first_init.run_record, "features", (feature,))
+    initialise(founder)
+    for fields in ({}, {"protocol_max": (3, 1)}):  # a 3.0 client, and a newer one behind a 3.0 relay
+        answer = empty_stage.member(role, "old").join(**fields)
+        if role in roles:
+            assert answer.code == "protocol"
+            assert feature in answer.text
+        else:
+            assert isinstance(answer, Welcome)
+    [sent] = Client(Hello(role=role, id="new", incarnation="ab" * 8)).start(0.0)
+    assert sent.message.protocol_max == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
+    assert empty_stage.member(role, "new").join(features=sent.message.features).run_record.features == (feature,)

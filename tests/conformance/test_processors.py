@@ -1,0 +1,135 @@
+"""Versions do not depend on the processor, even where a block's scale is on a rounding boundary."""
+
+import os
+import subprocess
+import sys
+from functools import reduce
+from operator import add
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from isles.outer.context import SharedResources, Unavailable
+from isles.outer.merge.compute import with_blob_ref
+from isles.outer.merge.numpy_backend import NumpyBackend
+from isles.outer.optim.nesterov import FragmentState, make_version, parameters_digest
+from isles.outer.screening.payload_cache import PayloadCache
+from isles.outer.state.cache import StateCache
+from isles.outer.state.recovery import Recovery
+from isles.outer.state.recovery_driver import RecoveryDriver
+from isles.proto.codec import encode
+from isles.proto.codec.sums import row_sums, sum_of_squares
+from isles.proto.digests import digest_of
+from isles.proto.ids import ContributionId
+from isles.proto.manifest import TensorSlice
+from isles.proto.messages import History, Ingredient, Recipe, VersionInfo
+from isles.proto.run_record import FEATURES, SyncSettings
+
+GOLDEN = "5be12a08b0652b2e085f40a8dbf34535ca5e9e8efc9608a4c173fe7b3045b5b8"
+"""Digest of versions with `fixed-order-sums`. Never changed."""
+
+
+def boundary_blocks():
+    """Blocks whose step1.5 scale is 1 + 1/32, halfway between two stored scales."""
+    whole = (np.arange(100 * 960, dtype=np.int64) ** 2 * 7919 % 200_003 - 100_001).reshape(-1, 960)
+    rms = np.sqrt((whole * whole).sum(axis=1, keepdims=True) / 960)
+    return (whole / rms * (33 / 32 / 1.5)).astype(np.float32).reshape(-1)
+
+
+DELTA = boundary_blocks()
+START = FragmentState(np.zeros_like(DELTA))
+SLICES = (TensorSlice("a", 0, DELTA.size, DELTA.shape),)
+SYNC = SyncSettings(outer_learning_rate=1.0, outer_momentum=0.0)
+
+
+def recipe_of(features, sync=SYNC, fraction=1.0):
+    name, digest = ContributionId("a", 0, "ab" * 8, 1), digest_of(encode("fp32", DELTA))
+    one = Ingredient(id=name, digest=digest, base_version=0, tokens=1, steps=1, weight=1)
+    return Recipe(
+        ingredients=(one,), fraction=fraction, merge_rule="rda", settings_digest=sync.digest, features=features
+    )
+
+
+def version_of(features):
+    return make_version(START, [DELTA], recipe_of(features), SYNC, SLICES)
+
+
+def digest_of_versions():
+    versions = [version_of(FEATURES)]
+    for codec in ("step0.5", "step1.5", "step1.6", "step2", "int4"):
+        sync = SyncSettings(codec_down=codec)
+        state = START
+        for scale in (2.0**-70, 1.0, 0.3):
+            versions.append(make_version(state, [DELTA * scale], recipe_of(FEATURES, sync, 0.3), sync, SLICES))
+            state = versions[-1].state
+    return digest_of("".join(one.parameters_digest + one.optimizer_digest for one in versions).encode())
+
+
+def use_another_blas(monkeypatch):
+    monkeypatch.setattr(np, "vecdot", lambda left, right: (left * right)[:, ::-1].cumsum(axis=1)[:, -1])
+
+
+def test_new_versions_have_fixed_bits_and_use_no_dot_product(monkeypatch):
+    for name in ("vecdot", "dot", "einsum"):
+        monkeypatch.delattr(np, name)
+    assert digest_of_versions() == GOLDEN
+
+
+def test_new_versions_have_the_same_bits_with_the_kernels_of_an_old_processor():
+    found = np.show_config(mode="dicts")["SIMD Extensions"].get("found", [])
+    old = os.environ | {"OPENBLAS_CORETYPE": "Nehalem", "NPY_DISABLE_CPU_FEATURES": " ".join(found)}
+    assert subprocess.check_output([sys.executable, __file__], env=old, text=True).strip() == GOLDEN
+
+
+def test_sums_follow_their_stated_order():
+    terms = list(DELTA[:960])
+    while len(terms) % 2 == 0:
+        terms = list(map(add, terms[::2], terms[1::2]))
+    assert row_sums(DELTA.reshape(-1, 960))[0] == reduce(add, map(float, terms))
+    lanes = reduce(add, np.square(DELTA[: 1 << 16]).reshape(-1, 1024))
+    assert sum_of_squares(DELTA[: 1 << 16], np.float32) == reduce(add, lanes.tolist())
+
+
+@pytest.mark.parametrize("size", [1, 1025, DELTA.size])
+def test_a_sum_of_squares_is_accurate(size):
+    assert sum_of_squares(DELTA[:size], np.float32) == pytest.approx(np.square(DELTA[:size], dtype=float).sum())
+
+
+def recover(made, features, failure=None):
+    """Recover version 1 from version 0. `failure` is the answer to a fetch of its update."""
+    stored = [with_blob_ref(one) for one in (encode("fp32", START.parameters), encode("fp32", DELTA), made.update)]
+    blobs = {one.blob.digest: one.payload for one in stored} | {stored[2].blob.digest: failure or made.update}
+    first = VersionInfo(
+        fragment=0, version=0, parameters_digest=parameters_digest(START.parameters), parameters=stored[0].blob
+    )
+    digests = {"parameters_digest": made.parameters_digest, "optimizer_digest": made.optimizer_digest}
+    head = VersionInfo(fragment=0, version=1, update=stored[2].blob, recipe=recipe_of(features), **digests)
+    context = SimpleNamespace(
+        ask=lambda _, then: then(History(versions=(head,))),
+        fetch=lambda blob, then, **_: then(blobs[blob.digest]),
+        work=lambda call, then: then(call()),
+    )
+    resources, results = SharedResources(StateCache(1 << 24), PayloadCache(0)), []
+    recovery = Recovery(head, first, None, lambda _: SYNC)
+    RecoveryDriver(recovery, 0, context, resources, NumpyBackend(SLICES, SYNC), results.append).start(None)
+    [result] = results
+    return result.held.point.is_of(head), result.is_lost
+
+
+def test_an_old_version_is_recovered_on_a_processor_that_quantises_differently(monkeypatch):
+    made = version_of(())
+    use_another_blas(monkeypatch)
+    assert version_of(()).parameters_digest != made.parameters_digest
+    assert recover(made, ()) == (True, False)
+
+
+@pytest.mark.parametrize(("code", "is_recovered"), [("not-found", True), ("internal", False)])
+def test_a_lost_update_is_encoded_again_and_a_deferred_one_is_retried(monkeypatch, code, is_recovered):
+    made = version_of(FEATURES)
+    use_another_blas(monkeypatch)
+    assert recover(made, FEATURES, Unavailable(code, "no blob")) == (is_recovered, False)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(digest_of_versions())
