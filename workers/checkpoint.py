@@ -2,8 +2,9 @@
 
     checkpoint.json               line 1: digest of line 2; line 2: sync state, counters, cursor, optimizer scalars
     checkpoint-<...>.safetensors  parameters, anchors, residuals, open payloads, buffers, optimizer tensors
+    ...-rank<R>-<N>.safetensors   for a sharded model: the buffers and optimizer state of rank R instead
 
-The JSON index names the tensor file and its digest, and is replaced last, atomically. A crash therefore leaves either
+The JSON index names the tensor files and their digests, and is replaced last, atomically. A crash therefore leaves
 the old or the new checkpoint. A corrupt checkpoint is logged and ignored, since the broker's ledger is authoritative.
 Loading never executes code.
 """
@@ -11,10 +12,11 @@ Loading never executes code.
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import threading
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final, Literal
@@ -22,7 +24,7 @@ from typing import Any, Final, Literal
 import numpy as np
 import torch
 from pydantic import BaseModel, ConfigDict, ValidationError
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 
 from isles.proto.digests import begin_digest, digest_of
@@ -78,6 +80,14 @@ class Checkpoint:
     """Fragments whose open contribution is in the anchor and already subtracted from the pending delta."""
     shadows: dict[str, bool] = field(default_factory=dict)
     """Optimizer state key -> whether it holds copies of the parameters."""
+    shard_files: Sequence[str] = ()
+    """When writing: the files that the ranks have put into the folder."""
+    shard_error: str = ""
+    """When writing: why a rank could not, if so."""
+    shards: Sequence[Any] = ()
+    """After reading: the entries of all shard files."""
+    tensors_file: str = ""
+    """After reading: a name that is unique to this checkpoint."""
 
 
 class _Index(BaseModel):
@@ -102,6 +112,8 @@ class _Index(BaseModel):
     anchor_versions: dict[int, int] = {}
     subtracted: tuple[int, ...] = ()
     shadows: dict[str, bool] = {}
+    shard_digests: dict[str, str] = {}
+    """File -> digest. Omitted if empty, so that earlier releases can read an unsharded checkpoint."""
 
 
 class _DamagedError(Exception):
@@ -132,7 +144,35 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
         ConfigError: If the existing checkpoint belongs to another learner, run or model. It is kept.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    _refuse_if_taken(folder / INDEX_NAME, checkpoint)
+    path = folder / INDEX_NAME
+    try:
+        _refuse_if_taken(path, checkpoint)
+        index = _write_tensors(folder, checkpoint)
+    except BaseException:
+        for name in checkpoint.shard_files:
+            (folder / name).unlink(missing_ok=True)
+        raise
+    _replace(path, index)
+    for pattern in LEFTOVERS:
+        for old in folder.glob(pattern):
+            if old.name != index.tensors_file and old.name not in index.shard_digests:
+                old.unlink(missing_ok=True)
+    return path
+
+
+def write_shard(path: Path, entries: Sequence[Any]) -> None:
+    """Write one rank's file. `write_checkpoint` later syncs and hashes it, off the training thread."""
+    tensors: dict[str, torch.Tensor] = {}
+    tree = _flatten(entries, "entry", tensors)
+    save_file(tensors, path, {"entries": json.dumps(tree)})
+
+
+def _write_tensors(folder: Path, checkpoint: Checkpoint) -> _Index:
+    if checkpoint.shard_error:
+        raise OSError(checkpoint.shard_error)
+    for name in checkpoint.shard_files:
+        with (folder / name).open("r+b") as file:
+            os.fsync(file.fileno())
     tensors: dict[str, torch.Tensor] = {}
     for kind in ("theta", "anchor", "residual"):
         vectors: dict[int, torch.Tensor] = getattr(checkpoint, f"{kind}s")
@@ -146,20 +186,14 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
     tensors_path = folder / f"checkpoint-{checkpoint.num_steps}-{secrets.token_hex(4)}.safetensors"
     with replacing(tensors_path) as partial:
         save_file(tensors, partial)
-    index = _Index(
+    return _Index(
         format=FORMAT,
         **{name: getattr(checkpoint, name) for name in _COPIED},
         optimizer_state=optimizer_state,
         tensors_file=tensors_path.name,
         tensors_digest=_digest(tensors_path),
+        shard_digests={name: _digest(folder / name) for name in checkpoint.shard_files},
     )
-    path = folder / INDEX_NAME
-    _replace(path, index)
-    for pattern in LEFTOVERS:
-        for old in folder.glob(pattern):
-            if old != tensors_path:
-                old.unlink(missing_ok=True)
-    return path
 
 
 def _refuse_if_taken(path: Path, checkpoint: Checkpoint) -> None:
@@ -247,9 +281,21 @@ def read_checkpoint(folder: Path, *, learner: str, run: str, manifest_digest: st
         return None
 
 
-def _read_content(folder: Path, index: _Index) -> Checkpoint:
+def read_verified(folder: Path) -> Checkpoint | None:
+    """Map a checkpoint whose digests another rank has checked, or return None. Only what is used is read."""
     try:
-        return _assemble(index, _read_tensors(folder, index))
+        index = _read_index(folder / INDEX_NAME)
+        return None if index is None else _read_content(folder, index, is_verified=True)
+    except _DamagedError:
+        return None
+
+
+def _read_content(folder: Path, index: _Index, *, is_verified: bool = False) -> Checkpoint:
+    try:
+        files = {index.tensors_file: index.tensors_digest, **index.shard_digests}
+        (main, _), *shards = (_read_tensors(folder, name, None if is_verified else one) for name, one in files.items())
+        entries = [entry for tensors, texts in shards for entry in _unflatten(json.loads(texts["entries"]), tensors)]
+        return replace(_assemble(index, main), shards=entries, tensors_file=index.tensors_file)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         raise _DamagedError(f"its content has an invalid format ({type(error).__name__})") from error
 
@@ -289,12 +335,14 @@ def _check_owner(path: Path, index: _Index, *, learner: str, run: str, manifest_
             )
 
 
-def _read_tensors(folder: Path, index: _Index) -> dict[str, torch.Tensor]:
-    path = folder / Path(index.tensors_file).name
+def _read_tensors(folder: Path, name: str, digest: str | None) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """Return a file's tensors and metadata."""
+    path = folder / Path(name).name
     try:
-        if _digest(path) != index.tensors_digest:
+        if digest is not None and _digest(path) != digest:
             raise _DamagedError(f"{path.name} does not match its digest")
-        return load_file(path)
+        with safe_open(path, "pt") as file:
+            return load_file(path), file.metadata()
     except (OSError, SafetensorError) as error:
         raise _DamagedError(f"{path.name} cannot be read ({error})") from error
 
@@ -372,7 +420,9 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
 
 
 def _replace(path: Path, index: _Index) -> None:
-    text = json.dumps(index.model_dump(mode="json")).encode()
+    text = json.dumps(
+        index.model_dump(mode="json", exclude=None if index.shard_digests else {"shard_digests"})
+    ).encode()
     atomic_write(path, digest_of(text).encode() + b"\n" + text + b"\n")
 
 

@@ -13,8 +13,8 @@ from typing import Final, TypeVar
 from pydantic import BaseModel
 
 from isles.proto.client.route import Route
-from isles.proto.config.loader import RunSettings, resolve, variable_name
-from isles.proto.run_record import Budget
+from isles.proto.config.loader import RunSettings, public_key, resolve, variable_name
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.settings import WorkerSettings
 
 _Settings = TypeVar("_Settings", bound=BaseModel)
@@ -58,6 +58,23 @@ def default_budget() -> Budget | None:
     """Return the environment's budget, or None if it sets neither tokens nor rounds."""
     settings = _read("run", RunSettings, "tokens", "rounds")
     return settings.budget if settings.model_fields_set else None
+
+
+def default_sync() -> SyncSettings:
+    """Return the environment's sync settings, accepting both spellings of renamed ones."""
+    documented = (public_key(f"sync.{field}").partition(".")[2] for field in SyncSettings.model_fields)
+    return _read("sync", SyncSettings, *SyncSettings.model_fields, *documented)
+
+
+def default_seed() -> int:
+    """Return the environment's seed, or else 1."""
+    return _read("run", RunSettings, "seed").seed
+
+
+def default_run() -> str:
+    """Return the environment's run name, or an empty string if it sets none."""
+    settings = _read("run", RunSettings, "id")
+    return settings.id if settings.model_fields_set else ""
 
 
 def _read(section: str, model: type[_Settings], *fields: str) -> _Settings:

@@ -10,12 +10,16 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, SupportsInt
+from typing import Any, Final, Self, SupportsInt
 
+import msgpack
 from torch import nn
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from isles.proto.client.connection import Connection
@@ -34,6 +38,10 @@ from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times,
 from isles.workers.comm.queues import ReportProgress, RequestShards
 from isles.workers.comm.run_record import SLICE_SECONDS, requesting_id
 from isles.workers.comm.thread import CommThread
+from isles.workers.distributed.group import GroupExecutor, RankGroup
+from isles.workers.distributed.shard_files import for_this_rank
+from isles.workers.distributed.topology import find_topology
+from isles.workers.distributed.view import View
 from isles.workers.environment import (
     FROM_ENV,
     FromEnv,
@@ -46,6 +54,7 @@ from isles.workers.sync.counters import Counters, parse_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.sync.saved_state import SavedState, parse_state
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import check_optimizer, describe
@@ -86,6 +95,10 @@ class Learner:
     If the broker has no run yet, a learner with a budget starts one, with its own weights as version 0. Otherwise
     the existing run's weights and settings apply.
 
+    The ranks of a DDP or DTensor model form one learner. Create it on each of them, and call `start`, `step`, `flush`,
+    `drain`, `poll` and `broadcast` on all in the same order. Properties are then equal on all ranks, except
+    `data_rank`, and change only in those calls. The first rank leads: it talks to the broker and logs.
+
     Example:
         With `ISLES_WORKER__BROKER=tcp://host:7700` and `ISLES_RUN__TOKENS=10M`:
 
@@ -100,6 +113,8 @@ class Learner:
     Args:
         model: The model to train, already on its device.
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
+        process_group: The ranks that form this learner. Defaults to those of the model's DDP wrapper or device meshes,
+            or else this process alone. Required for pipeline stages.
         broker: The broker's address, or a `Route` with its own key and optional relay. Defaults to
             `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
         key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
@@ -124,9 +139,10 @@ class Learner:
             `ISLES_WORKER__CHECKPOINT_DIR`, or else no checkpoints. If both this argument and `learner` are passed,
             the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
-        join_timeout_seconds: Longest wait to join the run and receive its parameters.
+        join_timeout_seconds: Longest wait to join the run and receive its parameters, and for the other ranks.
         drain_timeout_seconds: Longest wait for the remaining work to be merged when leaving.
-        should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait.
+        should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait
+            and sets `stop_requested`.
         log: Receives log events. By default, warnings and errors go to standard error.
         connect: Creates a transport to use instead of ZeroMQ, for example in tests.
         clock: Source of time. Defaults to the system clock.
@@ -135,11 +151,12 @@ class Learner:
         ConfigError: If `learner`, `region` or `run` is not a valid name, or a variable that is read is invalid.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - one statement per attribute
         self,
         model: nn.Module,
         optimizer: Optimizer | Sequence[Optimizer],
         *,
+        process_group: ProcessGroup | None = None,
         broker: str | Route | FromEnv = FROM_ENV,
         key: Path | FromEnv | None = FROM_ENV,
         learner: str | FromEnv | None = FROM_ENV,
@@ -212,7 +229,14 @@ class Learner:
         self._should_stop = should_stop
         self._writer: CheckpointWriter | None = None
         self._started: _Started | None = None
-        self._is_left = False
+        self._process_group = process_group
+        self._group: RankGroup | None = None
+        self._view: View | None = None
+        """What all ranks know. None for a single process, and on the leader while it executes a call."""
+        self._record: RunRecord | None = None
+        self._loaded: SavedState | None = None
+        self._drain_result: bool | None = None
+        self._is_left = self._stop_requested = False
         self.tokens = 0
         """Tokens that this learner trained on, including those restored from a checkpoint."""
         self._counters = Counters()
@@ -249,13 +273,17 @@ class Learner:
             ManifestError: If the model or optimizer cannot be synchronised.
             ManifestMismatchError: If the model differs from the run's.
             ConfigError: If the checkpoint belongs to another learner, run or model.
-            UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable.
+            UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable,
+                or another rank of the model starts no learner.
         """
-        if self._started is not None:
+        if self._started is not None or self._view is not None:
             raise UsageError(f"Learner {self._name} was already started. Create a new Learner to join again.")
         try:
-            self._acquire_identity()
-            self._join()
+            if self._find_group() is None:
+                self._join()
+            else:
+                record = self._collective("start", lambda _: self._lead_start(), seconds=self._join_timeout_seconds)
+                self._record = RunRecord.model_validate_json(record)
         except BaseException:
             self.close()
             raise
@@ -267,8 +295,9 @@ class Learner:
         deterministic run.
 
         Args:
-            tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar.
-            cursor: Data shard -> items consumed from it since the run began.
+            tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
+                rank passes its own; a batch that tensor or pipeline ranks share counts once.
+            cursor: Data shard -> items consumed from it since the run began. The leader's counts.
 
         Raises:
             FencedError: If a newer process has the same learner ID.
@@ -278,7 +307,16 @@ class Learner:
             UsageError: If an argument is out of range, other weights were loaded, or the learner is not in a run.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
         """
-        tokens, cursor = parse_step(tokens, cursor)
+        if (group := self._group) is None:
+            self._step(*parse_step(tokens, cursor))
+        else:
+            self._touch_model(
+                "step",
+                lambda steps: self._step(group.layout.count_tokens([count for count, _ in steps]), steps[0][1]),
+                partial(parse_step, tokens, cursor),
+            )
+
+    def _step(self, tokens: int, cursor: Mapping[int, int]) -> None:
         started = self._joined
         started.loads.check()
         begun = self._clock.now()
@@ -306,6 +344,11 @@ class Learner:
         Returns:
             Whether none of this learner's work is left unmerged.
         """
+        if self._group is None:
+            return self._flush(timeout_seconds)
+        return bool(self._touch_model("flush", lambda _: self._flush(timeout_seconds), seconds=timeout_seconds))
+
+    def _flush(self, timeout_seconds: float) -> bool:
         started = self._joined
         started.loads.check()
         if self._is_flushing:
@@ -319,6 +362,63 @@ class Learner:
             self._checkpoint_if_due()
         self._stepped_at = self._clock.now()  # idle time is not part of the next step
         return started.session.is_drained
+
+    def poll(self) -> None:
+        """Refresh the properties on all ranks, without a step and without touching the parameters.
+
+        Raises the error that has ended the connection, if any.
+        """
+        if self._group is None:
+            self._raise_failure()
+        else:
+            self._collective("poll", lambda _: self._raise_failure())
+
+    def broadcast(self, value: Any) -> Any:
+        """Return the leader's `value` on all ranks, for decisions that they must share. Also works before `start`.
+
+        Args:
+            value: Anything that msgpack can hold. Tuples come back as lists.
+        """
+        if self._find_group() is None:
+            packed = msgpack.packb(value)
+        else:
+            packed = self._collective("broadcast", lambda _: msgpack.packb(value))
+        return msgpack.unpackb(packed, strict_map_key=False)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the step and token counts and the data cursor, as JSON data, for your own checkpoint.
+
+        It holds no tensors. Work that is unmerged at a crash is lost; `checkpoint_dir` keeps that too.
+        """
+        if self._view:
+            return deepcopy(self._view.state)
+        if self._started is None and self._loaded is not None:
+            return self._loaded.model_dump(mode="json")
+        started = self._running
+        return SavedState(
+            run=started.record.run,
+            store=started.store,
+            num_steps=self.num_steps,
+            tokens=self.tokens,
+            cursor=dict(started.session.cursor),
+            is_copy_by_key=started.executor.is_copy_by_key,
+        ).model_dump(mode="json")
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from your own checkpoint. Call it before `start`, as you load the model and the optimizer.
+
+        `start` then sets the run's newest parameters, and fails if the broker has another run or none. A checkpoint in
+        `checkpoint_dir` takes precedence.
+
+        Args:
+            state: The result of `state_dict`, from any number of ranks.
+
+        Raises:
+            UsageError: If the learner was started, or `state` is invalid.
+        """
+        if self._started is not None or self._view is not None:
+            raise UsageError(f"Learner {self._name} was already started. Call load_state_dict before start.")
+        self._loaded = parse_state(state)
 
     def ignore_peers(self) -> None:
         """Stop counting the other learners' unmerged work, for example because one hangs and never submits it."""
@@ -335,11 +435,20 @@ class Learner:
         Returns:
             Whether all work was merged in time. Unmerged work stays in the checkpoint.
         """
+        limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
+        if self._group is None:
+            return self._drain(limit)
+        if not self._is_left:
+            self._drain_result = self._touch_model("drain", lambda _: self._drain(limit), seconds=limit)
+            self._is_left = True
+            self._group.rank.close()
+        return bool(self._drain_result)
+
+    def _drain(self, limit: float) -> bool:
         started = self._running
         session, executor = started.session, started.executor
         if self._is_left:
             return session.is_drained
-        limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
         started.loads.check()
         executor.check_model()
         executor.snapshots.finish()
@@ -363,6 +472,14 @@ class Learner:
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
+        if self._group is not None:
+            self._group.rank.close()
+            if self._drain_result is None:  # the other ranks may be waiting for this one
+                self._group.calls.channel.close()
+            if self._view is not None:
+                self._is_left = True
+            else:
+                self._group = None  # another `start` connects again
         if self._started is not None:
             self._is_left = True
             try:
@@ -383,6 +500,10 @@ class Learner:
             returned: Shards to give back, with their cursors.
             total: Number of shards that the data set has; 0 means the broker's `num_shards` setting.
         """
+        if self._view and not self._is_left:
+            self._view = self._view._replace(is_awaiting_shards=True)
+            if self._started is None:  # only the leader asks
+                return
         joined = self._joined
         joined.session.release_shards(returned or ())
         self._shard_request = RequestShards(num_wanted, dict(returned or {}), total)
@@ -397,16 +518,39 @@ class Learner:
         Raises:
             UnreachableError: If the copy does not finish in time.
         """
-        self._running.executor.snapshots.finish()
+        if not self._view:  # ranks copy within `step`
+            self._running.executor.snapshots.finish()
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether `should_stop` has been true, on any rank at a collective call. It stays true."""
+        if self._group is not None:
+            return self._group.calls.stop_requested
+        self._stop_requested = self._stop_requested or self._should_stop()
+        return self._stop_requested
+
+    @property
+    def data_rank(self) -> int:
+        """This rank's place among the learner's ranks that read different batches; 0 for a single process."""
+        return self._data_place()[0]
+
+    @property
+    def data_world_size(self) -> int:
+        """The number of different batches in one step of this learner; 1 for a single process."""
+        return self._data_place()[1]
 
     @property
     def name(self) -> str:
         """The learner ID. An automatically chosen one is available only after `start`."""
+        if self._view:
+            return self._view.name
         return self._requested_name or self._running.session.learner
 
     @property
     def seconds_blocked(self) -> float:
         """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots."""
+        if self._view:
+            return self._view.seconds_blocked
         waited = 0.0 if self._started is None else self._started.executor.snapshots.seconds_waited
         return self._seconds_in_step + waited
 
@@ -416,6 +560,8 @@ class Learner:
 
         Equal to `merged_progress` in deterministic runs and with a budget in rounds.
         """
+        if self._view:
+            return self._view.progress
         if self.record.sync.is_deterministic:
             return self.merged_progress
         self._progress_max = max(self._progress_max, self._estimate_progress())
@@ -424,6 +570,8 @@ class Learner:
     @property
     def merged_progress(self) -> float:
         """The fraction of the budget that is in the versions held, in [0, 1]."""
+        if self._view:
+            return self._view.merged_progress
         session = self._running.session
         return self.record.budget.progress(
             tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
@@ -440,47 +588,59 @@ class Learner:
 
         It becomes false again if some of that work is lost. A deterministic run counts no unmerged work of others.
         """
+        if self._view:
+            return self._view.budget_reached
         return self._estimate_progress() >= 1.0
 
     @property
     def workload(self) -> Workload | None:
         """The broker's latest count of the run's work; None if it has sent none."""
+        if self._view:
+            return None if self._view.workload is None else Workload(**self._view.workload)
         estimate = self._running.comm_thread.estimate
         return None if estimate is None else estimate.workload
 
     @property
     def is_connected(self) -> bool:
         """Whether the broker answers; false once a heartbeat has gone unanswered for five seconds."""
+        if self._view:
+            return self._view.is_connected
         return self._running.comm_thread.is_connected
 
     @property
     def is_awaiting_shards(self) -> bool:
         """Whether the last `request_shards` is still unanswered. Raises what `step` would if no answer can come."""
-        comm_thread = self._running.comm_thread
-        if comm_thread.mailbox.failure is not None:
-            raise comm_thread.mailbox.failure
-        return comm_thread.answered_request is not self._shard_request
+        if self._view:
+            return self._view.is_awaiting_shards
+        self._raise_failure()
+        return self._running.comm_thread.answered_request is not self._shard_request
 
     @property
     def versions(self) -> dict[int, int]:
         """Fragment -> version held."""
+        if self._view:
+            return dict(self._view.versions)
         return self._running.session.versions
 
     @property
     def shards(self) -> dict[int, int]:
         """Leased data shard -> items consumed from it so far by all learners."""
+        if self._view:
+            return dict(self._view.shards)
         cursor = self._running.session.cursor
         return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._running.comm_thread.shards.items()}
 
     @property
     def num_steps(self) -> int:
         """This learner's inner steps, including those restored from a checkpoint."""
+        if self._view:
+            return self._view.num_steps
         return self._running.session.num_steps
 
     @property
     def record(self) -> RunRecord:
         """The run record: the settings, budget and model manifest that all processes share."""
-        return self._running.record
+        return self._record or self._running.record
 
     @property
     def has_enough(self) -> bool:
@@ -503,6 +663,95 @@ class Learner:
             raise UsageError(f"Learner {self._name} has left the run. Create a new Learner to continue training.")
         return self._started or self._running  # one call less in every step
 
+    def _raise_failure(self) -> None:
+        if (failure := self._running.comm_thread.mailbox.failure) is not None:
+            raise failure
+
+    # ----------------------------------------------------------------------------------------------------------- ranks
+
+    def _find_group(self) -> RankGroup | None:
+        """Connect to the model's other ranks, if it has any."""
+        is_unknown = self._group is None and self._started is None
+        if is_unknown and (topology := find_topology(self._model, self._process_group)):
+            self._group = RankGroup(
+                topology,
+                self._model,
+                self._optimizers,
+                learner=self._requested_name,
+                timeout_seconds=self._join_timeout_seconds,
+                should_stop=self._should_stop,
+            )
+        return self._group
+
+    def _data_place(self) -> tuple[int, int]:
+        if self._group is not None and self._group.rank.data_place is not None:
+            return self._group.rank.data_place
+        if self._started is not None or (topology := find_topology(self._model, self._process_group)) is None:
+            return 0, 1
+        if len(topology.linked) < len(topology.ranks):
+            raise UsageError("The data ranks of this process_group are not known yet. Start the learner first.")
+        return topology.data_index, len(topology.data_ranks)
+
+    def _collective(
+        self, name: str, lead: Callable[[list[Any]], Any], prepare: Callable[[], Any] = tuple, seconds: float = 0.0
+    ) -> Any:
+        """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
+
+        def lead_and_share(arguments: list[Any]) -> tuple[Any, View | None]:
+            view, self._view = self._view, None
+            try:
+                return lead(arguments), self._started and self._make_view()
+            finally:
+                self._view = view
+
+        assert self._group is not None
+        result, view = self._group.calls.call(name, prepare, lead_and_share, seconds)
+        if view is not None:
+            self._view = View(*view)
+            self._name, self.tokens = self._view.name, self._view.tokens
+        return result
+
+    def _touch_model(
+        self, name: str, lead: Callable[[list[Any]], Any], prepare: Callable[[], Any] = tuple, seconds: float = 0.0
+    ) -> Any:
+        """Make a collective call that may read or write the parameters."""
+
+        def check_and_prepare() -> Any:
+            assert self._group is not None
+            self._group.rank.check_loads()
+            return prepare()
+
+        if self._is_left or not self._view:
+            _ = self._joined  # raises the matching error
+        return self._collective(name, lead, check_and_prepare, seconds)
+
+    def _make_view(self) -> View:
+        return View(
+            is_awaiting_shards=self._running.comm_thread.answered_request is not self._shard_request,
+            shards=self.shards,  # read second, so that they include an answer that has just come
+            name=self.name,
+            tokens=self.tokens,
+            num_steps=self.num_steps,
+            progress=self.progress,
+            merged_progress=self.merged_progress,
+            budget_reached=self.budget_reached,
+            is_connected=self.is_connected,
+            versions=self.versions,
+            workload=None if (workload := self.workload) is None else workload.model_dump(),
+            seconds_blocked=self.seconds_blocked,
+            state=self.state_dict(),
+        )
+
+    def _lead_start(self) -> str:
+        assert self._group is not None
+        self._join()
+        self._group.flat.initial.clear()
+        return self.record.model_dump_json()
+
+    def _poll_stop(self) -> bool:
+        """Return whether a wait should end."""
+        return self._should_stop() if self._group is None else self._group.calls.poll_stop()
+
     # -------------------------------------------------------------------------------------------------------- starting
 
     def _acquire_identity(self) -> None:
@@ -520,7 +769,7 @@ class Learner:
                     self._region,
                     self._join_timeout_seconds,
                     incarnation=incarnation,
-                    should_stop=self._should_stop,
+                    should_stop=self._poll_stop,
                 ),
             )
         self._identity, self._name, self._checkpoint_dir = identity, identity.name, identity.folder
@@ -529,11 +778,16 @@ class Learner:
         self._log = self._custom_log or make_logger("worker", self._name, level="warning")
         if identity.folder is not None:
             check_folder(identity.folder)
+            if self._group is not None:
+                self._group.use_folder(identity.folder)
             self._writer = CheckpointWriter(identity.folder, learner=self._name, clock=self._clock, log=self._log)
 
     def _join(self) -> None:
+        self._acquire_identity()
+        group = self._group
+        tensors = group.describe(self._model) if group else describe(self._model)
         deadline = self._clock.now() + self._join_timeout_seconds
-        tensors = describe(self._model)
+        resumes = "" if self._checkpoint_dir is None else origin_of(self._checkpoint_dir)[0]
         check_optimizer(self._model, *self._optimizers)
         connection = self._open()
         try:
@@ -543,10 +797,12 @@ class Learner:
                 new_run=self._new_run,
                 address=self._address,
                 timeout_seconds=self._join_timeout_seconds,
-                should_stop=self._should_stop,
+                should_stop=self._poll_stop,
                 clock=self._clock,
                 log=self._log,
-                resumes="" if self._checkpoint_dir is None else origin_of(self._checkpoint_dir)[0],
+                resumes=self._loaded.run if self._loaded else resumes,
+                describe=group.describe if group else describe,
+                flatten=group.flatten if group else FlatModel,
             ).join()
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
@@ -568,6 +824,8 @@ class Learner:
 
     def _open(self) -> Connection:
         hello = with_origin(self._hello, self._checkpoint_dir)
+        if self._loaded is not None and not hello.store:
+            hello = hello.model_copy(update={"run": hello.run or self._loaded.run, "store": self._loaded.store})
         if self._connect is not None:
             return Connection(hello, self._connect(), self._clock)
         return self._route.connect(
@@ -590,6 +848,7 @@ class Learner:
                 manifest_digest=record.manifest_digest,
                 log=self._log,
             )
+        counted = checkpoint or self._loaded
         session = SyncStateMachine(
             record.sync,
             self._name,
@@ -597,26 +856,19 @@ class Learner:
             has_buffers=joined.manifest.fragments[-1].is_buffers,
             restored=None if checkpoint is None else checkpoint.books,
             anchor_versions={} if checkpoint is None else checkpoint.anchor_versions,
-            cursor=None if checkpoint is None else checkpoint.cursor,
-            num_steps=0 if checkpoint is None else checkpoint.num_steps,
+            cursor=None if counted is None else counted.cursor,
+            num_steps=0 if counted is None else counted.num_steps,
         )
         instructions = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
-        flat = FlatModel(tensors, joined.manifest)
-        watch = ModelWatch(tensors, self._optimizers)
-        executor = SyncExecutor(
-            session,
-            flat,
-            self._optimizers,
-            tensors.buffers,
-            check_model=watch.check_structure,
-            should_stop=self._should_stop,
-            clock=self._clock,
-            log=self._log,
-        )
+        flat, executor, check_frozen = self._bind_model(session, joined)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
-            executor.restore(checkpoint)
-            self.tokens = checkpoint.tokens
+            unshard = partial(for_this_rank, tensors=tensors, optimizers=self._optimizers)
+            executor.restore(checkpoint, unshard if checkpoint.shards and self._group is None else None)
+        elif self._loaded is not None:
+            executor.adopt_copies(self._loaded.is_copy_by_key)
+        if counted is not None:
+            self.tokens = counted.tokens
         executor.comm_thread = CommThread(
             connection,
             record.sync,
@@ -629,17 +881,30 @@ class Learner:
             progress=self._report,
             clock=self._clock,
             log=self._log,
-            check_model=watch.check_frozen,
+            check_model=check_frozen,
         )
         executor.execute(instructions)
         loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
         return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads)
 
+    def _bind_model(
+        self, session: SyncStateMachine, joined: Joined
+    ) -> tuple[FlatModel, SyncExecutor, Callable[[], None]]:
+        """Return the flat model, its executor, and the model check for the communication thread."""
+        tensors, optimizers = joined.tensors, self._optimizers
+        common: dict[str, Any] = {"should_stop": self._poll_stop, "clock": self._clock, "log": self._log}
+        if (group := self._group) is not None:
+            group.flatten(tensors, joined.manifest)
+            return group.flat, GroupExecutor(group, session, optimizers, **common), lambda: None
+        flat, watch = FlatModel(tensors, joined.manifest), ModelWatch(tensors, optimizers)
+        executor = SyncExecutor(session, flat, optimizers, tensors.buffers, check_model=watch.check_structure, **common)
+        return flat, executor, watch.check_frozen
+
     def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
         """Wait for the versions that were newest when this learner joined."""
         heads = {head.fragment: head.version for head in joined.welcome.heads}
         while not is_current(started.session, heads):
-            if self._should_stop():
+            if self._poll_stop():
                 started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
                 raise UnreachableError(f"stopped before the parameters had arrived from the broker at {self._address}")
             left = deadline - self._clock.now()

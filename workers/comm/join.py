@@ -36,6 +36,8 @@ RUN_POLL_SECONDS: Final = 2.0
 FIRST_VERSION_TRIES_MAX: Final = 3
 """INIT attempts before the broker's error is raised."""
 
+Flatten = Callable[[ModelTensors, Manifest], FlatModel]
+
 
 @dataclass(frozen=True)
 class NewRun:
@@ -92,8 +94,13 @@ class Joiner:
         clock: Clock,
         log: Logger,
         resumes: str = "",
+        describe: Callable[..., ModelTensors] = describe,
+        flatten: Flatten = FlatModel,
     ) -> None:
-        """Set up the handshake. If `resumes` names the run of a checkpoint, no new run is ever started."""
+        """Set up the handshake. If `resumes` names the run of a checkpoint, no new run is ever started.
+
+        A learner of several ranks passes its own `describe` and `flatten`.
+        """
         self._connection = connection
         self._tensors = tensors
         self._new_run = new_run
@@ -104,6 +111,8 @@ class Joiner:
         self._clock = clock
         self._log = log
         self._resumes = resumes
+        self._describe = describe
+        self._flatten = flatten
         self._session = ""
 
     def join(self) -> Joined:
@@ -135,7 +144,7 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                fault = offer_first_version(self._tensors, self._new_run, self._ask)
+                fault = offer_first_version(self._tensors, self._new_run, self._ask, self._flatten)
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)
@@ -150,7 +159,7 @@ class Joiner:
         tensors = self._tensors
         manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
         if manifest.digest != record.manifest_digest:  # the run may be stored with wrapper prefixes
-            tensors = describe(tensors.model, Manifest.from_text(record.manifest).names)
+            tensors = self._describe(tensors.model, Manifest.from_text(record.manifest).names)
             manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
         if manifest.digest != record.manifest_digest:
             difference = manifest.difference(Manifest.from_text(record.manifest))
@@ -234,13 +243,15 @@ def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -
     check_times(told | named | {"learner.lost_seconds": LOST_SECONDS}, log)
 
 
-def offer_first_version(tensors: ModelTensors, new_run: NewRun, ask: Callable[..., Message]) -> str:
+def offer_first_version(
+    tensors: ModelTensors, new_run: NewRun, ask: Callable[..., Message], flatten: Flatten = FlatModel
+) -> str:
     """Offer a model as version 0 of a new run. Return the broker's error text, or an empty string.
 
     `ask(message, payload)` must block for the reply. Raises ManifestError if the model cannot be split as requested.
     """
     manifest = Manifest.build(tensors.specs, tensors.aliases, new_run.sync.num_fragments)
-    flat = FlatModel(tensors, manifest)
+    flat = flatten(tensors, manifest)
     versions = []
     for fragment in range(len(manifest.fragments)):
         values = flat.gather(fragment)

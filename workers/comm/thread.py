@@ -63,7 +63,6 @@ from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesRe
 from isles.workers.sync.progress_estimate import Estimate
 from isles.workers.sync.state_machine import NOT_FINITE
 from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import allows_threads
 
 _Result = TypeVar("_Result")
 
@@ -134,7 +133,7 @@ class CommThread:
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
         self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
-        own = flat.gather if allows_threads(flat.device) else None
+        own = flat.initial_reader(deltas.held)
         self._versions = VersionBuilder(connection, flat.num_values, log, deltas.held, own=own, work=self._work)
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""

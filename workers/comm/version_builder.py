@@ -117,7 +117,7 @@ class VersionBuilder:
         log: Logger,
         held: Mapping[int, CachedVersion],
         *,
-        own: Callable[[int], torch.Tensor] | None = None,
+        own: Callable[[int], torch.Tensor | None] | None = None,
         work: Work = run_inline,
     ) -> None:
         """Set up the builder with each fragment's size and cached version. `work` runs the decoding.
@@ -221,7 +221,7 @@ class VersionBuilder:
 
         def find() -> torch.Tensor | None:
             values = own(track.fragment)
-            return values if parameters_digest(values) == digest else None
+            return values if values is not None and parameters_digest(values) == digest else None
 
         return self._work(find)
 

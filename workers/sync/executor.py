@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
@@ -248,7 +248,10 @@ class SyncExecutor:
         with self._optimizers.following(parameters):
             self.deltas.reset(instruction.fragment)
         if is_non_finite:
-            self._optimizers.forget(parameters)
+            self._forget(instruction.fragment)
+
+    def _forget(self, fragment: int) -> None:
+        self._optimizers.forget(self._flat.parameters(fragment))
 
     def _reset_non_finite(self) -> None:
         """Reset all non-finite fragments together; otherwise NaN returns through the gradients."""
@@ -315,16 +318,30 @@ class SyncExecutor:
             payloads={named: self._comm_thread.payloads[named] for named in opened},
             lives=lives,
             lags=lags,
-            buffers={name: one for name, slot in self._buffers.items() if (one := slot.saved()) is not None},
             optimizer_name=self._optimizers.name,
-            optimizer_state=self._optimizers.save(),
-            shadows=self._optimizers.is_copy_by_key,
+            shadows=self.is_copy_by_key,
+            **self._save_local_state(),
         )
 
-    def restore(self, checkpoint: Checkpoint) -> None:
+    def _save_local_state(self) -> dict[str, Any]:
+        """Return the checkpoint's fields for what is not synchronised."""
+        buffers = {name: one for name, slot in self._buffers.items() if (one := slot.saved()) is not None}
+        return {"buffers": buffers, "optimizer_state": self._optimizers.save()}
+
+    @property
+    def is_copy_by_key(self) -> dict[str, bool]:
+        """Optimizer state key -> whether it holds parameter copies."""
+        return self._optimizers.is_copy_by_key
+
+    def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:
+        """Restore `is_copy_by_key`, for an optimizer whose state the user has loaded."""
+        self._optimizers.adopt(is_copy_by_key)
+
+    def restore(self, checkpoint: Checkpoint, unshard: Callable[[Checkpoint], Checkpoint] | None = None) -> None:
         """Restore the model, optimizer and deltas. Fragments that start over adopt the head later.
 
-        Raises ConfigError if the checkpoint was written with another inner optimizer.
+        `unshard` joins the shards of several ranks. Raises ConfigError if the checkpoint was written with another inner
+        optimizer.
         """
         name = self._optimizers.name
         if checkpoint.optimizer_name != name:
@@ -332,10 +349,7 @@ class SyncExecutor:
                 f"The checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder."
             )
-        self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
-        for buffer, values in checkpoint.buffers.items():
-            if buffer in self._buffers:
-                self._buffers[buffer].put(values)
+        self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
         for state in self._session.fragments:
             fragment = state.fragment
             if state.base is None:
@@ -348,5 +362,11 @@ class SyncExecutor:
                 version=checkpoint.anchor_versions.get(fragment, state.base),
                 own=opened.id if opened is not None and opened.has_payload else None,
             )
+
+    def _restore_model(self, checkpoint: Checkpoint) -> None:
+        self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
+        for buffer, values in checkpoint.buffers.items():
+            if buffer in self._buffers:
+                self._buffers[buffer].put(values)
         for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
             self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)

@@ -11,7 +11,7 @@ float64 tensor needs no residual.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -21,7 +21,7 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest, TensorSlice
-from isles.workers.tensors.inspection import BufferSlot, ModelTensors
+from isles.workers.tensors.inspection import BufferSlot, ModelTensors, allows_threads
 
 EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
 """Dtypes that represent every float32 value."""
@@ -46,7 +46,7 @@ def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 @dataclass(slots=True)
-class _TensorSlot:
+class TensorSlot:
     """A tensor of the model, with its place in the vector of its fragment."""
 
     place: TensorSlice
@@ -71,8 +71,9 @@ class _TensorSlot:
 
     def read(self, out: torch.Tensor) -> None:
         """Copy the exact values into `out`, float32 of any shape and on any device."""
-        out = out.view(self.place.shape)
-        out.copy_(self.live)
+        live = self.live
+        out = out.view(live.shape)
+        out.copy_(live)
         if self.rounding_residual is not None:
             out.add_(self.rounding_residual.to(out.device))
 
@@ -94,6 +95,15 @@ class _TensorSlot:
             values = torch.empty(live.shape, dtype=torch.float32, device=live.device)
             self.read(values)
             self.write(values.sub_(correction))
+
+    def is_finite(self) -> bool:
+        return all(bool(torch.isfinite(one).all()) for one in (self.live, self.rounding_residual) if one is not None)
+
+    def restore(self, native: torch.Tensor, rounding_residual: torch.Tensor | None) -> None:
+        """Set the live values and their rounding residual bit for bit."""
+        live = self.live
+        live.copy_(native)
+        self.rounding_residual = None if rounding_residual is None else rounding_residual.to(live.device, copy=True)
 
 
 class Bucket(NamedTuple):
@@ -122,15 +132,22 @@ class FlatModel:
     """
 
     def __init__(self, tensors: ModelTensors, manifest: Manifest) -> None:
-        self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
-        self.fragments = manifest.fragments
+        self._arrange(manifest)
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
         types = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self._slots = tuple(
-            tuple(_TensorSlot(one, sources[one.name], types[one.name]) for one in manifest.slices(fragment.fragment_id))
-            for fragment in manifest.fragments
+            tuple(TensorSlot(one, sources[one.name], types[one.name]) for one in places) for places in self._places
         )
         self.device = self._slots[0][0].live.device
+
+    def _arrange(self, manifest: Manifest) -> None:
+        self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
+        self.fragments = manifest.fragments
+        self._places = tuple(manifest.slices(fragment.fragment_id) for fragment in manifest.fragments)
+
+    def initial_reader(self, restored: Container[int]) -> Callable[[int], torch.Tensor | None] | None:
+        """Return a function with which another thread can read the fragments that were not `restored`, if any."""
+        return self.gather if allows_threads(self.device) else None
 
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
         """Return a fragment's parameters in manifest order; empty for the buffer fragment."""
@@ -139,18 +156,24 @@ class FlatModel:
     def buckets(self, fragment: int) -> list[Bucket]:
         """Split a fragment, at tensor boundaries, into buckets of about BUCKET_VALUES."""
         found, begin = [], 0
-        slots = self._slots[fragment]
-        for number, slot in enumerate(slots):
-            start = slots[begin].place.start
-            if slot.place.stop - start >= BUCKET_VALUES or number == len(slots) - 1:
-                found.append(Bucket(fragment, slice(begin, number + 1), slice(start, slot.place.stop)))
+        places, size = self._places[fragment], self._bucket_values(fragment)
+        for number, place in enumerate(places):
+            start = places[begin].start
+            if place.stop - start >= size or number == len(places) - 1:
+                found.append(Bucket(fragment, slice(begin, number + 1), slice(start, place.stop)))
                 begin = number + 1
         return found
+
+    def _bucket_values(self, fragment: int) -> int:
+        return BUCKET_VALUES
 
     def gather(self, fragment: int, out: torch.Tensor | None = None) -> torch.Tensor:
         """Return the exact values of a fragment, [num_values] float32 on the host, in `out` if it is given."""
         if self.device == HOST:
             return self.gather_bucket(self._whole(fragment), out)
+        return self._gather_in_buckets(fragment, out)
+
+    def _gather_in_buckets(self, fragment: int, out: torch.Tensor | None) -> torch.Tensor:
         if out is None:
             out = torch.empty(self.num_values[fragment], dtype=torch.float32, device=HOST)
         for bucket in self.buckets(fragment):  # bounds the temporary device memory
@@ -176,9 +199,9 @@ class FlatModel:
 
     def views(self, fragment: int, vector: torch.Tensor) -> FlatViews:
         """Split the start of `vector`, float32 on the host, into the fragment's tensor shapes. Thread-safe."""
-        values, slots = vector[: self.num_values[fragment]], self._slots[fragment]
-        split = torch.split(values, [slot.place.stop - slot.place.start for slot in slots])
-        return FlatViews(values, tuple(part.view(slot.place.shape) for part, slot in zip(split, slots, strict=True)))
+        values, places = vector[: self.num_values[fragment]], self._places[fragment]
+        split = torch.split(values, [place.stop - place.start for place in places])
+        return FlatViews(values, tuple(part.view(place.shape) for part, place in zip(split, places, strict=True)))
 
     def held(self, fragment: int) -> list[torch.Tensor] | None:
         """Return a fragment's live tensors for another thread to read, or None if a plain read is not enough.
@@ -211,12 +234,7 @@ class FlatModel:
 
     @torch.no_grad()
     def is_finite(self, fragment: int) -> bool:
-        return all(
-            bool(torch.isfinite(one).all())
-            for slot in self._slots[fragment]
-            for one in (slot.live, slot.rounding_residual)
-            if one is not None
-        )
+        return all(slot.is_finite() for slot in self._slots[fragment])
 
     @torch.no_grad()
     def rounded(self, fragment: int) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
@@ -242,11 +260,7 @@ class FlatModel:
         self.scatter(fragment, values)
         for slot in self._slots[fragment]:
             if slot.dtype != torch.float32 and slot.place.name in native_params:
-                live, rounding_residual = slot.live, residuals.get(slot.place.name)
-                live.copy_(native_params[slot.place.name])
-                slot.rounding_residual = (
-                    None if rounding_residual is None else rounding_residual.to(live.device, copy=True)
-                )
+                slot.restore(native_params[slot.place.name], residuals.get(slot.place.name))
 
     def _exact_on_host(self, fragment: int) -> list[torch.Tensor] | None:
         """Return a fragment's live tensors, or None unless all are on the host and have an exact dtype."""
@@ -261,7 +275,7 @@ class FlatModel:
     def _whole(self, fragment: int) -> Bucket:
         return Bucket(fragment, slice(0, len(self._slots[fragment])), slice(0, self.num_values[fragment]))
 
-    def _parts(self, bucket: Bucket, values: torch.Tensor) -> Iterable[tuple[_TensorSlot, torch.Tensor]]:
+    def _parts(self, bucket: Bucket, values: torch.Tensor) -> Iterable[tuple[TensorSlot, torch.Tensor]]:
         moved, start = values.to(self.device), bucket.values.start
         for slot in self._slots[bucket.fragment][bucket.slots]:
             yield slot, moved[slot.place.start - start : slot.place.stop - start].view(slot.place.shape)

@@ -34,6 +34,7 @@ from isles.proto.manifest import (
     Role,
     TensorSpec,
 )
+from isles.workers.tensors.dtensors import is_dtensor, local
 from isles.workers.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
 
 HASH_THREADS: Final = 8
@@ -208,10 +209,10 @@ def _check_parameter(name: str, parameter: nn.Parameter) -> None:
             f"Parameter {name!r} is a quantised tensor. Dequantise it, or store its codes and scales as frozen "
             "parameters of plain dtypes."
         )
-    if not has_memory(parameter):
+    if not has_memory(local(parameter)):
         raise ManifestError(
-            f"Parameter {name!r} has unsupported type {type(parameter.data).__name__}. Wrapper tensors such as DTensor "
-            "(FSDP2, tensor parallelism) are not supported. Pass a model with plain tensors."
+            f"Parameter {name!r} has unsupported type {type(local(parameter).data).__name__}. Wrapper tensors other "
+            "than DTensor are not supported. Pass a model with plain tensors."
         )
     if not parameter.requires_grad:
         return
@@ -220,7 +221,7 @@ def _check_parameter(name: str, parameter: nn.Parameter) -> None:
         raise ManifestError(
             f"Parameter {name!r} is {_type(parameter)}, only {', '.join(sorted(FLOAT_DTYPES))} can be merged: {hint}"
         )
-    if _covers_itself(parameter):
+    if _covers_itself(local(parameter)):
         raise ManifestError(
             f"Parameter {name!r} overlaps itself in memory (an expanded view). Store it in its unexpanded shape and "
             "expand it in forward()."
@@ -253,7 +254,7 @@ def _describe_buffers(
         if place in owners:
             aliases[name] = owners[place].name
             continue
-        owners[place] = _spec(name, tensor, _buffer_role(tensor))
+        owners[place] = _spec(name, tensor, _buffer_role(local(tensor)))
         found[name] = slot
     return found
 
@@ -305,6 +306,8 @@ def has_memory(tensor: torch.Tensor) -> bool:
 
 def _place(name: str, tensor: torch.Tensor) -> _Place:
     """Return a key that is equal for identical views of one storage. A tensor without data gets a unique key."""
+    if is_dtensor(tensor):  # its shard may be empty, so only identity gives the same ties on all ranks
+        return ("", id(tensor), 0, (), ())
     if not has_memory(tensor) or not tensor.numel():
         return (name, 0, 0, (), ())
     return (str(tensor.device), tensor.data_ptr(), tensor.element_size(), tuple(tensor.shape), tensor.stride())
@@ -345,6 +348,6 @@ def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
 
 
 def values_digest(tensor: torch.Tensor) -> str:
-    """Return the digest that the manifest records for a frozen tensor."""
-    flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
+    """Return the digest that the manifest records for a frozen tensor. Of a DTensor, hash this rank's part."""
+    flat = local(tensor).detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
     return digest_of(flat.view(torch.uint8).numpy().data)[:VALUES_DIGEST_CHARACTERS]

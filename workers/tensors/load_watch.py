@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import UsageError
+from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.inspection import ModelTensors
 
 SAMPLE_VALUES: Final = 1024
@@ -97,7 +98,7 @@ class LoadWatch:
             return
         for _key, name, parameter in self._watched(module):
             if name not in self._loaded:
-                self._own[name].append(_sample(parameter))
+                self._own[name].append(sample(parameter))
 
     def _on_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
         self._before_load()
@@ -105,7 +106,7 @@ class LoadWatch:
         for key, name, parameter in self._watched(module):
             values = state.get(prefix + key)
             if isinstance(values, Tensor) and values.shape == parameter.shape:
-                self._loaded[name] = _sample(values).to(parameter.dtype)
+                self._loaded[name] = sample(values).to(parameter.dtype)
                 self._trained_on.discard(name)
 
     def _on_step(self, *_: Any) -> None:
@@ -119,14 +120,15 @@ class LoadWatch:
         names, margin = set(), 0.0
         for name, loaded in self._loaded.items():
             if all(_distance(loaded, own) for own in self._own[name]):
-                live = _sample(self._tensors.parameters[name])
+                live = sample(self._tensors.parameters[name])
                 margin += min(_distance(live, own) for own in self._own[name]) - _distance(live, loaded)
                 names.add(name)
         return names if margin > 0 else set()
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def sample(tensor: Tensor) -> Tensor:
     """Copy evenly spaced values without waiting for the device. An odd stride avoids sampling one column only."""
+    tensor = local(tensor)
     return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLE_VALUES | 1].clone()
 
 

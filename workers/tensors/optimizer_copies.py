@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
+from isles.workers.tensors.dtensors import local
 
 CONCORDANCE_MIN: Final = 0.9
 """Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
@@ -67,7 +68,7 @@ class OptimizerParamCopies:
 
     @contextmanager
     def _following(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-        self._inspect()
+        self.inspect()
         if self._has_inspected:
             self.close()  # not from within the hook, while torch iterates over the hooks
         followed = [(one, one.detach().clone(), copies) for one, copies in self._find(parameters).items()]
@@ -93,11 +94,13 @@ class OptimizerParamCopies:
         if self._has_inspected or torch.compiler.is_compiling():
             return
         self._has_inspected = True
-        self._inspect()
+        self.inspect()
 
-    def _inspect(self) -> None:
+    def inspect(self) -> None:
         """Classify the state keys that are not classified yet."""
-        found: dict[str, list[tuple[nn.Parameter, Any]]] = {}
+        if self._is_plain:
+            return
+        found: dict[str, list[tuple[Tensor, Any]]] = {}
         for parameter, key, value in self._entries():
             if key not in self.is_copy_by_key:
                 found.setdefault(key, []).append((parameter, value))
@@ -105,11 +108,11 @@ class OptimizerParamCopies:
             if (verdict := _classify(pairs)) is not None:
                 self.is_copy_by_key[key] = verdict
 
-    def _find(self, parameters: Iterable[nn.Parameter]) -> dict[nn.Parameter, list[Tensor]]:
+    def _find(self, parameters: Iterable[nn.Parameter]) -> dict[Tensor, list[Tensor]]:
         """Return parameter -> its distinct copies, excluding tensors that share the parameter's memory."""
         if not any(self.is_copy_by_key.values()):
             return {}
-        found: dict[nn.Parameter, dict[int, Tensor]] = {}
+        found: dict[Tensor, dict[int, Tensor]] = {}
         for parameter, key, value in self._entries(parameters):
             if (
                 self.is_copy_by_key.get(key)
@@ -119,7 +122,7 @@ class OptimizerParamCopies:
                 found.setdefault(parameter, {})[value.data_ptr()] = value
         return {parameter: list(copies.values()) for parameter, copies in found.items()}
 
-    def _entries(self, parameters: Iterable[nn.Parameter] | None = None) -> Iterator[tuple[nn.Parameter, str, Any]]:
+    def _entries(self, parameters: Iterable[nn.Parameter] | None = None) -> Iterator[tuple[Tensor, str, Any]]:
         if parameters is None:
             parameters = [one for group in self._optimizer.param_groups for one in group["params"]]
         tables = _tables(self._optimizer)
@@ -127,7 +130,9 @@ class OptimizerParamCopies:
             for state in tables:
                 kept = state.get(parameter)
                 if isinstance(kept, Mapping):
-                    yield from ((parameter, key, value) for key, value in kept.items() if isinstance(key, str))
+                    yield from (
+                        (local(parameter), key, local(one)) for key, one in kept.items() if isinstance(key, str)
+                    )
 
 
 def _nested(optimizer: Any) -> Iterator[tuple[Any, bool]]:
@@ -150,7 +155,7 @@ def _tables(optimizer: Any) -> list[dict[Any, Any]]:
     return list({id(state): state for state in states if isinstance(state, dict)}.values())
 
 
-def _is_alike(parameter: nn.Parameter, value: Any) -> bool:
+def _is_alike(parameter: Tensor, value: Any) -> bool:
     """Return whether `value` could be a copy of the parameter, possibly flattened."""
     return (
         type(value) in (Tensor, nn.Parameter)
@@ -161,7 +166,7 @@ def _is_alike(parameter: nn.Parameter, value: Any) -> bool:
     )
 
 
-def _classify(pairs: list[tuple[nn.Parameter, Any]]) -> bool | None:
+def _classify(pairs: list[tuple[Tensor, Any]]) -> bool | None:
     """Return whether all values are copies of their parameters, or None if they are constant or still missing."""
     pairs = [(one, value) for one, value in pairs if value is not None and not _is_count(one, value)]
     if not all(_is_alike(one, value) for one, value in pairs):
@@ -179,7 +184,7 @@ def _classify(pairs: list[tuple[nn.Parameter, Any]]) -> bool | None:
     return bool(2 * shared > CONCORDANCE_MIN * spread)
 
 
-def _is_count(parameter: nn.Parameter, value: Any) -> bool:
+def _is_count(parameter: Tensor, value: Any) -> bool:
     """Return whether `value` is a scalar, such as a step count, a rate or a placeholder for a copy."""
     return isinstance(value, Tensor) and value.dim() == 0 and parameter.dim() > 0
 

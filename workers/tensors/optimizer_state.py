@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
+from isles.workers.tensors.dtensors import is_dtensor
 from isles.workers.tensors.inspection import has_memory
 
 KIND: Final = "__isles_kind__"
@@ -19,7 +20,7 @@ KIND: Final = "__isles_kind__"
 
 def save_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return a copy of the state. Raises ConfigError if it holds a value that cannot be stored."""
-    return dict(_pack(optimizer.state_dict(), type(optimizer).__name__))
+    return dict(pack(optimizer.state_dict(), type(optimizer).__name__))
 
 
 def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
@@ -73,18 +74,19 @@ def _reuse(old: Any, new: Any) -> Any:
     return new
 
 
-def _pack(value: Any, path: str) -> Any:
+def pack(value: Any, path: str) -> Any:
+    """Return a storable copy of a part of the state. `path` names it in errors."""
     match value:
         case None | int() | float() | str() | np.generic():
             return value
         case torch.dtype() | torch.device():
             return {KIND: type(value).__name__, "name": str(value)}
         case dict() if all(isinstance(key, int | str) for key in value):
-            return {key: _pack(one, f"{path}.{key}") for key, one in value.items()}
+            return {key: pack(one, f"{path}.{key}") for key, one in value.items()}
         case list() | tuple():
-            return (list if isinstance(value, list) else tuple)(_pack(one, path) for one in value)
+            return (list if isinstance(value, list) else tuple)(pack(one, path) for one in value)
         case Tensor() if (parts := _decompose(value)) is not None:
-            return _pack(parts, path)
+            return pack(parts, path)
         case Tensor() if has_memory(copy := value.detach().to("cpu", copy=True)):
             return copy.contiguous()
     raise ConfigError(
@@ -107,7 +109,7 @@ def _decompose(tensor: Any) -> dict[str, Any] | None:
 
 def _unpack(value: Any) -> Any:
     if isinstance(value, Tensor):
-        return value.clone()  # a view would keep the whole checkpoint file mapped
+        return value if is_dtensor(value) else value.clone()  # a view would keep the whole checkpoint file mapped
     if isinstance(value, list | tuple):
         return type(value)(map(_unpack, value))
     if not isinstance(value, dict):

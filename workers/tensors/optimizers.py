@@ -72,6 +72,15 @@ class InnerOptimizers:
         """Restore what optimizers of the same `name` saved. Raises ConfigError if it does not fit."""
         for optimizer, state in zip(self._optimizers, [saved] if self._is_single else saved["optimizers"], strict=True):
             load_state(optimizer, state)
+        self.adopt(is_copy_by_key)
+
+    def inspect(self) -> None:
+        """Look for parameter copies in the state that is new."""
+        for copies in self._copies.values():
+            copies.inspect()
+
+    def adopt(self, is_copy_by_key: Mapping[str, bool]) -> None:
+        """Take over which state holds parameter copies, from a checkpoint or another rank."""
         for prefix, copies in self._copies.items():
             copies.is_copy_by_key = {
                 key.removeprefix(prefix): flag for key, flag in is_copy_by_key.items() if key.startswith(prefix)

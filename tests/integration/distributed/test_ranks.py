@@ -1,0 +1,329 @@
+"""Learners of several ranks. Each test sends the function above it to all ranks; rank 0 hosts broker and outer."""
+
+import json
+import math
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from integration.distributed.forms import BATCH, Job, adam, device, mesh
+from integration.learner.conftest import World
+from integration.learner.test_optimizer_copies import ScheduleFree
+from torch import distributed as dist
+from torch import nn
+from torch.distributed.tensor import DTensor, Partial
+
+from isles import Budget, Learner, SyncSettings
+from isles.proto.errors import ConfigError, FencedError, ManifestError, UnreachableError, UsageError
+from isles.proto.messages import Fenced
+from isles.workers.tensors.dtensors import local
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+TOLERANCE = 1e-5
+"""Absolute, on parameters near 1. The forms differ only in the order of float32 sums."""
+STEPS = 18
+OPTIMIZERS = {
+    "adam": adam,
+    "copies": lambda parameters: ScheduleFree(parameters, lr=0.1),
+    "two": lambda parameters: [adam(parameters[:2]), torch.optim.SGD(parameters[2:], lr=0.01, momentum=0.9)],
+}
+
+
+@contextmanager
+def run(folder, **settings):
+    """Yield the arguments of a learner in a deterministic run. A folder that has a run continues it."""
+    exact = {"codec_up": "fp32", "codec_down": "fp32", "is_deterministic": True, "overlap_steps": 1, "quorum": 1}
+    sync = SyncSettings(**{"num_fragments": 2, "interval_steps": 4, **exact, **settings})
+    world = World(Path(folder, "store"))
+    try:
+        if dist.get_rank() == 0:
+            world.start_broker()
+            world.start_outer()
+        budget = Budget(tokens=STEPS * BATCH)
+        with mock.patch("isles.workers.tensors.flat.BUCKET_VALUES", 50):
+            yield {"learner": "node", "sync": sync, "budget": budget, "connect": world.transport.connect}
+    finally:
+        world.close()
+
+
+def train(folder, form, options, until=None):
+    """Train to the budget, or to step `until` and a checkpoint. A plain learner uses rank 0 only."""
+    if form == "plain" and dist.get_rank() > 0:
+        return None
+    with run(folder, apply_rule=options.pop("rule", "rebase")) as arguments:
+        optimizer, dtype = OPTIMIZERS[options.pop("optimizer", "adam")], getattr(torch, options.pop("dtype", "float32"))
+        job = Job(form, optimizer=optimizer, dtype=dtype, **options)
+        with job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint")) as learner:
+            first = {"first_step": learner.num_steps, "first_values": job.values()}
+            while not learner.budget_reached and learner.num_steps != until:
+                job.train()
+        shared = [learner.name, learner.num_steps, learner.tokens, learner.versions, learner.record.manifest_digest]
+        return {**first, "values": job.values(), "shared": shared, "data_rank": learner.data_rank}
+
+
+def assert_match(results, expected):
+    values = {}
+    for result in filter(None, results):
+        assert result["shared"] == expected["shared"]
+        for name, found in result["values"].items():
+            assert values.setdefault(name, found) == found, "replicas are bit-equal"
+    assert values.keys() == expected["values"].keys()
+    for name, found in values.items():
+        assert found == pytest.approx(expected["values"][name], abs=TOLERANCE, rel=0), name
+
+
+@pytest.mark.parametrize(
+    ("form", "data_ranks", "options"),
+    [
+        ("ddp", [0, 1], {}),
+        ("manual", [0, 1], {}),
+        ("fsdp", [0, 1], {}),
+        ("tp", [0, 0], {}),
+        ("pipeline", [0, 0], {"is_tied": False}),
+        ("hsdp", [0, 1, 2, 3], {}),
+        ("fsdp_tp", [0, 0, 1, 1], {}),
+        ("pipeline_fsdp", [0, 1, 0, 1], {"is_tied": False}),
+        ("ddp", [0, 1], {"rule": "blend"}),
+        ("fsdp", [0, 1], {"rule": "blend"}),
+        ("ddp", [0, 1], {"optimizer": "copies"}),
+        ("fsdp", [0, 1], {"optimizer": "copies"}),
+    ],
+)
+def test_each_form_matches_a_single_process(ranks, tmp_path, form, data_ranks, options):
+    pool = ranks(len(data_ranks))
+    expected = pool.run(train, tmp_path / "plain", "plain", options)[0]
+    results = pool.run(train, tmp_path / form, form, options)
+    assert expected["shared"][1:3] == [STEPS, STEPS * BATCH]
+    assert min(expected["shared"][3].values()) >= 4
+    assert [result["data_rank"] for result in results] == data_ranks
+    assert_match(results, expected)
+
+
+@pytest.mark.parametrize(
+    ("lives", "options"),
+    [
+        ([("plain", 2), ("fsdp", 2), ("fsdp", 4), ("fsdp_tp", 4), ("ddp", 2), ("plain", 2)], {}),
+        ([("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)], {"is_tied": False}),
+        ([("fsdp", 2), ("ddp", 2), ("fsdp", 4)], {"optimizer": "copies"}),
+        ([("plain", 2), ("fsdp", 2), ("ddp", 2), ("plain", 2)], {"optimizer": "two"}),
+    ],
+)
+def test_a_checkpoint_resumes_in_another_form(ranks, tmp_path, lives, options):
+    for number, (form, size) in enumerate(lives):
+        expected = ranks().run(train, tmp_path / "plain", "plain", options, 3 * number + 3)[0]
+        results = ranks(size).run(train, tmp_path / "changing", form, options, 3 * number + 3)
+        assert results[0]["first_step"] == 3 * number
+        assert_match(results, expected)
+        steps = {path.name.split("-")[1] for path in (tmp_path / "changing/checkpoint").glob("*.safetensors")}
+        assert steps == {str(3 * number + 3)}, "older files are deleted"
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float64"])
+def test_shards_of_other_dtypes_and_buffers_resume_bit_for_bit(ranks, tmp_path, dtype):
+    options = {"dtype": dtype, "has_norm": True}
+    before = ranks().run(train, tmp_path, "fsdp", options, 6)
+    after = ranks().run(train, tmp_path, "fsdp", options, 7)
+    assert after[0]["first_step"] == 6
+    assert after[0]["first_values"] == after[1]["first_values"] == before[0]["values"]
+
+
+def test_a_damaged_shard_discards_the_checkpoint_on_all_ranks(ranks, tmp_path):
+    ranks().run(train, tmp_path, "fsdp", {}, 3)
+    path = next((tmp_path / "checkpoint").glob("*rank1*"))
+    path.write_bytes(path.read_bytes()[:-4] + b"oops")
+    assert [result["first_step"] for result in ranks().run(train, tmp_path, "fsdp", {}, 3)] == [0, 0]
+
+
+def fill_the_disk_of_one_rank(folder):
+    with run(folder) as arguments:
+        job, log = Job("fsdp"), mock.Mock()
+        with job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), log=log) as learner:
+            job.train()
+            if dist.get_rank() == 1:
+                with mock.patch("isles.workers.checkpoint.save_file", side_effect=OSError("disk full")):
+                    learner.drain()
+    return [call.args[0] for call in log.warning.call_args_list]
+
+
+def test_a_failed_shard_keeps_the_old_checkpoint(ranks, tmp_path):
+    ranks().run(train, tmp_path, "fsdp", {}, 3)
+    files = set((tmp_path / "checkpoint").iterdir())
+    assert "checkpoint.failed" in ranks().run(fill_the_disk_of_one_rank, tmp_path)[0]
+    assert set((tmp_path / "checkpoint").iterdir()) == files
+
+
+@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+def test_batch_norm_statistics_end_equal_on_all_ranks(ranks, tmp_path, form):
+    first, second = (result["values"] for result in ranks().run(train, tmp_path, form, {"has_norm": True}))
+    assert first == second
+    assert first["norm.num_batches_tracked"] == [STEPS]
+    assert min(first["norm.running_var"]) > 0
+    assert any(first["norm.running_mean"])
+
+
+def poison_one_rank(folder, form):
+    with run(folder) as arguments:
+        job = Job(form)
+        with job.join(**arguments):
+            job.train(5)
+            if dist.get_rank() == 1:
+                local(job.net.down.weight).detach().fill_(math.nan)
+            job.train(12)
+            assert all(local(state["exp_avg"]).isfinite().all() for state in job.optimizer.state.values())
+            return job.values()
+
+
+@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+def test_nan_on_one_rank_resets_all(ranks, tmp_path, form):
+    first, second = ranks().run(poison_one_rank, tmp_path, form)
+    assert first == second
+    assert all(math.isfinite(value) for values in first.values() for value in values)
+
+
+def evaluate_between_steps(folder):
+    batch = torch.arange(7, device=device())
+    with run(folder) as arguments:
+        job, plain = Job("fsdp"), Job("plain")
+        evaluate = torch.no_grad()(job.model)  # leaves the root's parameters unsharded
+        evaluate(batch)
+        job.optimizer.register_step_post_hook(lambda *_: evaluate(batch))
+        with job.join(**arguments):
+            job.train(7)
+            evaluate(batch)
+        found = evaluate(batch)
+        plain.net.load_state_dict({name: one.full_tensor() for name, one in job.net.state_dict().items()})
+        torch.testing.assert_close(found, plain.net(batch))
+
+
+def test_fsdp_computes_with_a_version_that_follows_an_evaluation(ranks, tmp_path):
+    ranks().run(evaluate_between_steps, tmp_path)
+
+
+def use_the_collective_calls(folder):
+    rank, stops, seen = dist.get_rank(), [], []
+    with run(folder, is_deterministic=False) as arguments:
+        job = Job("ddp")
+        arguments |= {"learner": None, "should_stop": lambda: bool(stops)}
+        learner = job.learner = Learner(job.net, job.optimizer, **arguments)  # the module inside the wrapper
+        assert (learner.data_rank, learner.data_world_size) == (rank, 2)
+        assert learner.broadcast({rank: b"x" * 5000}) == {0: b"x" * 5000}
+        with learner:
+            learner.request_shards(2 + rank)
+            assert learner.is_awaiting_shards
+            while learner.is_awaiting_shards:
+                learner.poll()
+            shard, _ = learner.shards
+            learner.step(3 + rank, {shard: 5 + rank})
+            assert (learner.tokens, learner.shards[shard]) == (7, 5)
+            while not learner.budget_reached:
+                job.train()
+                seen.append([learner.progress, learner.versions, repr(learner.workload), job.values()])
+            while not learner.flush(1.0):
+                seen.append(learner.merged_progress)
+            stops += [True] * rank
+            assert not learner.stop_requested
+            learner.poll()
+            stops.clear()
+            learner.poll()
+            assert learner.stop_requested
+        assert learner.is_finished
+        assert learner.drain()
+        assert learner.broadcast((rank,)) == [0]
+        state = learner.state_dict()
+        again = job.join(**arguments)
+        again.load_state_dict(json.loads(json.dumps(state)))
+        with again:
+            assert (again.num_steps, again.tokens) == (learner.num_steps, learner.tokens)
+    return learner.name, seen, state
+
+
+def test_all_ranks_see_the_same_learner_in_an_asynchronous_run(ranks, tmp_path):
+    first, second = ranks().run(use_the_collective_calls, tmp_path)
+    assert first == second
+
+
+def wait_for_a_missing_broker(folder):
+    arguments = {"connect": World(Path(folder)).transport.connect, "budget": Budget(tokens=1)}
+    job = Job("ddp")
+    learner = job.join(**arguments)
+    learner.broadcast(None)
+    learner._join_timeout_seconds = 1.0  # the ranks have met, however late one was
+    with pytest.raises(UnreachableError, match="No broker answered"):
+        learner.start()
+    answers = iter([False] * 3)
+    with pytest.raises(UnreachableError, match="stopped before"):
+        job.join(**arguments, should_stop=lambda: next(answers, dist.get_rank() == 1)).start()
+
+
+def test_a_long_wait_for_the_broker_ends_alike_on_all_ranks(ranks, tmp_path):
+    ranks().run(wait_for_a_missing_broker, tmp_path)
+
+
+def misuse_at_the_start(folder):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    rank = dist.get_rank()
+    with run(folder) as arguments:
+        job = Job("ddp")
+        for model in (job.model, job.net) if rank == 0 else ():
+            with pytest.raises(UsageError, match=r"Ranks \[1\] did not start a Learner"):
+                Learner(model, job.optimizer, **arguments, join_timeout_seconds=0.1).start()
+        dist.barrier()
+        with pytest.raises(ConfigError, match="different learner names"):
+            job.join(**arguments | {"learner": f"node-{rank}"}).start()
+        with pytest.raises(UsageError, match="Pass a group with all of them"):
+            Learner(job.model, job.optimizer, process_group=dist.new_subgroups(1)[0], **arguments).start()
+        with pytest.raises(ManifestError, match="ZeroRedundancyOptimizer"):
+            Job("ddp", optimizer=lambda held: ZeroRedundancyOptimizer(held, torch.optim.Adam)).join(**arguments).start()
+        partial = DTensor.from_local(torch.ones(2, device=device()), mesh(a=2), [Partial()])
+        for text, gain in {
+            "differs between ranks 0 and 1": nn.Parameter(torch.ones(2) * rank),
+            "'extra' differs": nn.Parameter(torch.ones(2) * rank, requires_grad=False),
+            "on rank 1, but": nn.Parameter(torch.ones(1 + rank)),
+            "unsupported sharding": nn.Parameter(partial),
+            "has no values yet": nn.Parameter(torch.ones(2, device="meta" if rank else "cpu")),
+        }.items():
+            job = Job("manual")
+            job.net.extra = gain
+            with pytest.raises(ManifestError, match=text):
+                job.join(**arguments).start()
+
+
+def test_unsupported_setups_are_refused_at_the_start(ranks, tmp_path):
+    ranks().run(misuse_at_the_start, tmp_path)
+
+
+def fail_while_training(folder):
+    rank = dist.get_rank()
+    with run(folder) as arguments:
+        job = Job("ddp")
+        with pytest.raises(UsageError, match="Invalid step"), job.join(**arguments) as learner:
+            learner.step(-rank)
+        with pytest.raises(UsageError, match=r"different.*drain.*step"), job.join(**arguments) as learner:
+            _ = rank and learner.step(1)
+        for failing in (0, 1):
+            with pytest.raises(ZeroDivisionError if rank == failing else UnreachableError), job.join(**arguments):
+                job.learner.step(1 // abs(rank - failing))
+            dist.barrier()  # the process that failed is still alive
+        job.join(**arguments).start()
+        if rank == 0:
+            job.learner._running.comm_thread.mailbox.post(Fenced())
+        with pytest.raises(FencedError):
+            job.train()
+        job.learner.close()
+        for form in ("ddp", "fsdp"):
+            job = Job(form)
+            job.join(**arguments).start()
+            job.train()
+            with torch.no_grad():
+                job.net.up.bias.add_(rank)
+            with pytest.raises(ManifestError, match=r"up\.bias"):
+                job.train(8)
+            job.learner.close()
+
+
+def test_an_error_on_one_rank_reaches_all(ranks, tmp_path):
+    ranks().run(fail_while_training, tmp_path)

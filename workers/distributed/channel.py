@@ -1,0 +1,151 @@
+"""A private connection between the ranks of one learner.
+
+It is a Gloo group that torch's registry does not know, so it cannot disturb the order of the training's collectives and
+needs nothing from ranks outside the learner. Waiting on it occupies no GPU and starts no NCCL watchdog. When a rank
+dies or closes it, the ranks that wait for that one fail at once. Messages are msgpack.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final
+
+import msgpack
+import torch
+from torch import distributed as dist
+
+from isles.proto.codec.torch_codec import HOST
+from isles.proto.digests import digest_of
+from isles.proto.errors import UnreachableError, UsageError
+
+LEADER: Final = 0
+"""The leader's index among the ranks. DDP takes its buffers from the same rank."""
+RANK_SECONDS: Final = 1800.0
+"""Longest wait for a rank that is alive; torch's default for Gloo."""
+WAIT_SECONDS_MAX: Final = 1e8
+"""Replaces an infinite timeout, which Gloo cannot represent."""
+POLL_SECONDS: Final = 0.02
+FRAME_BYTES: Final = 1024
+"""Size of a message's first transfer. The messages of an ordinary step need no second one."""
+LENGTH_BYTES: Final = 8
+
+
+class Channel:
+    """Moves messages and host tensors between ranks, which it addresses by their index in `ranks`."""
+
+    def __init__(self, ranks: Sequence[int], timeout_seconds: float) -> None:
+        """Connect the global `ranks`. Raises UsageError if one of them does not do the same in time."""
+        self.ranks = tuple(ranks)
+        self.index = self.ranks.index(dist.get_rank())
+        self.is_leader = self.index == LEADER
+        self.followers = range(1, len(ranks))
+        self.extra_seconds = 0.0
+        """Added to the timeout while the leader may be waiting for its broker."""
+        self._pending: list[Any] = []
+        self._gloo: Any = None
+        try:
+            store = _meet(self.ranks, timeout_seconds)
+            self._gloo = dist.ProcessGroupGloo(store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
+        except RuntimeError as error:
+            raise UnreachableError(
+                f"Ranks {list(ranks)} could not connect to each other ({error}). Check that all are running, and set "
+                "GLOO_SOCKET_IFNAME to a network interface that they share."
+            ) from error
+
+    @property
+    def is_closed(self) -> bool:
+        return self._gloo is None
+
+    def close(self) -> None:
+        """Close the sockets, by dropping every reference to them. Idempotent."""
+        self._pending.clear()
+        self._gloo = None
+
+    def broadcast(self, value: Any = None) -> Any:
+        """Return the leader's value on every rank."""
+        if not self.is_leader:
+            return self._receive_messages([LEADER])[0]
+        self._send_message(value, self.followers)
+        return value
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's value on the leader, and an empty list elsewhere."""
+        if self.is_leader:
+            return [value, *self._receive_messages(self.followers)]
+        self._send_message(value, [LEADER])
+        return []
+
+    def send(self, tensors: Mapping[int, torch.Tensor]) -> None:
+        """Send a contiguous host tensor to each of these ranks."""
+        with self._transfers():
+            self._pending += [self._gloo.send([one], peer, 0) for peer, one in tensors.items() if one.numel()]
+
+    def receive(self, tensors: Mapping[int, torch.Tensor]) -> None:
+        """Fill a contiguous host tensor from each of these ranks."""
+        with self._transfers():
+            self._pending += [self._gloo.recv([one], peer, 0) for peer, one in tensors.items() if one.numel()]
+
+    @contextmanager
+    def _transfers(self) -> Iterator[None]:
+        """Wait for the transfers that the block starts. Any failure closes the channel, so that it spreads."""
+        if self._gloo is None:
+            raise self._lost("the connection is closed")
+        timeout = timedelta(seconds=min(RANK_SECONDS + self.extra_seconds, WAIT_SECONDS_MAX))
+        try:
+            yield
+            while self._pending:
+                self._pending.pop().wait(timeout)
+        except BaseException as error:
+            self.close()
+            if isinstance(error, RuntimeError):
+                raise self._lost(str(error).partition(". ")[0]) from error
+            raise
+
+    def _lost(self, reason: str) -> UnreachableError:
+        return UnreachableError(
+            f"Rank {self.ranks[self.index]} lost another rank of its learner ({reason}). See the other ranks' output "
+            "for the cause, and restart all of them, for example with torchrun --max-restarts."
+        )
+
+    def _send_message(self, value: Any, peers: Sequence[int]) -> None:
+        body = msgpack.packb(value)
+        data = bytearray(len(body).to_bytes(LENGTH_BYTES) + body).ljust(FRAME_BYTES)
+        self.send(dict.fromkeys(peers, torch.frombuffer(data, dtype=torch.uint8, count=FRAME_BYTES)))
+        if len(data) > FRAME_BYTES:
+            self.send(dict.fromkeys(peers, torch.frombuffer(data, dtype=torch.uint8, offset=FRAME_BYTES)))
+
+    def _receive_messages(self, peers: Sequence[int]) -> list[Any]:
+        frames = {peer: bytearray(FRAME_BYTES) for peer in peers}
+        self.receive({peer: torch.frombuffer(frame, dtype=torch.uint8) for peer, frame in frames.items()})
+        values = []
+        for peer, frame in frames.items():
+            end = LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES])
+            body = frame[LENGTH_BYTES:end]
+            if end > FRAME_BYTES:
+                rest = torch.empty(end - FRAME_BYTES, dtype=torch.uint8, device=HOST)
+                self.receive({peer: rest})
+                body += rest.numpy().tobytes()
+            values.append(msgpack.unpackb(body, strict_map_key=False))
+        return values
+
+
+def _meet(ranks: Sequence[int], timeout_seconds: float) -> dist.Store:
+    """Wait until all ranks have come, and return a part of the job's store that no earlier learner has used."""
+    default = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - torch has no other name for it
+    store = dist.PrefixStore(f"isles/{digest_of(repr(ranks).encode())}", default)
+    own = dist.get_rank()
+    generation = store.add(str(own), 1)
+    deadline = time.monotonic() + timeout_seconds
+    missing = list(ranks)
+    while missing := [rank for rank in missing if store.add(str(rank), 0) < generation]:
+        if time.monotonic() >= deadline:
+            store.add(str(own), -1)
+            raise UsageError(
+                f"Ranks {missing} did not start a Learner within {timeout_seconds:g} s, but they train one model with "
+                f"rank {own}. Create, start and step the Learner on every rank, or raise join_timeout_seconds."
+            )
+        time.sleep(POLL_SECONDS)
+    return dist.PrefixStore(f"generation-{generation}", store)

@@ -1,0 +1,245 @@
+"""The operations that every rank, the leader too, performs on its own part of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from safetensors import SafetensorError
+from torch import distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from isles.proto.errors import ManifestError, StoreError
+from isles.proto.manifest import Manifest
+from isles.workers.checkpoint import read_verified, write_shard
+from isles.workers.distributed.calls import Calls
+from isles.workers.distributed.layout import Part, RankReport
+from isles.workers.distributed.shard_files import for_this_rank, shard_entries
+from isles.workers.distributed.topology import Topology, fsdp_modules, is_a
+from isles.workers.distributed.transfer import Tensors, Transfer
+from isles.workers.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
+from isles.workers.tensors.flat import TensorSlot
+from isles.workers.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
+from isles.workers.tensors.load_watch import LoadWatch, sample
+from isles.workers.tensors.model_watch import ModelWatch
+from isles.workers.tensors.names import named_tensors
+from isles.workers.tensors.optimizers import InnerOptimizers
+
+FILE_BYTES_MIN: Final = 1 << 20
+FILE_BYTES_MAX: Final = 256 << 20
+"""Bounds of a shard file's size, which is otherwise half a fragment. A rank holds one file in memory at a time."""
+
+
+class _LocalSlot(TensorSlot):
+    @property
+    def live(self) -> torch.Tensor:
+        return local(super().live)
+
+
+class RankModel:
+    """This rank's tensors and optimizers. Keyword-only arguments are passed on the leader alone."""
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], topology: Topology, learner: str, calls: Calls
+    ) -> None:
+        self._model = model
+        self._optimizers = optimizers
+        self._topology = topology
+        self._learner = learner
+        self._channel = calls.channel
+        self._fsdp_modules = fsdp_modules(model)
+        self.inner = InnerOptimizers(optimizers)
+        self.slots: dict[str, TensorSlot] = {}
+        """The synchronised tensors of which this rank holds values."""
+        self._loads: LoadWatch | None = None
+        self.tensors: ModelTensors
+        self.data_place: tuple[int, int] | None = None
+        """The data rank and the number of data ranks."""
+        calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
+        calls.register(self.is_finite, self.forget, self.sees, self.save, self.restore, self.adopt_copies)
+
+    # --------------------------------------------------------------------------------------------------------- starting
+
+    def report(self, stored: Sequence[str]) -> str:
+        """Inspect the model, and return a `RankReport` as JSON. See `describe` for `stored`."""
+        if any(is_a(one, "ZeroRedundancyOptimizer") for one in self._optimizers):
+            raise ManifestError("ZeroRedundancyOptimizer is not supported. Shard with fully_shard (FSDP2) instead.")
+        self._reshard()
+        self.tensors = tensors = describe(self._model, stored)
+        check_optimizer(self._model, *self._optimizers)
+        named = named_tensors(self._model, stored)
+        self._frozen = {spec.name: named[spec.name] for spec in tensors.specs if spec.role == "frozen"}
+        # Plain tensors of one name that differ are shards that isles cannot see, or renumbered pipeline layers.
+        plain = {name: values_digest(sample(one)) for name, one in tensors.parameters.items() if not is_dtensor(one)}
+        return RankReport(
+            rank=dist.get_rank(),
+            learner=self._learner,
+            specs=list(tensors.specs),
+            aliases=dict(tensors.aliases),
+            boxes={spec.name: list(map(list, box_of(spec.name, named[spec.name]))) for spec in tensors.specs},
+            fingerprints=plain | {spec.name: spec.values_digest for spec in tensors.specs if spec.role == "frozen"},
+            linked=self._topology.linked,
+            data_index=self._topology.data_index,
+            num_data_ranks=len(self._topology.data_ranks),
+        ).model_dump_json()
+
+    def assign(self, parts: Sequence[Mapping[str, Any]], data_ranks: Sequence[int], data_world_size: int) -> None:
+        """Adopt the leader's layout."""
+        own = self._channel.index
+        needed = range(len(parts)) if self._channel.is_leader else [own]
+        by_rank = {index: {name: Part(*part) for name, part in parts[index].items()} for index in needed}
+        self._parts, self._transfer = by_rank[own], Transfer(self._channel, by_rank)
+        self.data_place = data_ranks[own], data_world_size
+
+    def bind(self, manifest_text: str) -> None:
+        """Adopt the run's fragments."""
+        self._manifest = manifest = Manifest.from_text(manifest_text)
+        sources: dict[str, nn.Parameter | BufferSlot] = {**self.tensors.parameters, **self.tensors.buffers}
+        dtypes = {spec.name: dtype_named(spec.dtype) for spec in manifest.tensors}
+        self.slots = {
+            one.name: _LocalSlot(one, sources[one.name], dtypes[one.name])
+            for fragment in manifest.fragments
+            for one in manifest.slices(fragment.fragment_id)
+            if one.name in self._parts and box_size(self._parts[one.name].box)
+        }
+        self._watch = ModelWatch(self.tensors, self._optimizers)
+
+    def start(self) -> None:
+        """Install the hooks."""
+        self.inner.start()
+        self._loads = LoadWatch(self.tensors, self._optimizers, lambda: None)
+        self._loads.start()
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        self.inner.close()
+        if self._loads is not None:
+            self._loads.close()
+
+    # ---------------------------------------------------------------------------------------------------------- syncing
+
+    def check_loads(self) -> None:
+        """Raise UsageError if other weights were loaded."""
+        if self._loads is not None:
+            self._loads.check()
+
+    def check(self) -> dict[str, bool]:
+        """Prepare for reads and writes, and return which optimizer state seems to hold parameter copies here."""
+        self._reshard()
+        self._watch.check_structure()
+        self._watch.check_frozen()
+        self.inner.inspect()
+        return self.inner.is_copy_by_key
+
+    def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:
+        self.inner.adopt(is_copy_by_key)
+
+    @torch.no_grad()
+    def read(self, what: str, names: Sequence[str], dtype: str, *, wholes: Tensors | None = None) -> None:
+        """Gather the `exact`, `live`, `residual` or `frozen` values of these tensors on the leader."""
+        self._transfer.gather(names, dtype_named(dtype), lambda *part: self.read_part(what, *part), wholes or {})
+
+    @torch.no_grad()
+    def read_part(self, what: str, name: str, out: torch.Tensor) -> None:
+        if what == "frozen":
+            out.copy_(local(self._frozen[name]))
+        elif what == "exact":
+            self.slots[name].read(out)
+        elif what == "live":
+            out.copy_(self.slots[name].live)
+        elif (residual := self.slots[name].rounding_residual) is not None:
+            out.copy_(residual)
+        else:
+            out.zero_()
+
+    @torch.no_grad()
+    def write(
+        self,
+        names: Sequence[str],
+        is_correction: bool,
+        is_replicated: bool,
+        *,
+        values: torch.Tensor | None = None,
+        wholes: Tensors | None = None,
+    ) -> None:
+        """Set these tensors, or subtract a correction. `wholes` are views of the flat `values`."""
+        if is_replicated and self._topology.group is not None:
+            parts = self._transfer.broadcast(names, values, self._topology.group, self._group_device(names[0]))
+        else:
+            parts = self._transfer.scatter(names, wholes or {})
+        with self.inner.following(self._parameters(names)):
+            for name, part in parts.items():
+                if is_correction:
+                    self.slots[name].subtract(part)
+                else:
+                    self.slots[name].write(part)
+
+    @torch.no_grad()
+    def is_finite(self, names: Sequence[str]) -> bool:
+        return all(self.slots[name].is_finite() for name in names if name in self.slots)
+
+    def forget(self, names: Sequence[str]) -> None:
+        """Clear the optimizer state of these parameters."""
+        self.inner.forget(self._parameters(names))
+
+    def _parameters(self, names: Sequence[str]) -> list[nn.Parameter]:
+        return [self.tensors.parameters[name] for name in names if name in self.tensors.parameters]
+
+    def _group_device(self, name: str) -> torch.device:
+        """Return a device on which the training's group can broadcast. NCCL has no host tensors."""
+        device = self.slots[name].live.device
+        needs_gpu = device.type == "cpu" and "cpu" not in dist.get_backend_config(self._topology.group)
+        return torch.device("cuda", torch.cuda.current_device()) if needs_gpu else device
+
+    def _reshard(self) -> None:
+        """Drop the unsharded parameters that FSDP2 keeps after an evaluation. They would hide a new version."""
+        for module in self._fsdp_modules:
+            module.reshard()
+
+    # ------------------------------------------------------------------------------------------------------ checkpoints
+
+    def sees(self, path: str) -> bool:
+        return Path(path).exists()
+
+    def save(self, prefix: str) -> tuple[list[str], str]:
+        """Write this rank's shard files. Return their names and the text of an error, if any."""
+        owned = {name for name, part in self._parts.items() if part.is_owned}
+        size = min(FILE_BYTES_MAX, max(FILE_BYTES_MIN, *(2 * one.num_values for one in self._manifest.fragments)))
+        files: list[str] = []
+        for entries in shard_entries(self.tensors, self._optimizers, owned, size):
+            path = Path(f"{prefix}-rank{self._channel.index}-{len(files)}.safetensors")
+            files.append(path.name)
+            try:
+                write_shard(path, entries)
+            except (OSError, SafetensorError) as error:
+                return files, f"rank {dist.get_rank()}: {error}"
+        return files, ""
+
+    @torch.no_grad()
+    def restore(self, folder: str, tensors_file: str) -> None:
+        """Restore this rank's part of the checkpoint that the leader has verified."""
+        checkpoint = read_verified(Path(folder))
+        if checkpoint is None or checkpoint.tensors_file != tensors_file:
+            raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this learner.")
+        checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
+        self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
+        for name, buffer in self.tensors.buffers.items():
+            if name in checkpoint.buffers and not is_dtensor(buffer.tensor):
+                buffer.put(checkpoint.buffers[name])
+        for fragment, theta in checkpoint.thetas.items():
+            for one in (one for one in self._manifest.slices(fragment) if one.name in self.slots):
+                slot, box = self.slots[one.name], self._parts[one.name].box
+                slot.write(cut(theta[one.start : one.stop].view(one.shape), box))
+                if one.name in checkpoint.lives:
+                    residual = checkpoint.lags.get(one.name)
+                    slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))
+
+
+def dtype_named(name: str) -> torch.dtype:
+    """Return the dtype for a name in a manifest."""
+    dtype = vars(torch)[name]
+    assert isinstance(dtype, torch.dtype)
+    return dtype
