@@ -40,6 +40,7 @@ DeviceName = Annotated[
 ]
 
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
+Parallel = Literal["none", "ddp", "fsdp"]
 
 RANK_VARIABLE: Final = "LOCAL_RANK"
 """Environment variable, also set by torchrun, with a process's index on its machine. Selects the GPU."""
@@ -97,6 +98,10 @@ class WorkerSettings(_ClientSettings):
         default="auto",
         description="autocast precision; auto is bf16 (fp16 on older GPUs) for --model on CUDA, and fp32 otherwise",
     )
+    parallel: Parallel = Field(
+        default="none",
+        description="under torchrun, train one model on all ranks with DDP or FSDP2; none = one learner per process",
+    )
     gradient_accumulation: Annotated[int, Field(ge=1, le=65_536)] = Field(
         default=1, description="batches per optimizer step"
     )
@@ -136,6 +141,9 @@ class EvaluatorSettings(_ClientSettings):
         default="evaluator", description="evaluator ID, unique in the run"
     )
     threads: Threads = Field(default=1, description="CPU threads per tensor operation; 0 = torch's default")
+    offload: bool = Field(
+        default=False, description="keep the model in host memory and move one layer at a time to the device"
+    )
     every_cycles: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
         default=1, description="new versions of every fragment between evaluations"
     )

@@ -71,7 +71,7 @@ class ExampleSampler:
         self.batch_size = batch_size
         self.num_shards = min(NUM_SHARDS, num_examples)
         self.slots_per_pass = -(-num_examples // self.num_shards)
-        self._collate = collate
+        self.collate = collate
         self._seed = seed
         self._cursors: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -123,9 +123,13 @@ class ExampleSampler:
         Raises:
             UsageError: If no shard is held.
         """
+        return self.collate(self.next_indices())
+
+    def next_indices(self) -> list[int]:
+        """Advance as `next_batch` does, without loading the examples."""
         if self._position is not None:
             start, self._position = self._position, self._position + self.batch_size
-            return self._collate([self._example(*divmod(at, self.num_examples)) for at in range(start, self._position)])
+            return [self._example(*divmod(at, self.num_examples)) for at in range(start, self._position)]
         shards = self._unfinished() or [shard for shard in self._cursors if shard < self.num_shards]
         if not shards:
             raise UsageError("Cannot draw a batch: no data shard is held. Call replace() with leased shards first.")
@@ -134,7 +138,17 @@ class ExampleSampler:
             indices += self._read(shard, min(self.batch_size - len(indices), self._left_in_pass(shard)))
             if len(indices) == self.batch_size:
                 break
-        return self._collate(indices)
+        return indices
+
+    def rest_of_pass(self, shard: int, cursor: int) -> range:
+        """Return the cursors of a shard's examples from `cursor` to the end of a pass. Never empty."""
+        first = self._skip_empty_slot(shard, cursor)
+        return range(first, first - first % self.slots_per_pass + self._size(shard))
+
+    def example_at(self, shard: int, cursor: int) -> int:
+        """Return the index of the example at a cursor from `rest_of_pass`."""
+        pass_number, slot = divmod(cursor, self.slots_per_pass)
+        return self._example(pass_number, slot * self.num_shards + shard)
 
     def _unfinished(self) -> list[int]:
         return [shard for shard, cursor in self._cursors.items() if cursor < self._ends[shard]]

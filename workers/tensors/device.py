@@ -53,6 +53,21 @@ def choose_device(name: str) -> torch.device:
     return torch.device(kind, index)
 
 
+def choose_rank_device(name: str) -> torch.device:
+    """Like `choose_device`, for one of several ranks. NCCL needs a GPU for each, and MPS has no collectives."""
+    if ":" in name or name == "mps":
+        raise ConfigError(
+            f"device = {name} cannot serve several ranks. Use cpu or cuda, and select GPUs with CUDA_VISIBLE_DEVICES."
+        )
+    device = choose_device(name)
+    if device.type != "cuda":
+        return torch.device("cpu")
+    num_ranks, num_gpus = int(os.environ.get("LOCAL_WORLD_SIZE") or 1), torch.cuda.device_count()
+    if num_ranks > num_gpus:
+        raise ConfigError(f"{num_ranks} ranks need a GPU each, but torch sees {num_gpus}. Start fewer ranks.")
+    return device
+
+
 def log_device(device: torch.device, logger: Logger, **fields: object) -> None:
     """Log `device.selected` with `fields`, and `gpu.unusable` if the machine has a GPU that torch cannot use.
 

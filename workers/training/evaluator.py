@@ -28,6 +28,7 @@ from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
 from isles.workers.comm.run_record import connect, explicit_settings, make_task, own_task_settings, say_hello, task_name
+from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import PRETRAINED, Task
 from isles.workers.tensors.device import choose_device, log_device
@@ -312,7 +313,11 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         log_device(device, logger)
         task = make_task(record, task_name(config), own_task_settings(config))
         with explain_out_of_memory(device):
-            model = task.build_model(record.seed).to(device)
+            model = task.build_model(record.seed)
+            if settings.offload:
+                offload_blocks(model, lambda values: values.to(device))
+            else:
+                model.to(device)
         os.nice(settings.niceness)
         evaluator = Evaluator(
             connection,

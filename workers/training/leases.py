@@ -7,7 +7,6 @@ import zlib
 from typing import Final
 
 from isles.proto.messages import COUNT_MAX
-from isles.proto.runtime.clock import Clock
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
@@ -32,14 +31,13 @@ class ShardLeases:
         name: str,
         epochs: float | None,
         is_deterministic: bool,
-        clock: Clock,
+        num_ranks: int,
     ) -> None:
         self._learner = learner
         self._sampler = sampler
         self._is_deterministic = is_deterministic
-        self._clock = clock
-        self._accumulation = settings.gradient_accumulation
-        self._step_examples = sampler.batch_size * self._accumulation
+        self._step_batches = settings.gradient_accumulation * num_ranks
+        self._step_examples = sampler.batch_size * self._step_batches
         self._unleased_offset = zlib.crc32(name.encode())
         """Gives each learner its own order when it reads without leases."""
         self._cursor_end = COUNT_MAX
@@ -56,16 +54,16 @@ class ShardLeases:
         self._ask_at = -math.inf
         self._is_repeating = False
 
-    def prepare_step(self) -> bool:
+    def prepare_step(self, now: float) -> bool:
         """Exchange shards, and return whether the sampler has data for the next step."""
-        self._exchange()
+        self._exchange(now)
         num_unread = self._sampler.num_unread
         if self.is_asking and self._is_deterministic and not self._is_repeating:
             return False
         self._is_repeating = self._is_repeating or self._is_out_of_data()
         if self._is_repeating or not self._learner.is_connected:
             if not num_unread:
-                self._sampler.seek(self._unleased_offset + self._learner.num_steps * self._accumulation)
+                self._sampler.seek(self._unleased_offset + self._learner.num_steps * self._step_batches)
             return True
         if self.is_asking and num_unread < self._step_examples:
             self._has_waited = True
@@ -83,10 +81,10 @@ class ShardLeases:
             return False
         return workload.tokens_merged / record.sync.num_fragments < (record.budget.tokens or math.inf)
 
-    def _exchange(self) -> None:
+    def _exchange(self, now: float) -> None:
         if self._learner.is_awaiting_shards:
             return
-        now, sampler, leased = self._clock.now(), self._sampler, self._learner.shards
+        sampler, leased = self._sampler, self._learner.shards
         if self.is_asking:
             if self._has_waited and self._num_wanted < self._num_wanted_max:
                 self._num_wanted += 1  # the round trip takes longer than a step

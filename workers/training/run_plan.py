@@ -35,12 +35,13 @@ def plan_budget(config: Config, task: Task) -> Budget:
     return Budget(tokens=max(1, round(epochs * tokens_per_epoch)))
 
 
-def plan_sync(config: Config, task: Task, budget: Budget) -> SyncSettings:
+def plan_sync(config: Config, task: Task, budget: Budget, num_ranks: int = 1) -> SyncSettings:
     """Return the sync settings, with the interval H shortened to fit the budget and the outer step set for the task."""
     sync, given = config.section("sync", SyncSettings), config.stated_in("sync")
     derived: dict[str, object] = {}
     if budget.tokens is not None:
         tokens_per_step = task.tokens_per_batch * config.section("worker", WorkerSettings).gradient_accumulation
+        tokens_per_step *= num_ranks
         steps_per_learner = budget.tokens // max(1, tokens_per_step * config.section("run", RunSettings).learners)
         shortest = max(1, math.ceil(sync.overlap_steps) if sync.is_deterministic else 1)
         derived["interval_steps"] = min(sync.interval_steps, max(shortest, steps_per_learner // ROUNDS_MIN))

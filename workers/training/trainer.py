@@ -4,6 +4,9 @@
 
 The loop waits only when it has no unread data, or when the learners' unmerged work fills the budget. It then submits
 its own work, and trains again if work that it counted on is lost.
+
+With several ranks, each runs this loop and all must take the same branches. A branch may therefore depend only on the
+learner's properties, the stream's cursors, a step's result and `_shared_now`, which are equal on all ranks.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.training.leases import ASK_SHARDS_SECONDS, ShardLeases
+from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.step import InnerStep
 
 SKIPPED_MAX: Final = 100
@@ -48,7 +52,7 @@ class Trainer:
         self,
         learner: Learner,
         task: Task,
-        model: nn.Module,
+        model: nn.Module | LocalModel,
         optimizer: Optimizer,
         batches: Batches,
         settings: WorkerSettings,
@@ -74,7 +78,7 @@ class Trainer:
             settings: This worker's settings.
             name: The learner's ID.
             logger: Receives progress events.
-            should_stop: Polled between steps and in every wait.
+            should_stop: Polled between steps and in every wait. Several ranks poll the learner's instead.
             clock: Source of time.
             sleep: Waits for the given seconds.
             is_deterministic: Exchange shards at repeatable steps.
@@ -87,13 +91,14 @@ class Trainer:
         """Inner steps that were not taken because the loss or the gradient was not finite."""
         self._learner = learner
         self._task = task
-        self._model = model
+        self._model = model if isinstance(model, LocalModel) else LocalModel(model)
+        self._ranks = self._model.ranks
         self._optimizer = optimizer
         self._batches = batches
         self._settings = settings
         self._name = name
         self._logger = logger
-        self._should_stop = should_stop
+        self._should_stop = should_stop if self._ranks.size == 1 else lambda: learner.stop_requested
         self._clock = clock
         self._sleep = sleep
         self._is_deterministic = is_deterministic
@@ -101,7 +106,13 @@ class Trainer:
         self._leases: ShardLeases | None = None
         if isinstance(batches, ExampleSampler) and not is_private:
             self._leases = ShardLeases(
-                learner, batches, settings, name=name, epochs=epochs, is_deterministic=is_deterministic, clock=clock
+                learner,
+                batches,
+                settings,
+                name=name,
+                epochs=epochs,
+                is_deterministic=is_deterministic,
+                num_ranks=self._ranks.size,
             )
         self._is_private = is_private
         self._inner_step = InnerStep(task, model, optimizer, settings)
@@ -122,7 +133,7 @@ class Trainer:
             UnreachableError: If a stream other than an `ExampleSampler` gets no data shard in time.
             NonFiniteError: If the loss stays NaN or infinite.
         """
-        self._model.train()
+        self._model.module.train()
         if self._is_private:
             self._open_private_data()
         while self._await_work():
@@ -139,13 +150,13 @@ class Trainer:
     def _await_work(self) -> bool:
         """Wait until a step is needed and has data (True), or training is over (False)."""
         learner = self._learner
-        progressed_at = healthy_at = self._clock.now()
+        progressed_at = healthy_at = math.inf
         last_seen = None
         while not self._should_stop() and not learner.is_finished:
             budget_reached = learner.budget_reached
             if not budget_reached and self._prepare_data():
                 return True
-            now, workload = self._clock.now(), learner.workload
+            now, workload = self._shared_now(), learner.workload
             seen = learner.merged_progress, workload.tokens_peers if workload else 0
             if seen != last_seen:
                 last_seen, progressed_at, healthy_at = seen, now, now
@@ -154,7 +165,7 @@ class Trainer:
                 if self._leases is not None:
                     self._leases.allow_repeats()
             if not budget_reached and self._leases is not None and self._leases.is_asking:
-                self._sleep(POLL_SECONDS)
+                self._pause()
                 continue
             is_merged = learner.flush(SLICE_SECONDS)
             # A round may wait for a peer that is in the middle of a long step.
@@ -165,6 +176,15 @@ class Trainer:
                 learner.drain(timeout_seconds=0.0)
                 break
         return False
+
+    def _shared_now(self) -> float:
+        return self._ranks.leader_time(self._clock.now())
+
+    def _pause(self) -> None:
+        """Wait briefly for the broker. With several ranks, the learner's properties change only when it is polled."""
+        self._sleep(POLL_SECONDS)
+        if self._ranks.size > 1:
+            self._learner.poll()
 
     # ------------------------------------------------------------------------------------------------- the inner step
 
@@ -203,7 +223,7 @@ class Trainer:
     def _open_private_data(self) -> None:
         """Hold all data. The built-in streams resume at the step count of the learner's checkpoint."""
         if isinstance(self._batches, ExampleSampler | ShardReader):
-            self._batches.seek(self._learner.num_steps * self._settings.gradient_accumulation)
+            self._batches.seek(self._learner.num_steps * self._settings.gradient_accumulation * self._ranks.size)
         else:
             self._batches.replace(dict.fromkeys(range(NUM_SHARDS), 0))
         self._has_data = True
@@ -211,7 +231,7 @@ class Trainer:
     def _prepare_data(self) -> bool:
         """Return whether the stream has data for the next step."""
         if self._leases is not None:
-            return self._leases.prepare_step()
+            return self._leases.prepare_step(self._shared_now())
         if not self._has_data:
             self._has_data = self._await_shards() and not self._should_stop()
         return self._has_data
@@ -247,19 +267,19 @@ class Trainer:
         return self._settings.num_shards if self._is_deterministic else 1
 
     def _wait_for_data(self, is_there: Callable[[], bool]) -> None:
-        deadline = self._clock.now() + self._settings.join_timeout_seconds
+        deadline = self._shared_now() + self._settings.join_timeout_seconds
         while not is_there() and not self._should_stop() and not self._learner.budget_reached:
-            if self._clock.now() >= deadline:
+            if self._shared_now() >= deadline:
                 raise UnreachableError(
                     f"Learner {self._name} got no data shard within {self._settings.join_timeout_seconds:g} s. The "
                     "broker is unreachable, or other learners hold all shards. Start fewer learners, or lower "
                     "worker.num_shards."
                 )
-            self._sleep(POLL_SECONDS)
+            self._pause()
             self._ask_shards({})
 
     def _ask_shards(self, returned: Mapping[int, int]) -> None:
-        now = self._clock.now()
+        now = self._shared_now()
         if now - self._asked_at >= ASK_SHARDS_SECONDS:
             self._asked_at = now
             self._learner.request_shards(num_wanted=self._settings.num_shards, returned=dict(returned))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from threading import Event
-from typing import Literal
+from typing import Final, Literal
 
 import torch
 from torch import nn
@@ -33,12 +33,23 @@ from isles.workers.data.sampler import ExampleSampler
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
-from isles.workers.tensors.device import choose_device, log_device
+from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.training.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
+from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
+from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.training.run_plan import plan_budget, plan_sync
-from isles.workers.training.step import choose_precision
+from isles.workers.training.step import AUTOCAST_DTYPES, choose_precision
 from isles.workers.training.trainer import Trainer
+
+LOCKSTEP_SETTINGS: Final = {
+    "parallel",
+    "gradient_accumulation",
+    "num_shards",
+    "join_timeout_seconds",
+    "drain_timeout_seconds",
+}
+"""Worker settings on which the training loop branches."""
 
 
 def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
@@ -54,16 +65,30 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         NonFiniteError: If training diverges.
     """
     settings = config.section("worker", WorkerSettings)
-    device = choose_device(settings.device)
+    num_ranks = count_ranks(settings.parallel)
+    device = choose_device(settings.device) if num_ranks == 1 else choose_rank_device(settings.device)
     if settings.threads:
         torch.set_num_threads(settings.threads)
     try:
-        with _lock_identity(settings, should_stop) as identity, explain_out_of_memory(device):
-            _Worker(config, settings, logger, should_stop, identity, device).work()
+        with join_ranks(num_ranks, device) as ranks, explain_out_of_memory(device), ExitStack() as locks:
+            identity = _share_identity(settings, should_stop, ranks, locks)
+            _Worker(config, settings, logger, should_stop, identity, device, ranks).work()
     except UnreachableError:
         if not should_stop.is_set():
             raise
     return 0
+
+
+def _share_identity(settings: WorkerSettings, should_stop: Event, ranks: Ranks, locks: ExitStack) -> IdentityLock:
+    """Lock the learner ID on rank 0 until `locks` closes. Only that rank keeps the rejoin token."""
+    held: list[IdentityLock] = []
+
+    def lock() -> tuple[str, str]:
+        held.append(identity := locks.enter_context(_lock_identity(settings, should_stop)))
+        return identity.name, identity.folder.name if identity.folder else ""
+
+    name, subfolder = ranks.on_leader(lock)
+    return held[0] if held else IdentityLock(name, settings.checkpoint_dir and settings.checkpoint_dir / subfolder)
 
 
 def _lock_identity(settings: WorkerSettings, should_stop: Event) -> IdentityLock:
@@ -96,6 +121,7 @@ class _Worker:
     should_stop: Event
     identity: IdentityLock
     device: torch.device
+    ranks: Ranks = SINGLE
 
     def work(self) -> None:
         """Join or start the run and train to its end. Rejoin if rejected work leaves the budget unmet."""
@@ -116,12 +142,17 @@ class _Worker:
         return self._train(self._read_record()) if outcome == "another run" else outcome
 
     def _read_record(self) -> RunRecord | None:
-        return read_run_record(
-            self.settings.route,
-            self.settings.join_timeout_seconds,
-            stated=explicit_settings(self.config),
-            should_stop=self.should_stop.is_set,
-        )
+        def read() -> str:
+            record = read_run_record(
+                self.settings.route,
+                self.settings.join_timeout_seconds,
+                stated=explicit_settings(self.config),
+                should_stop=self.should_stop.is_set,
+            )
+            return "" if record is None else record.model_dump_json()
+
+        text = self.ranks.on_leader(read)
+        return RunRecord.model_validate_json(text) if text else None
 
     def _train(self, record: RunRecord | None) -> _Outcome:
         """Train once. Return "another run" if a different worker's run record must be adopted first."""
@@ -134,13 +165,15 @@ class _Worker:
         if record is None and self._read_record() is not None:  # started while this worker prepared its data
             return "another run"
         budget = plan_budget(self.config, task) if record is None else record.budget
-        sync = plan_sync(self.config, task, budget) if record is None else sync
+        sync = plan_sync(self.config, task, budget, self.ranks.size) if record is None else sync
         is_private = getattr(task, "private_data", False)
         batches = task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed)
-        model = task.build_model(seed).to(self.device)
-        optimizer = task.make_optimizer(model)
+        if self.ranks.size > 1:
+            self._check_ranks(task, batches, seed, sync)
+        model = self._build_model(task, seed)
+        optimizer = task.make_optimizer(model.module)
         shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
-        with self._make_learner(record, task, model, optimizer, sync, budget) as learner:
+        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner:
             found = learner.record
             if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
                 seed,
@@ -149,7 +182,7 @@ class _Worker:
                 task.corpus_digest,
             ):
                 return "another run"
-            torch.manual_seed(learner_seed(seed, self.identity.name, learner.num_steps))
+            torch.manual_seed(learner_seed(seed, self.identity.name, learner.num_steps) + self.ranks.rank)
             trainer = Trainer(
                 learner,
                 task,
@@ -176,10 +209,28 @@ class _Worker:
                 )
             return "unfinished" if budget_reached and not learner.is_finished else "done"
 
+    def _check_ranks(self, task: Task, batches: Batches, seed: int, sync: SyncSettings) -> None:
+        """Ranks on other machines have their own command lines and files, but must advance one stream in lockstep."""
+        own = self.settings.model_dump(include=LOCKSTEP_SETTINGS) | sync.model_dump(mode="json")
+        own |= {"seed": seed, "data digest": task.corpus_digest, "precision": self._precision(task)}
+        if isinstance(batches, ExampleSampler):
+            own |= {"batch_size": batches.batch_size, "examples": batches.num_examples}
+        self.ranks.check_equal({**shared_task_settings(task), "batch_size": task.settings.get("batch_size"), **own})
+
+    def _precision(self, task: Task) -> str:
+        return choose_precision(self.settings.precision, self.device, task)
+
+    def _build_model(self, task: Task, seed: int) -> LocalModel:
+        if self.ranks.size > 1 and self.settings.parallel == "fsdp":
+            dtype = AUTOCAST_DTYPES.get(self._precision(task))
+            return ShardedModel(lambda: task.build_model(seed), self.ranks, self.device, dtype)
+        module = task.build_model(seed).to(self.device)
+        return ReplicatedModel(module, self.ranks) if self.ranks.size > 1 else LocalModel(module)
+
     def _prepare_task(self, record: RunRecord | None) -> Task:
         """Download and tokenise. This worker has no session yet, so no timeout is running."""
         task = make_task(record, task_name(self.config), own_task_settings(self.config))
-        log_device(self.device, self.logger, precision=choose_precision(self.settings.precision, self.device, task))
+        log_device(self.device, self.logger, precision=self._precision(task))
         summary, warnings = data_messages(task)
         if summary:
             self.logger.info("data.prepared", text=summary)
@@ -205,6 +256,7 @@ class _Worker:
         return Learner(
             model,
             optimizer,
+            process_group=torch.distributed.group.WORLD if self.ranks.size > 1 else None,
             broker=self.settings.route,
             learner=self.identity.name,
             rejoin=self.identity.rejoin,

@@ -5,7 +5,7 @@ import torch
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.tensors.device import choose_device, log_device
+from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 
 
 @pytest.fixture
@@ -45,3 +45,14 @@ def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_
     assert logger.events() == ["device.selected", *warnings]
     fields = logger.records[0][2]
     assert (fields["device"], fields["threads"], fields["precision"]) == ("cpu", torch.get_num_threads(), "fp32")
+
+
+def test_every_rank_needs_a_gpu_of_its_own(current, monkeypatch):
+    monkeypatch.setenv("LOCAL_RANK", "3")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
+    assert choose_rank_device("auto") == torch.device("cuda", 3)
+    with pytest.raises(ConfigError, match="cannot serve several ranks"):
+        choose_rank_device("cuda:1")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "5")
+    with pytest.raises(ConfigError, match="5 ranks need a GPU each"):
+        choose_rank_device("auto")

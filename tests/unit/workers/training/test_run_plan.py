@@ -10,11 +10,11 @@ from isles.proto.errors import ConfigError
 from isles.workers.training.run_plan import plan_budget, plan_sync
 
 
-def plan(settings, **members):
+def plan(settings, num_ranks=1, **members):
     config = resolve(section_models(), flags=map(from_assignment, settings.split()))
     task = SimpleNamespace(**{"tokens_per_batch": 10, "tokens_per_epoch": 2000} | members)
     budget = plan_budget(config, task)
-    return budget, plan_sync(config, task, budget)
+    return budget, plan_sync(config, task, budget, num_ranks)
 
 
 @pytest.mark.parametrize(
@@ -52,3 +52,7 @@ def test_fine_tuning_averages_unless_told_otherwise(settings, is_fine_tuning, ou
 def test_epochs_need_a_training_set_of_known_size():
     with pytest.raises(ConfigError, match="use --tokens"):
         plan("run.epochs=1", tokens_per_epoch=None)
+
+
+def test_the_interval_counts_the_tokens_of_all_ranks():
+    assert plan("run.epochs=1.5 run.learners=2", num_ranks=3)[1].interval_steps == 5

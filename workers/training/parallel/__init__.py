@@ -1,0 +1,1 @@
+"""Data parallelism inside one `isles worker`: its ranks, DDP and FSDP2."""

@@ -1,0 +1,126 @@
+"""Place a task's model on one device, replicate it with DDP, or shard it with FSDP2."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parallel import DistributedDataParallel
+
+from isles.proto.errors import ConfigError
+from isles.workers.models.blocks import find_blocks
+from isles.workers.training.parallel.ranks import SINGLE, Ranks
+
+
+class _Root(nn.Module):
+    """Makes a task's loss a forward pass. DDP and FSDP2 hook `forward`, but a task may use its model in any way."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, loss: Callable[[], Tensor]) -> Tensor:
+        return loss()
+
+
+class LocalModel:
+    """A model in one process. In the subclasses, the backward pass averages the gradient over the ranks."""
+
+    def __init__(self, module: nn.Module, ranks: Ranks = SINGLE) -> None:
+        self.module = module
+        """The task's own model, without wrappers."""
+        self.ranks = ranks
+        self._root: Any = _Root(module)
+
+    def forward(self, loss: Callable[[], Tensor]) -> Tensor:
+        """Call `loss`, which uses `module`."""
+        value: Tensor = self._root(loss)
+        return value
+
+    def accumulating(self) -> AbstractContextManager[Any]:
+        """Return the context for every batch of a step but the last."""
+        return nullcontext()
+
+    def measure(self, loss: Tensor, gradients: list[Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the mean loss over the ranks and the norm of the whole gradient, bit-equal on all ranks."""
+        return loss, torch.nn.utils.get_total_norm(gradients)
+
+
+class ReplicatedModel(LocalModel):
+    """DDP: every rank holds the whole model."""
+
+    def __init__(self, module: nn.Module, ranks: Ranks) -> None:
+        super().__init__(module, ranks)
+        self._root = DistributedDataParallel(self._root, find_unused_parameters=True, gradient_as_bucket_view=True)
+
+    def accumulating(self) -> AbstractContextManager[Any]:
+        context: AbstractContextManager[Any] = self._root.no_sync()
+        return context
+
+    def measure(self, loss: Tensor, gradients: list[Tensor]) -> tuple[Tensor, Tensor]:
+        losses, norms = self.ranks.gather(*map(float, super().measure(loss, gradients))).T
+        return losses.mean().float(), norms.max().float()
+
+
+class ShardedModel(LocalModel):
+    """FSDP2: every rank holds a slice of each parameter. Gradients stay sharded during accumulation too.
+
+    Args:
+        build: Builds the model in host memory. The ranks of a machine take turns, so that it holds one copy. Each
+            block is sharded before the next one moves to the device.
+        ranks: The ranks to shard over.
+        device: This rank's device.
+        dtype: The autocast dtype, if any. Parameters are gathered in it; otherwise autograd would keep a cast copy of
+            the whole model.
+
+    Raises:
+        ConfigError: If the model cannot be sharded.
+    """
+
+    def __init__(
+        self, build: Callable[[], nn.Module], ranks: Ranks, device: torch.device, dtype: torch.dtype | None
+    ) -> None:
+        from torch.distributed.device_mesh import init_device_mesh
+
+        mesh = init_device_mesh(device.type, (ranks.size,))
+        self._calls: list[int] = []
+        root = ranks.in_turns(lambda: self._shard(build(), mesh, dtype))
+        super().__init__(root.model, ranks)
+        self._root = root
+
+    def _shard(self, module: nn.Module, mesh: Any, dtype: torch.dtype | None) -> Any:
+        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+        for name, parameter in module.named_parameters():
+            if parameter.dim() == 0:
+                raise ConfigError(f"FSDP cannot shard the scalar {name!r}. Give it shape (1,), or use --parallel ddp.")
+        policy = MixedPrecisionPolicy()
+        # BatchNorm needs its weights in the dtype of its running statistics.
+        if dtype is not None and not any(isinstance(one, _BatchNorm) for one in module.modules()):
+            policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
+        for number, block in enumerate(find_blocks(module)):
+            fully_shard(block, mesh=mesh, mp_policy=policy)
+            block.register_forward_pre_hook(partial(self._note_call, number))
+        root: Any = _Root(module)
+        fully_shard(root, mesh=mesh, mp_policy=policy)
+        if hasattr(root, "set_reduce_scatter_unused_params"):  # such as an expert without tokens on one rank
+            root.set_reduce_scatter_unused_params(True)
+        gc.collect()  # free the unsharded weights before the next rank loads its own
+        return root
+
+    def _note_call(self, number: int, *_: object) -> None:
+        self._calls.append(number)
+
+    def measure(self, loss: Tensor, gradients: list[Any]) -> tuple[Tensor, Tensor]:
+        _, norm = super().measure(loss, [gradient.to_local() for gradient in gradients])
+        losses, norms, calls = self.ranks.gather(float(loss), float(norm), hash(tuple(self._calls))).T
+        self._calls.clear()
+        if calls.min() != calls.max():  # blocks of equal size would silently mix their weights
+            raise ConfigError("The ranks ran different blocks of the model, which FSDP cannot do. Use --parallel ddp.")
+        return losses.mean().float(), norms.square().sum().sqrt().float()
