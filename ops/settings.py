@@ -81,6 +81,10 @@ class UpSettings(BaseModel):
     workers: WorkerCounts = Field(
         default="us=2,eu=2", description="number of workers, in total (4) or per region (us=2,eu=2)"
     )
+    ranks: Annotated[int, Field(ge=1, le=WORKERS_MAX)] = Field(
+        default=1, description="processes per worker, each with its own GPU"
+    )
+    parallel: Literal["ddp", "fsdp"] = Field(default="ddp", description="replicate or shard the model over the ranks")
     outers: Annotated[int, Field(ge=1, le=OUTERS_MAX)] = Field(
         default=1, description="number of outers; one merges, and a standby takes over when its lease expires"
     )

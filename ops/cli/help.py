@@ -21,8 +21,8 @@ class ShortHelp(NamedTuple):
 SHORT_HELP: Final = {
     "up": ShortHelp(
         "isles up --model ./base-model --data train.jsonl --workers 2 --epochs 1",
-        "--model --data --lora-rank --workers --device --epochs --tokens --batch-size --learning-rate --run-dir "
-        "--config --set",
+        "--model --data --lora-rank --workers --ranks --parallel --device --epochs --tokens --batch-size "
+        "--learning-rate --run-dir --config --set",
     ),
     "data": ShortHelp(
         "isles data train.jsonl --model ./base-model",

@@ -185,7 +185,13 @@ def set_option() -> click.Option:
 
 
 def settings_command(
-    name: str, text: str, parameters: Sequence[click.Parameter], callback: Callable[..., Any], *, example: str
+    name: str,
+    text: str,
+    parameters: Sequence[click.Parameter],
+    callback: Callable[..., Any],
+    *,
+    example: str,
+    kind: type[click.Command] = click.Command,
 ) -> click.Command:
     """Build a command whose callback receives all setting flags as `stated`, and other parameters by name.
 
@@ -197,7 +203,7 @@ def settings_command(
         return callback(stated=flag_overrides(click.get_current_context().command.params, values), **others)
 
     epilog = SOURCES_TEXT.format(example=variable_name(example)) if example else None
-    return click.Command(name, params=list(parameters), callback=invoke, help=text, epilog=epilog)
+    return kind(name, params=list(parameters), callback=invoke, help=text, epilog=epilog)
 
 
 def flag_overrides(parameters: Iterable[click.Parameter], values: Mapping[str, Any]) -> list[Override]:

@@ -153,7 +153,10 @@ def _run(process: _Process, config: Config) -> int:
     log = config.section("log", LogSettings)
     role = "relay" if getattr(settings, "upstream", None) else process.role
     name = str(getattr(settings, "id", "") or role)
-    logger = make_logger(role, name, file=log.file, level=log.level)
+    is_follower = getattr(settings, "parallel", "none") != "none" and os.environ.get("RANK", "0") != "0"
+    if is_follower:  # rank 0 logs for the whole worker
+        name += f".rank{os.environ['RANK']}"
+    logger = make_logger(role, name, file=log.file, level="error" if is_follower else log.level)
     should_stop = _stop_on_signals()
     logger.info("process.started", version=version("isles"), settings=settings.model_dump(mode="json"))
     try:

@@ -30,6 +30,7 @@ from isles.ops.launcher.run_config import (
     WORKER_KEY,
     all_times,
     bind_to_folder,
+    check_ranks,
     check_saving,
     check_worker_overrides,
     merge_with_stored,
@@ -38,6 +39,7 @@ from isles.ops.launcher.run_config import (
     with_token_budget,
 )
 from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.launcher.script import check_resume, check_script, default_run_dir, plan_script
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.config.timeouts import check_times
@@ -54,6 +56,8 @@ TEXT: Final = """Train on this machine with a broker, an outer optimizer, worker
 Crashed processes are restarted. Ctrl-C submits pending work and stops; a second Ctrl-C stops at once. Reuse the run
 folder RUN to resume, optionally with other workers, devices, sync settings or a larger budget. With --model, the
 default folder is named after the model.
+
+`isles up -- python train.py` runs your own script as the workers, without an evaluator.
 """
 SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
 """Settings that name the model and the data."""
@@ -64,6 +68,19 @@ CHAOS_DEFAULTS: Final = (
     Override("worker.log_every_seconds", "1", "the flag --chaos"),
 )
 """Logging defaults needed to check and measure a run with injected faults."""
+
+
+class _UpCommand(click.Command):
+    """Passes the words after `--` to the callback as `script`. click would take the first for the run folder."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        split = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:split])
+        ctx.params["script"] = args[split + 1 :]
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
 
 
 def build(name: str) -> click.Command:
@@ -94,7 +111,7 @@ def build(name: str) -> click.Command:
         chaos_option(),
         *random_options("chaos-", RANDOM_KINDS_WITH_LINKS),
     ]
-    return settings_command(name, TEXT, parameters, _up, example="up.run_dir")
+    return settings_command(name, TEXT, parameters, _up, example="up.run_dir", kind=_UpCommand)
 
 
 def _up(
@@ -105,36 +122,28 @@ def _up(
     keeps_history: bool,
     is_json: bool,
     chaos: str | None,
+    script: Sequence[str],
     **chaos_options: Any,
 ) -> int:
-    shared_assignments = [text for text in assignments if not WORKER_KEY.match(text)]
     if keeps_history:
         stated = [*stated, Override("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")]
-    requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
-    check_task(requested.section("run", RunSettings).task)
-    if task_name(requested) == PRETRAINED and "up.run_dir" not in requested.stated:
-        name = Path(absolute(requested.section("task", TaskSettings).model)).name
-        stated = [*stated, Override("up.run_dir", str(Path("runs", name)), "the flag --model")]
-        requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
-    if chaos is not None:
-        more = [one for one in CHAOS_DEFAULTS if one.key not in requested.stated]
-        requested = load_config(
-            section_models(), file=config_file, stated=[*stated, *more], assignments=shared_assignments
-        )
+    requested = _load_requested(stated, config_file, assignments, chaos, script)
     run_dir = requested.section("up", UpSettings).run_dir
     with RunFolder(run_dir) as folder:
         state = folder.read_state()
         record = read_record(folder.store)
+        check_resume(script, folder, state, record, requested)
         config = merge_with_stored(folder, with_derived(requested), record)
+        check_ranks(config, requested)
         check_relays(config.section("up", UpSettings))
         targets = targets_of(config.section("up", UpSettings))
         plan = None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
         per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
         check_saving(config)
         summary = folder.read_summary()
-        is_finished = summary is not None and summary.get("status") == "finished"
+        is_finished = _is_finished(summary, has_script=bool(script))
         is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
-        budget = _budget(config) if is_over else prepare(config, record, per_worker)
+        budget = _budget(config) if is_over or script else prepare(config, record, per_worker)
         if record is not None and "run.epochs" in config.stated:
             config = with_token_budget(config, budget)
             check_budget(record, config)
@@ -151,13 +160,57 @@ def _up(
         check_task(config.section("run", RunSettings).task)
         check_times(all_times(config))
         folder.check_disk_space(config.section("broker", BrokerSettings).disk_free_bytes_min)
-        state = replace(state, num_starts=state.num_starts + 1, worker_settings=per_worker)
+        state = replace(state, num_starts=state.num_starts + 1, worker_settings=per_worker, has_script=bool(script))
         config = bind_to_folder(folder, state, config, has_port="broker.port" in requested.stated)
         if new is not None and changes:
             write_record(folder.store, new)
         from isles.ops.launcher.launch import Launch
 
-        return Launch(folder, state, config, new, changes, plan, budget, is_json=is_json).run()
+        planned = plan_script(script, folder, state, config, new) if script else None
+        return Launch(folder, state, config, new, changes, plan, budget, is_json=is_json, script=planned).run()
+
+
+def _load_requested(
+    stated: Sequence[Override],
+    config_file: Path | None,
+    assignments: Sequence[str],
+    chaos: str | None,
+    script: Sequence[str],
+) -> Config:
+    """Load this command's settings, with those that other flags imply."""
+    shared_assignments = [text for text in assignments if not WORKER_KEY.match(text)]
+    requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
+    if script:
+        single = [f"--set {text}" for text in assignments if WORKER_KEY.match(text)]
+        check_script(script, requested, single if chaos is None else ["--chaos"])
+    check_task(requested.section("run", RunSettings).task)
+    if implied := _implied_run_dir(requested, script):
+        stated = [*stated, implied]
+        requested = load_config(section_models(), file=config_file, stated=stated, assignments=shared_assignments)
+    if chaos is not None:
+        more = [one for one in CHAOS_DEFAULTS if one.key not in requested.stated]
+        requested = load_config(
+            section_models(), file=config_file, stated=[*stated, *more], assignments=shared_assignments
+        )
+    return requested
+
+
+def _implied_run_dir(requested: Config, script: Sequence[str]) -> Override | None:
+    if "up.run_dir" in requested.stated:
+        return None
+    if script:
+        return Override("up.run_dir", str(default_run_dir(script)), "the script's name")
+    if task_name(requested) != PRETRAINED:
+        return None
+    name = Path(absolute(requested.section("task", TaskSettings).model)).name
+    return Override("up.run_dir", str(Path("runs", name)), "the flag --model")
+
+
+def _is_finished(summary: Mapping[str, Any] | None, *, has_script: bool) -> bool:
+    """Whether the last start reached the budget. A script may finish before that, and can then run again."""
+    if summary is None or summary.get("status") != "finished":
+        return False
+    return not has_script or summary.get("progress", 0) >= 1
 
 
 def _report_finished(

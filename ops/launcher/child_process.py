@@ -19,6 +19,8 @@ from isles.proto.errors import ConfigError, OutOfMemoryError
 OOM_EXIT_SECONDS: Final = 5.0
 """A SIGKILL this soon after an OOM kill on the machine is taken to be that kill. Freeing much memory takes seconds."""
 THREAD_VARIABLES: Final = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+GUARD: Final = ("/bin/sh", "-c", 'read -r _; kill -s TERM -- "-$1" && sleep 5 && kill -s KILL -- "-$1"', "guard")
+"""Command that waits for EOF on stdin, then ends the process group given as its argument."""
 
 
 def isles_command(*arguments: str) -> list[str]:
@@ -75,13 +77,16 @@ class ChildProcess:
         self._oom_kills, self._oom_at = count_oom_kills(), -math.inf
         with file:
             self._process = subprocess.Popen(
-                isles_command(*arguments),
+                self._command(arguments),
                 stdin=subprocess.PIPE,
                 stdout=file,
                 stderr=file,
                 env=dict(environment),
                 start_new_session=True,  # only the launcher receives Ctrl-C, so it controls the shutdown order
             )
+
+    def _command(self, arguments: Sequence[str]) -> Sequence[str]:
+        return isles_command(*arguments)
 
     @property
     def pid(self) -> int:
@@ -124,3 +129,43 @@ class ChildProcess:
         """Close the stdin pipe of a child that has exited."""
         if self._process.stdin is not None:
             self._process.stdin.close()
+
+
+class ScriptProcess(ChildProcess):
+    """A user's command. It does not watch its parent, so a guard process does. Its own children end with it."""
+
+    def __init__(self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]) -> None:
+        try:
+            super().__init__(arguments, output=output, environment=environment)
+        except OSError as error:
+            raise ConfigError(
+                f"Cannot run {arguments[0]!r}: {error.strerror}. Write it as in `isles up -- python train.py`."
+            ) from error
+        super().close()  # a prompt for input fails instead of hanging
+        try:
+            self._guard = subprocess.Popen(
+                [*GUARD, str(self.pid)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        except OSError:
+            self.wait(0)
+            raise
+
+    def _command(self, arguments: Sequence[str]) -> Sequence[str]:
+        return arguments
+
+    def poll(self) -> int | None:
+        if (code := super().poll()) is not None:
+            self.close()  # now, before the ID of the process group can be reused
+        return code
+
+    def close(self) -> None:
+        """Kill what is left of the process group, and the guard. Idempotent."""
+        if self._guard.returncode is None:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, signal.SIGKILL)
+            self._guard.kill()
+            self._guard.communicate()

@@ -19,6 +19,7 @@ from isles.ops.launcher.report import RunFailedError, print_summary, write_summa
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
 from isles.ops.launcher.run_config import all_times
 from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
+from isles.ops.launcher.script import Script, unset_keys
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller, watch
@@ -56,6 +57,7 @@ class Launch:
     """Faults to inject."""
     budget: Budget
     is_json: bool
+    script: Script | None = None
 
     def run(self) -> int:
         """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
@@ -78,7 +80,7 @@ class Launch:
 
     @property
     def _task(self) -> str:
-        return self.config.section("run", RunSettings).task
+        return "" if self.script else self.config.section("run", RunSettings).task
 
     @property
     def _export_flags(self) -> list[str]:
@@ -90,7 +92,7 @@ class Launch:
         """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
-        atomic_write(folder.config, config.to_toml(derived_keys(config)))
+        atomic_write(folder.config, config.to_toml(unset_keys(config) if self.script else derived_keys(config)))
         write_relay_settings(folder, self.state, config)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
@@ -111,13 +113,14 @@ class Launch:
             [(name, role) for name, (role, _) in children.items()],
             drain_seconds=settings.drain_seconds,
             stall_seconds=settings.stall_seconds,
+            has_script=self.script is not None,
         )
         lines = {name: line for name, (_, line) in children.items()}
         chaos = self._chaos_session(lines, supervision)
         supervisor = Supervisor(
             supervision,
             lines,
-            child_environment(len(settings.worker_ids)),
+            child_environment(len(settings.worker_ids) * settings.ranks),
             folder=self.folder,
             state=self.state,
             watch=poller,
@@ -128,6 +131,8 @@ class Launch:
             signals=signals,
             faults=chaos,
             export_flags=self._export_flags,
+            num_ranks=settings.ranks,
+            script=self.script,
         )
         with chaos or nullcontext():
             end = supervisor.run()
@@ -145,6 +150,10 @@ class Launch:
         )
         if self.changes:
             view.note(now, f"changed: {format_changes(self.changes)}")
+        if self.script:
+            view.note(now, f"the script's output is in {self.folder.errors('WORKER')}")
+            if self.script.settings.keys().isdisjoint({"run.tokens", "run.rounds"}):
+                view.note(now, "no --tokens or --rounds: the script must set the budget")
         return view
 
     def _chaos_session(self, lines: dict[str, list[str]], supervision: RestartPolicy) -> ChaosSession | None:
@@ -165,6 +174,7 @@ class Launch:
 
     def _summarize(self, end: End, culprit: str, poller: StatusPoller, logger: Logger) -> str:
         """Write and print the summary. Return the reason why the run ended."""
+        record = poller.record  # a script may have chosen its own settings
         summary = write_summary(
             self.folder,
             end,
@@ -175,14 +185,14 @@ class Launch:
             restarts=self.state.restarts,
             culprit=culprit,
             task=self._task,
-            num_fragments=self.config.section("sync", SyncSettings).num_fragments,
+            num_fragments=(record.sync if record else self.config.section("sync", SyncSettings)).num_fragments,
         )
         logger.info("run.finished", status=summary.status, summary=summary.model_dump(mode="json"))
         self.folder.tidy()
         if self.is_json:
             click.echo(summary.model_dump_json(indent=2))
         else:
-            print_summary(self.folder, summary, self.budget)
+            print_summary(self.folder, summary, record.budget if record else self.budget)
         return summary.text
 
 
@@ -201,10 +211,13 @@ def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple
     children["outer"] = ("outer", command("outer", "outer"))
     for name in settings.outer_names[1:]:
         children[name] = ("outer", command("outer", name, "--id", name))
-    if settings.has_evaluator:
-        children["evaluator"] = ("evaluator", command("evaluate", "evaluator"))
+    if settings.has_evaluator and not state.has_script:
+        own = ["--offload"] if settings.ranks > 1 and settings.parallel == "fsdp" else []
+        children["evaluator"] = ("evaluator", command("evaluate", "evaluator", *own))
     for worker, region in settings.worker_ids.items():
         own = ["--id", worker, "--region", region, "--key", str(client_file(folder.keys, worker))]
+        if settings.ranks > 1:
+            own += ["--parallel", settings.parallel]
         if region in settings.relay_names:
             own += ["--relay", state.relays[settings.relay_names[region]]]
         for key, value in state.worker_settings.items():

@@ -49,7 +49,8 @@ def write_summary(
     text = end.text
     if culprit:
         words = folder.last_output(culprit)
-        text += (f": {words}" if words else "") + f" (more in {folder.log(culprit)})"
+        log = folder.log(culprit) if task else folder.errors(culprit)  # a script writes no structured log
+        text += (f": {words}" if words else "") + f" (more in {log})"
     try:
         corpus_digest = str(read_description(folder.model).get("corpus_digest", ""))
     except UsageError:
@@ -92,11 +93,14 @@ def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Bud
 
 
 def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> list[tuple[str, str]]:
-    """Return suggested next steps as (label, command) pairs."""
+    """Return suggested next steps as (label, command) pairs. `task` is empty for a script."""
     isles, run_dir = typed_command(), quote(str(folder.path))
+    script = "" if task else " -- COMMAND"
     if status != "finished":
-        return [("resume", f"{isles} up --run-dir {run_dir}"), ("logs", str(folder.logs))]
+        return [("resume", f"{isles} up --run-dir {run_dir}{script}"), ("logs", str(folder.logs))]
     longer = f"--tokens {2 * budget.tokens}" if budget.tokens else f"--rounds {2 * (budget.rounds or 1)}"
+    if script:
+        return [("parameters", str(folder.model)), ("train longer", f"{isles} up --run-dir {run_dir} {longer}{script}")]
     another = quote(f"{folder.path}-2")
     return [
         ("model", str(folder.model_dir)) if task == PRETRAINED else ("parameters", str(folder.model)),

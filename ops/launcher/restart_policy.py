@@ -1,6 +1,6 @@
 """State machine that restarts a run's processes and shuts them down in order. Performs no I/O.
 
-Events: ChildExited, Observed, Interrupted, Finalized, Tick.
+Events: ChildExited, Observed, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
@@ -86,6 +86,13 @@ class Interrupted:
 
 
 @dataclass(frozen=True, slots=True)
+class Misconfigured:
+    """Event: the run does not have the settings that the user asked for."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class Finalized:
     """Event: `Finalize` completed, or failed with `fault`."""
 
@@ -97,7 +104,7 @@ class Tick:
     """Event: time has passed."""
 
 
-Event = ChildExited | Observed | Interrupted | Finalized | Tick
+Event = ChildExited | Observed | Interrupted | Misconfigured | Finalized | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +189,8 @@ class RestartPolicy:
     drain_seconds: float = 60.0
     stall_seconds: float = 0.0
     """The run fails after this long without a new round. 0 disables the timeout."""
+    has_script: bool = False
+    """The workers are a user's script, which may end before the budget is reached."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
@@ -199,9 +208,16 @@ class RestartPolicy:
     _has_ended: bool = False
 
     @classmethod
-    def of(cls, children: Sequence[tuple[str, Role]], *, drain_seconds: float, stall_seconds: float) -> RestartPolicy:
+    def of(
+        cls,
+        children: Sequence[tuple[str, Role]],
+        *,
+        drain_seconds: float,
+        stall_seconds: float,
+        has_script: bool = False,
+    ) -> RestartPolicy:
         """Create a policy for (name, role) pairs."""
-        return cls({name: Child(name, role) for name, role in children}, drain_seconds, stall_seconds)
+        return cls({name: Child(name, role) for name, role in children}, drain_seconds, stall_seconds, has_script)
 
     @property
     def num_restarts(self) -> int:
@@ -243,6 +259,8 @@ class RestartPolicy:
                 if self.status == "interrupted":
                     return self._stop_at_once("stopped at once; unsubmitted work is in the last checkpoints, or lost")
                 self._close("interrupted", "stopped as asked", now)
+            case Misconfigured():
+                self._close("failed", event.text, now)
             case Finalized():
                 self._handle_finalized(event)
         return [*self._advance(now), *self._tick(now)]
@@ -304,7 +322,7 @@ class RestartPolicy:
         if observed.progress < 1:
             self._completed_at = None
             for child in self.children.values():
-                if child.is_done and child.ended_at < observed.asked_at:
+                if child.is_done and child.ended_at < observed.asked_at and not self.has_script:
                     child.is_done = False
                     self._plan_restart(child, 0, now)
         elif self._completed_at is None:
@@ -357,6 +375,8 @@ class RestartPolicy:
         """Advance through the shutdown stages as far as possible."""
         if self.status is None and self._is_complete(now):
             self._close("finished", "the budget is reached", now)
+        elif self.has_script and all(child.is_done for child in self.children.values() if child.role == "worker"):
+            self._close("finished", "the script has ended", now)
         instructions: list[Instruction] = []
         while self._stages:
             stage = self._stages[0]

@@ -126,6 +126,15 @@ def check_saving(config: Config) -> None:
         raise ConfigError(f"--save-every {every} needs the evaluator, which writes the models. Keep it switched on.")
 
 
+def check_ranks(config: Config, requested: Config) -> None:
+    """Raise ConfigError if a setting for several ranks would have no effect or cannot work."""
+    up, worker = config.section("up", UpSettings), config.section("worker", WorkerSettings)
+    if worker.parallel != "none":
+        raise ConfigError(f"worker.parallel is for torchrun. Give `isles up` --ranks N --parallel {worker.parallel}.")
+    if up.ranks == 1 and "up.parallel" in requested.stated and "up.ranks" not in requested.stated:
+        raise ConfigError(f"--parallel {up.parallel} has no effect on a worker with one rank. Add --ranks N.")
+
+
 def _task_of(folder: RunFolder) -> str:
     models = section_models(has_own_task=True)
     return resolve(models, known=["run"], file=folder.config).section("run", RunSettings).task

@@ -46,6 +46,8 @@ class State:
     """Per-worker overrides: `us-1.step_seconds` -> value as text."""
     relays: dict[str, str] = field(default_factory=dict)
     """Relay -> address."""
+    has_script: bool = False
+    """Whether the workers were a user's script."""
 
 
 class RunFolder:

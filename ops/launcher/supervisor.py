@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
-from isles.ops.launcher.child_process import ChildProcess
+from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
 from isles.ops.launcher.finalize import Finalizer
+from isles.ops.launcher.rank_group import RankGroup
 from isles.ops.launcher.restart_policy import (
     ChildExited,
     End,
@@ -17,6 +19,7 @@ from isles.ops.launcher.restart_policy import (
     Instruction,
     Interrupted,
     Kill,
+    Misconfigured,
     Observed,
     RestartPolicy,
     Start,
@@ -25,6 +28,7 @@ from isles.ops.launcher.restart_policy import (
     describe_exit,
 )
 from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.launcher.script import Script
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
@@ -103,11 +107,14 @@ class Supervisor:
         signals: Signals,
         faults: FaultSource | None = None,
         export_flags: Sequence[str] = (),
+        num_ranks: int = 1,
+        script: Script | None = None,
     ) -> None:
         """Set up the supervisor without starting any process.
 
         `commands` holds each child's arguments after `isles`. `state` is saved to the folder periodically. `faults`
-        supplies injected faults for display. `export_flags` are added to the final `isles export`.
+        supplies injected faults for display. `export_flags` are added to the final `isles export`. Each worker has
+        `num_ranks` processes, which run `script` if there is one.
         """
         self._policy = supervision
         self._commands = commands
@@ -122,9 +129,11 @@ class Supervisor:
         self._signals = signals
         self._faults = faults or NoFaults()
         self._export_flags = export_flags
-        self._running: dict[str, ChildProcess] = {}
+        self._num_ranks = num_ranks
+        self._script = script
+        self._running: dict[str, ChildProcess | RankGroup] = {}
         self._finalizer: Finalizer | None = None
-        self._has_asked_record = self._is_described = False
+        self._has_asked_record = self._is_described = self._is_script_checked = False
         self._end: End | None = None
         self._live: frozenset[str] = frozenset()
         self._logs = LogFollower({name: folder.log(name) for name in commands})
@@ -148,6 +157,7 @@ class Supervisor:
         is_new = self._poller.poll(POLL_SECONDS)
         events = [
             *self._observations(is_new),
+            *self._check_script(),
             *self._exits(),
             *(Interrupted() for _ in range(self._signals.take())),
             Tick(),
@@ -186,6 +196,14 @@ class Supervisor:
             self._has_asked_record = True
             self._poller.ask_record()
 
+    def _check_script(self) -> list[Event]:
+        """Compare the run that a script created with the settings that it was given, once."""
+        record = self._poller.record
+        if self._script is None or record is None or self._is_script_checked:
+            return []
+        self._is_script_checked, self._view.budget = True, record.budget
+        return [Misconfigured(text)] if (text := self._script.conflict(record)) else []
+
     def _exits(self) -> list[Event]:
         codes = {name: process.poll() for name, process in self._running.items()}
         events: list[Event] = []
@@ -221,11 +239,24 @@ class Supervisor:
                     self._end = instruction
 
     def _start(self, child: str) -> None:
-        output = self._folder.errors(child)
-        environment = {**self._environment, RANK_VARIABLE: str(local_rank(child, self._commands))}
-        process = ChildProcess(self._commands[child], output=output, environment=environment)
-        self._running[child] = process
-        self._logger.info("child.started", child=child, pid=process.pid)
+        is_worker = self._commands[child][0] == "worker"
+        script = self._script if is_worker else None
+        # A script is shown only its own GPUs. Other children see all of them, and take the one at this index.
+        first_gpu = 0 if script else local_rank(child, self._commands) * self._num_ranks
+
+        def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
+            if script:
+                environment = {**self._environment, **script.variables[child], **variables}
+                return ScriptProcess(script.command, output=output, environment=environment)
+            environment = {**self._environment, RANK_VARIABLE: str(first_gpu), **variables}
+            return ChildProcess(self._commands[child], output=output, environment=environment)
+
+        if is_worker and self._num_ranks > 1:
+            self._running[child] = group = RankGroup(child, self._num_ranks, start, self._folder, first_gpu)
+            self._logger.info("child.started", child=child, pid=group.pid, rank_pids=group.pids)
+        else:
+            self._running[child] = process = start(self._folder.errors(child), {})
+            self._logger.info("child.started", child=child, pid=process.pid)
 
     def _stop_rest(self) -> None:
         """Kill and reap remaining children. There are some only after a second interrupt or an internal error."""

@@ -1,0 +1,128 @@
+"""The ranks of one worker, supervised as one child: they start together, and end together if one fails.
+
+They get the variables of torchrun. torchrun itself would turn every exit code into 1, and leaves its ranks running if
+it is killed.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from isles.ops.launcher.child_process import ChildProcess
+from isles.ops.launcher.restart_policy import REFUSAL_CODES, WAIT_CODES, describe_exit
+from isles.ops.launcher.run_dir import RunFolder
+from isles.proto.errors import OutOfMemoryError, UnreachableError
+from isles.workers.settings import RANK_VARIABLE
+
+CAUSE_SECONDS: Final = 5.0
+"""Time for the other ranks to exit after an unspecific error. The rank that caused it may be slower to exit."""
+REAP_SECONDS: Final = 10.0
+LOOPBACK: Final = "127.0.0.1"
+LOOPBACK_INTERFACE: Final = "lo0" if sys.platform == "darwin" else "lo"
+
+StartRank = Callable[[Path, Mapping[str, str]], ChildProcess]
+"""Starts a process with this output file and these additional variables."""
+
+
+class RankGroup:
+    """Runs `size` ranks behind the interface of `ChildProcess`. `LOCAL_RANK` counts from `first_local_rank`."""
+
+    def __init__(self, name: str, size: int, start: StartRank, folder: RunFolder, first_local_rank: int = 0) -> None:
+        self._folder = folder
+        self._names = [name, *(f"{name}.rank{rank}" for rank in range(1, size))]
+        self._ranks: list[ChildProcess] = []
+        self._failures: dict[int, int] = {}
+        """Rank -> exit code, in order of exit, without the ranks that were killed because of them."""
+        self._kill_at = math.inf
+        self._is_ending = False
+        self._code: int | None = None
+        # Bound but not listening: rank 0 can bind the port seconds later, and nobody else is assigned it meanwhile.
+        self._reservation = socket.socket()
+        try:
+            self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self._reservation.bind((LOOPBACK, 0))
+            shared = {
+                "WORLD_SIZE": str(size),
+                "LOCAL_WORLD_SIZE": str(size),
+                "GROUP_RANK": "0",
+                "MASTER_ADDR": LOOPBACK,
+                "MASTER_PORT": str(self._reservation.getsockname()[1]),
+                "GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE,
+                "NCCL_SOCKET_IFNAME": LOOPBACK_INTERFACE,
+                "TORCHELASTIC_RUN_ID": name,  # tells Lightning and others not to start ranks of their own
+                "TORCHELASTIC_USE_AGENT_STORE": "False",
+            }
+            for rank, rank_name in enumerate(self._names):
+                own = {"RANK": str(rank), RANK_VARIABLE: str(first_local_rank + rank)}
+                self._ranks.append(start(folder.errors(rank_name), shared | own))
+        except BaseException:
+            self.kill()
+            self.wait(REAP_SECONDS)
+            self.close()
+            raise
+
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in self._ranks]
+
+    @property
+    def pid(self) -> int:
+        return self._ranks[0].pid
+
+    def poll(self) -> int | None:
+        """Return None until all ranks have exited, and then the exit code that best explains why."""
+        codes, now = [process.poll() for process in self._ranks], time.monotonic()
+        if not self._is_ending:
+            self._failures |= {rank: code for rank, code in enumerate(codes) if code}
+            for code in self._failures.values():
+                self._kill_at = min(self._kill_at, now if _is_cause(code) else now + CAUSE_SECONDS)
+            if now >= self._kill_at:
+                self._is_ending = True
+                self.kill()
+        if self._code is None and None not in codes:
+            self._code = self._report_failure() if self._failures else 0
+        return self._code
+
+    def _report_failure(self) -> int:
+        """Choose the exit code, and end the worker's output with the last line of that rank."""
+        rank, code = max(self._failures.items(), key=lambda failure: _specificity(failure[1]))
+        if rank:
+            words = self._folder.last_output(self._names[rank]) if code > 0 else ""
+            with suppress(OSError), self._folder.errors(self._names[0]).open("a", encoding="utf-8") as file:
+                file.write(f"rank {rank}: {words or describe_exit(code)}\n")
+        return code
+
+    def terminate(self) -> None:
+        for process in self._ranks:
+            process.terminate()
+
+    def kill(self) -> None:
+        for process in self._ranks:
+            process.kill()
+
+    def wait(self, timeout_seconds: float) -> None:
+        for process in self._ranks:
+            process.wait(timeout_seconds)
+
+    def close(self) -> None:
+        self._reservation.close()
+        for process in self._ranks:
+            process.close()
+
+
+def _is_cause(code: int) -> bool:
+    """Whether a rank cannot have got this exit code merely by losing another rank."""
+    return code in {OutOfMemoryError.exit_code, -signal.SIGKILL, *REFUSAL_CODES, *WAIT_CODES}
+
+
+def _specificity(code: int) -> tuple[bool, ...]:
+    is_consequence = code in (UnreachableError.exit_code, -signal.SIGABRT)  # NCCL's watchdog aborts
+    return code == OutOfMemoryError.exit_code, _is_cause(code), not is_consequence, code < 0

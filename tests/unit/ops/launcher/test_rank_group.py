@@ -1,0 +1,76 @@
+"""Exit codes and clean-up of a worker's ranks, with shell commands as the ranks."""
+
+import os
+from contextlib import closing
+
+import pytest
+
+from isles.ops.launcher.child_process import ScriptProcess
+from isles.ops.launcher.rank_group import RankGroup
+from isles.ops.launcher.run_dir import RunFolder
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setattr("isles.ops.launcher.child_process.count_oom_kills", lambda: 0)
+    with RunFolder(tmp_path / "run") as made:
+        yield made
+
+
+def group_of(folder, *lines):
+    def start(output, variables):
+        command = ["sh", "-c", lines[int(variables["RANK"])]]
+        return ScriptProcess(command, output=output, environment=os.environ | variables)
+
+    return closing(RankGroup("us-0", len(lines), start, folder, first_local_rank=4))
+
+
+@pytest.mark.parametrize(
+    ("lines", "code", "words"),
+    [
+        (("echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR", "true"), 0, "0 4 2 127.0.0.1"),
+        (("exit 5", "echo full $LOCAL_RANK; exit 10"), 10, "rank 1: full 5"),
+        (("exit 1", "kill -9 $$"), -9, "rank 1: signal 9"),
+        (("exit 5", "echo bug; exit 70"), 70, "rank 1: bug"),
+        (("echo fenced; exit 4", "exit 1"), 4, "fenced"),
+        (("true", "exit 1"), 1, "rank 1: exit code 1"),
+    ],
+)
+def test_the_exit_code_is_that_of_the_cause(folder, lines, code, words):
+    with group_of(folder, *lines) as group:
+        group.wait(60)
+        assert (group.poll(), folder.last_output("us-0")) == (code, words)
+
+
+@pytest.mark.parametrize("code", [1, 10])
+def test_a_failure_kills_the_other_ranks_and_keeps_its_code(folder, monkeypatch, code):
+    monkeypatch.setattr("isles.ops.launcher.rank_group.CAUSE_SECONDS", 0)
+    with group_of(folder, "exec sleep 600", f"exit {code}") as group:
+        group._ranks[1].wait(60)
+        group.poll()
+        group._ranks[0]._process.wait(60)
+        assert group.poll() == code
+
+
+def test_a_rank_may_outlast_those_that_succeeded(folder):
+    with group_of(folder, "exec sleep 600", "true") as group:
+        group._ranks[1].wait(60)
+        assert group.poll() is None
+        group.terminate()
+        group.wait(60)
+        assert group.poll() == -15
+
+
+@pytest.mark.parametrize("victim", ["script", "launcher"])
+def test_no_descendant_of_a_script_is_left(tmp_path, victim):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    command = ["sh", "-c", 'sleep 6000 > "$0" & wait', str(pipe)]
+    with closing(ScriptProcess(command, output=tmp_path / "out", environment=os.environ)) as script, pipe.open() as end:
+        if victim == "script":
+            script.wait(0)
+            script.poll()
+        else:
+            script._guard.stdin.close()
+            script._guard.stdin = None
+        assert end.read() == ""  # returns once `sleep` is dead
+        script.wait(60)

@@ -1,0 +1,69 @@
+"""What `isles up` passes to a user's script, what it refuses, and when it restarts it."""
+
+import pytest
+
+from isles.ops.cli import main
+from isles.ops.cli.options import load_config
+from isles.ops.launcher.restart_policy import ChildExited, Finalize, Misconfigured, Observed, RestartPolicy, Start
+from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.launcher.script import default_run_dir, plan_script
+from isles.ops.settings import section_models
+from isles.workers import environment
+
+
+def variables_of(tmp_path, *assignments):
+    config = load_config(section_models(), file=None, stated=[], assignments=assignments)
+    state = State(address="tcp://127.0.0.1:7700")
+    return config, plan_script(["true"], RunFolder(tmp_path), state, config, None).variables
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        *(
+            (f"{flag} -- true", "only to the built-in worker")
+            for flag in (
+                "--lr=0.1", "--epochs=2", "--device=cpu", "--parallel=fsdp", "--evaluator", "--save-every=5",
+                "--chaos=random", "--set=worker.us-0.step_seconds=1", "--set=worker.checkpoint_seconds=1",
+            )
+        ),
+        ("-- no-such-script.py", "no such program"),
+        ("--parallel=fsdp", "Add --ranks"),
+        ("--set=worker.parallel=ddp", "is for torchrun"),
+    ],
+)  # fmt: skip
+def test_a_setting_that_would_be_ignored_is_refused(line, text, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert main.run(["up", *line.split()]) == 2
+    assert text in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_learner_reads_the_settings_that_were_given(tmp_path, monkeypatch):
+    config, variables = variables_of(tmp_path, "sync.preset=diloco", "sync.max_staleness=9", "sync.has_cues=false")
+    for name, value in variables["eu-1"].items():
+        monkeypatch.setenv(name, value)
+    assert environment.default_sync() == config.sections["sync"]
+    assert environment.worker_settings("id").id == "eu-1"
+    assert environment.default_budget() is None
+
+
+def test_gpus_are_dealt_to_the_ranks(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+    _, variables = variables_of(tmp_path, "up.workers=3", "up.ranks=2")
+    assert [one["CUDA_VISIBLE_DEVICES"] for one in variables.values()] == ["4,5", "6,7", "4,5"]
+
+
+@pytest.mark.parametrize("line", ["python -u src/train.py a.py", "python -m train", "bin/train --fast"])
+def test_the_run_folder_is_named_after_the_script(line):
+    assert str(default_run_dir(line.split())) == "runs/train"
+
+
+def test_a_script_is_restarted_only_after_a_failure():
+    policy = RestartPolicy.of([("a", "worker"), ("b", "worker")], drain_seconds=9, stall_seconds=0, has_script=True)
+    policy.start(0)
+    assert policy.handle(ChildExited("a", 0), 1) == policy.handle(Observed(0.5, 3, asked_at=2), 2) == []
+    assert policy.handle(ChildExited("b", 1), 3) == [Start("b")]
+    assert (policy.handle(ChildExited("b", 0), 4), policy.status) == ([Finalize()], "finished")
+    policy.handle(Misconfigured("another seed"), 5)
+    assert (policy.status, policy.text) == ("failed", "another seed")
