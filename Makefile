@@ -84,7 +84,7 @@ $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
-	@$(PIP_INSTALL) -e '.[hf,plot,relay,train,dev]'
+	@$(PIP_INSTALL) -e '.[hf,lightning,plot,relay,train,trl,dev]'
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/bin/python:

@@ -27,6 +27,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
 import isles as package
+from isles import integrations
 from isles._moved import MOVED
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
@@ -401,9 +402,10 @@ def commands_page() -> str:
 PYTHON_TEXT: Final = """
 ```python
 from isles import Budget, IslesError, Learner, SyncSettings, Task
+from isles.integrations import IslesCallback, IslesLightningCallback, LeasedSampler
 ```
 
-The public API consists of these five names, `LearningRateSchedule`, `Route`, the [errors](errors.md) in
+The public API consists of these names, `LearningRateSchedule`, `Route`, the [errors](errors.md) in
 `isles.proto.errors`, and the [released import paths](#released-import-paths). Everything else is internal and may
 change. See [Training loop](../guides/training-loop.md) for a complete example.
 """
@@ -411,6 +413,7 @@ change. See [Training loop](../guides/training-loop.md) for a complete example.
 PUBLIC_CLASSES: Final = {
     "Learner": "isles",  # listed first
     **dict.fromkeys(package.__all__, "isles"),
+    **dict.fromkeys(integrations.__all__, "isles.integrations"),
     "LearningRateSchedule": "isles.workers.training.lr_schedule",
     "Route": "isles.proto.client.route",
 }
@@ -492,7 +495,7 @@ def member_lines(cls: type[Any]) -> list[str]:
     """Render the public properties and methods of a class."""
     properties, methods = [], []
     for name, member in vars(cls).items():
-        if name.startswith("_") and name != "__call__":
+        if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
         if isinstance(member, property | cached_property):
             getter = member.fget if isinstance(member, property) else member.func

@@ -1,7 +1,8 @@
-"""Run the example training loop with real processes."""
+"""Run the example training loops with real processes."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -51,3 +52,25 @@ def test_the_example_loop_finishes_with_two_learners(address: str, root: Path, t
             learner.kill()
     assert [learner.returncode for learner in learners] == [0, 0]
     assert all(float(text.removeprefix("error ")) < 0.5 for text in printed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(4 * RUN_SECONDS)
+@pytest.mark.parametrize(
+    ("example", "loss_max"),
+    [("transformers_trainer", 1.0), ("trl_sft", 2.0), ("lightning_module", 0.1), ("accelerate_loop", 0.1)],
+)
+def test_a_framework_example_learns_and_finishes_its_run(address, root, tmp_path, example, loss_max):
+    variables = {"ISLES_WORKER__BROKER": address, "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
+    result = subprocess.run(
+        [sys.executable, root / "examples" / f"{example}.py"],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=3 * RUN_SECONDS,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    assert "not the final one" not in result.stderr
+    assert float(result.stdout.rpartition("loss ")[2]) < loss_max

@@ -53,13 +53,17 @@ def test_the_top_level_package_imports_its_public_names_lazily(root: Path) -> No
     assert "isles" in {line.split(".")[0] for line in (distribution("isles").read_text("top_level.txt") or "").split()}
 
 
+def test_the_integrations_load_no_framework_until_one_is_used():
+    assert {"accelerate", "lightning", "torch", "transformers"}.isdisjoint(modules_loaded_by("isles.integrations"))
+
+
 def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> None:
     lines = (root / "constraints.txt").read_text(encoding="utf-8").splitlines()
     pins = [line for line in lines if line and not line.startswith("#")]
     assert all(re.fullmatch(r"[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*", pin) for pin in pins)
     extras = project["project"]["optional-dependencies"]
     wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
-    wanted += [line for line in extras["hf"] if requirement_name(line) != "isles"]
+    wanted += [line for line in extras["hf"] + extras["lightning"] + extras["trl"] if requirement_name(line) != "isles"]
     assert {requirement_name(line) for line in wanted} <= {requirement_name(pin) for pin in pins}
 
 

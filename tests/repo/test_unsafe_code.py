@@ -36,6 +36,7 @@ NAMES_BY_VALUE = {
     "brokers/service.py": "the level of a log line of ours",
     "isles/__init__.py": "the table of public names",
     "isles/_moved.py": "the table of moved modules",
+    "isles/integrations.py": "the table of public names",
     "docs/generate.py": "names in our own modules",
     "ops/admin/reconfigure.py": "the two kinds of budget",
     "ops/chaos/plan.py": "fields of a fault",

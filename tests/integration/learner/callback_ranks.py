@@ -1,0 +1,89 @@
+"""Run each integration on two ranks, under torchrun. The first rank hosts the brokers; each writes RANK.json."""
+
+import json
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+from accelerate import Accelerator
+from conftest import World
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch import distributed
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader
+
+from isles import Budget, Learner
+from isles.integrations import LeasedSampler
+from support.framework_scripts import LightningScript, Module, Net, TransformersScript, make_rows
+
+RANK, SIZE = int(os.environ["RANK"]), 72
+
+
+@contextmanager
+def new_world(case):
+    world = World(Path(f"store {case}"))
+    if RANK == 0:
+        world.start_broker()
+        world.start_outer()
+    try:
+        yield world
+    finally:
+        if RANK == 0:
+            world.close()
+
+
+def describe(net, learner, rates=()):
+    values = [one.tolist() for one in net.parameters() if not isinstance(one, DTensor)]
+    facts = {"tokens": learner.tokens, "steps": learner.num_steps, "is_finished": learner.is_finished}
+    return {"seen": net.seen, "values": values, "rates": rates, **facts}
+
+
+def run_sampler(accelerator, case):
+    net, rows = Net().to(accelerator.device), make_rows(SIZE)
+    if "fsdp" in case:
+        model = fully_shard(net, mesh=init_device_mesh(accelerator.device.type, (2,)))
+        optimizer = torch.optim.AdamW(net.parameters())
+    else:
+        model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
+    with new_world(case) as world:
+        options = {"connect": world.transport.connect, "sync": world.sync, "budget": Budget(tokens=3 * SIZE)}
+        with Learner(model, optimizer, learner="us-0", **options) as learner:
+            sampler = LeasedSampler(learner, rows, 4)
+            for batch in sampler.batches(DataLoader(rows, batch_sampler=sampler, num_workers=1)):
+                model(**batch)["loss"].backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                sampler.step(tokens=12)
+    return describe(net, learner)
+
+
+def run_script(kind, case, **arguments):
+    options = {"budget": Budget(tokens=100)} if "budget" in case else {}
+    with new_world(case) as world:
+        script = kind(Path(case), world, size=SIZE, **options).train(**arguments)
+    return {case: describe(script.net, script.learner, script.rates)}
+
+
+def shard(module):
+    fully_shard(module.net, mesh=module.device_mesh["data_parallel"])
+
+
+def main():
+    accelerator = Accelerator(cpu=torch.cuda.device_count() < 2)
+    results = {case: run_sampler(accelerator, case) for case in ("accelerate", "sampler fsdp")}
+    for kind in (TransformersScript, LightningScript):
+        results |= run_script(kind, kind.__name__, accumulation=2, workers=1)
+        results |= run_script(kind, f"{kind.__name__} budget")
+    Module.configure_model = shard
+    strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+    results |= run_script(LightningScript, "lightning fsdp", strategy=strategy)
+    Path(f"{RANK}.json").write_text(json.dumps(results))
+    distributed.barrier()
+    distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

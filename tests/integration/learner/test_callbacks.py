@@ -1,0 +1,250 @@
+"""The callbacks in the real trainers, compared with the same scripts without isles."""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
+
+from isles import Budget
+from isles.ops.launcher.run_dir import choose_address
+from isles.proto.errors import UsageError
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:::(lightning|torch|transformers|accelerate|multiprocessing).*"),
+]
+DETERMINISTIC = {"is_deterministic": True, "overlap_steps": 2.0}
+
+
+@contextmanager
+def warns(text):
+    """Unlike `pytest.warns`, keep the filters for the frameworks' own warnings."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", message=f".*{text}")
+        yield
+    assert any(text in str(one.message) for one in caught)
+
+
+leaves_early = partial(warns, "not the final one")
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+@pytest.fixture
+def scripts(monkeypatch):
+    monkeypatch.setattr(os, "environ", os.environ.copy())  # the frameworks set variables
+    from support import framework_scripts
+
+    return framework_scripts
+
+
+@pytest.fixture(params=["transformers", "lightning"])
+def script(request, scripts, tmp_path):
+    return partial(scripts.LightningScript if request.param == "lightning" else scripts.TransformersScript, tmp_path)
+
+
+@pytest.mark.parametrize("is_deterministic", [False, True])
+@pytest.mark.parametrize("limits", [{"epochs": 2, "accumulation": 3, "workers": 1}, {"steps": 17}], ids=str)
+def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_world, limits, is_deterministic):
+    world = make_world(**DETERMINISTIC) if is_deterministic else make_world()
+    alone, joined = script(None).train(**limits), script(world).train(**limits)
+    seen = joined.net.seen
+    assert joined.rates == alone.rates
+    assert len(seen) == len(alone.net.seen)
+    assert sorted(seen[:50]) == list(range(50))
+    assert len(set(seen[50:])) == len(seen[50:])
+    assert joined.learner.tokens == joined.learner.record.budget.tokens == 3 * len(seen)
+    assert joined.learner.is_finished
+
+
+def test_a_late_learner_continues_the_data_and_the_schedule(script, make_world):
+    world, alone = make_world(), script(None, size=80).train()
+    with leaves_early():
+        first = script(world, size=80, stop_at=7).train(workers=1)
+    second = script(world, "eu-0", size=80).train()
+    assert sorted(first.net.seen + second.net.seen) == list(range(80))
+    assert first.rates + second.rates == alone.rates
+    assert second.learner.is_finished
+    for options in ({}, {"private_data": True, "budget": None}):
+        with warns("already finished"):
+            late = script(world, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
+        assert late.learner.num_steps == 0
+        assert torch.equal(late.net.layers[0].weight, final_weight(world, late))
+
+
+def final_weight(world, script):
+    tensors = world.parameters(script.learner.record).tensors()
+    return next(value for name, value in tensors.items() if name.endswith("layers.0.weight"))
+
+
+def test_two_learners_at_once_read_different_examples(script, make_world):
+    world, both_train = make_world(), threading.Barrier(2, timeout=60)
+    pair = [script(world, name, size=2000) for name in ("us-0", "eu-0")]
+    is_training = threading.Event()
+
+    def meet(net, _):
+        is_training.set()
+        if len(net.seen) < 40:
+            both_train.wait()
+
+    for one in pair:
+        one.folder /= str(id(one))
+        one.net.register_forward_pre_hook(meet)
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(pair[0].train, steps=30)
+        assert is_training.wait(60)
+        pool.submit(pair[1].train, steps=30).result()
+        first.result()
+    seen = pair[0].net.seen + pair[1].net.seen
+    assert len(set(seen)) == len(seen) >= 120
+    assert all(one.learner.is_finished for one in pair)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_world, is_private):
+    rows = scripts.make_rows(200)
+    options = {"rows": Stream(rows) if is_private else rows, "private_data": is_private}
+    joined = script(make_world(), budget=Budget(tokens=200), **options).train(steps=100, accumulation=2)
+    lengths = [scripts.length(index) for index in joined.net.seen]
+    assert sum(lengths[:-8]) < 200 <= sum(lengths) == joined.learner.tokens
+    assert (joined.net.seen == list(range(len(lengths)))) == is_private
+    assert joined.rates[-1] < 0.2 * max(joined.rates)
+
+
+@pytest.mark.parametrize("source", ["framework", "learner", "both"])
+def test_a_restart_repeats_and_skips_nothing(script, make_world, tmp_path, source):
+    options = {"size": 80, "scheduler": partial(lr_scheduler.ExponentialLR, gamma=0.9)}
+    world, alone = make_world(), script(None, **options).train()
+    options["checkpoint_dir"] = None if source == "framework" else tmp_path / "learner"
+    with leaves_early():
+        first = script(world, stop_at=7, **options).train()
+    second = script(world, **options).train(resume=None if source == "learner" else first.checkpoint)
+    assert sorted(first.net.seen + second.net.seen) == list(range(80))
+    assert first.rates + second.rates == alone.rates
+    assert second.learner.is_finished
+
+
+def test_a_checkpoint_from_before_isles_starts_a_run_of_the_remaining_steps(script, make_world):
+    alone, first = script(None, size=80).train(), script(None, size=80, stop_at=7).train()
+    second = script(make_world(), size=80).train(resume=first.checkpoint)
+    assert first.rates + second.rates == alone.rates
+    assert second.learner.is_finished
+
+
+def test_an_epoch_scheduler_follows_the_epochs_of_the_run(scripts, make_world, tmp_path):
+    def chained(optimizer):
+        parts = [lr_scheduler.StepLR(optimizer, 1), lr_scheduler.ConstantLR(optimizer, total_iters=2)]
+        return lr_scheduler.ChainedScheduler(parts)
+
+    world, script = make_world(), partial(scripts.LightningScript, tmp_path, size=20, scheduler=chained)
+    limits = {"epochs": 3, "interval": "epoch"}
+    with leaves_early():
+        first = script(world, stop_at=7).train(**limits)
+    assert first.rates + script(world, "eu-0").train(**limits).rates == script(None).train(**limits).rates
+
+
+def test_loading_the_best_checkpoint_is_not_submitted(scripts, make_world, tmp_path):
+    weights = []
+    for loads_best in (False, True):
+        world = make_world(**DETERMINISTIC)
+        best = {"load_best_model_at_end": loads_best, "metric_for_best_model": "loss", "greater_is_better": True}
+        with leaves_early():
+            joined = scripts.TransformersScript(tmp_path / str(loads_best), world, stop_at=9)
+            joined.train(eval_strategy="steps", eval_steps=2, save_steps=2, **best)
+        weights.append(final_weight(world, joined))
+    assert joined.trainer.state.best_global_step == 2
+    assert torch.equal(*weights)
+
+
+def test_what_no_callback_can_do_is_refused(script, scripts, make_world):
+    world = make_world()
+    for options, text in [
+        ({"rows": Stream(scripts.make_rows(8))}, "IterableDataset.*private_data"),
+        ({"private_data": True}, "Cannot derive the run's budget"),
+        ({"scheduler": lr_scheduler.ReduceLROnPlateau}, "ReduceLROnPlateau cannot follow"),
+    ]:
+        with pytest.raises(UsageError, match=text):
+            script(world, **options).train(steps=4)
+    with pytest.raises(TypeError, match="brocker"):
+        script(world, brocker="")
+    script(world).train(steps=4)
+    with pytest.raises(UsageError, match=r"51 examples.*has 50"):
+        script(world, size=51).train(steps=4)
+
+
+def test_unsupported_trainer_arguments_are_refused(scripts, world, tmp_path):
+    for arguments, text in [
+        ({"train_sampling_strategy": "group_by_length"}, "LengthGroupedSampler"),
+        ({"accelerator_config": {"dispatch_batches": True}}, "dispatch_batches"),
+        ({"dataloader_in_order": False}, "in_order"),
+        ({"auto_find_batch_size": True}, "auto_find_batch_size"),
+        ({"lr_scheduler_type": "greedy", "eval_strategy": "epoch"}, "GreedyLR"),
+    ]:
+        with pytest.raises(UsageError, match=text):
+            scripts.TransformersScript(tmp_path, world).train(**arguments)
+
+
+def test_unsupported_lightning_arguments_are_refused(scripts, world, tmp_path):
+    rows = scripts.make_rows(8)
+    for arguments, text in [
+        ({"loader": DataLoader(rows, sampler=WeightedRandomSampler([1] * 8, 8))}, "WeightedRandomSampler"),
+        ({"loader": DataLoader(rows, sampler=RandomSampler(rows, num_samples=4))}, "each example once"),
+        ({"loader": [DataLoader(rows), DataLoader(rows)]}, "a list as its loader"),
+        ({"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders"),
+        ({"min_steps": 5}, "min_steps"),
+        ({"fast_dev_run": True}, "fast_dev_run"),
+        ({"epochs": -1}, "Set max_steps"),
+    ]:
+        with pytest.raises(UsageError, match=text):
+            scripts.LightningScript(tmp_path, world, scheduler=lr_scheduler.ConstantLR).train(**arguments)
+
+
+def test_lightning_takes_a_token_counter_and_leaves_the_loader_unchanged(scripts, make_world, tmp_path):
+    loader = DataLoader(scripts.make_rows(20), 4)
+    joined = scripts.LightningScript(tmp_path, make_world(), count_tokens=lambda batch: 7 * len(batch["input_ids"]))
+    with warns("isles shuffles"):
+        joined.train(loader=loader)
+    assert joined.learner.tokens == 140
+    assert next(iter(loader))["input_ids"][:, 0].tolist() == [0, 1, 2, 3]
+
+
+@pytest.mark.timeout(400)
+def test_two_ranks_form_one_learner(tmp_path):
+    here = Path(__file__).parent
+    launch = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={choose_address('').control_port}"]
+    command = [sys.executable, "-m", "torch.distributed.run", *launch, here / "callback_ranks.py"]
+    loopback = "lo0" if sys.platform == "darwin" else "lo"
+    variables = {"PYTHONPATH": str(here.parents[1]), "GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables) as ranks:
+        try:
+            assert ranks.wait(360) == 0
+        finally:
+            ranks.terminate()
+    first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(2))
+    assert len(first) == 7
+    for case, result in first.items():
+        seen = result.pop("seen") + second[case].pop("seen")
+        assert result == second[case], case
+        assert len(set(seen)) == len(seen), case
+        assert result["is_finished"], case
+        if "budget" in case:
+            assert result["tokens"] == sum(1 + index % 5 for index in seen) < 100 + 8 * 5, case
+        else:
+            assert (sorted(seen), result["tokens"]) == (list(range(72)), 3 * 72), case

@@ -1,0 +1,170 @@
+"""Make a Lightning `Trainer` a learner of a run."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+from lightning.pytorch import Callback, callbacks, strategies
+from lightning.pytorch.utilities.data import extract_batch_size
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from lightning.pytorch.utilities.model_helpers import is_overridden
+
+from isles.proto.errors import UsageError
+from isles.workers.integrations.loaders import check_divisible, count_text_tokens, indivisible
+from isles.workers.integrations.schedulers import DrivenScheduler
+from isles.workers.integrations.script import Script, ScriptData
+from isles.workers.integrations.session import Session, check_options
+from isles.workers.learner import Learner
+
+STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
+"""Matched exactly, because the DeepSpeed and XLA strategies are subclasses."""
+
+CONFLICTING_CALLBACKS: Final = (
+    callbacks.GradientAccumulationScheduler,
+    callbacks.ModelPruning,
+    callbacks.StochasticWeightAveraging,
+    callbacks.WeightAveraging,
+)
+"""These change the size of a step, or the weights outside the optimizer."""
+
+
+class IslesLightningCallback(Callback):  # type: ignore[misc]
+    """Makes a `lightning.Trainer` a learner. All ranks of the trainer form one learner.
+
+    It does what `IslesCallback` does for `transformers`. `fit()` raises `UsageError` for a loader, scheduler or
+    strategy that cannot work this way.
+
+    Example:
+        With `ISLES_WORKER__BROKER=tcp://host:7700`:
+
+            Trainer(max_epochs=3, callbacks=[IslesLightningCallback()]).fit(module, loader)
+
+    Args:
+        private_data: Keep the script's loader, because each learner has different data already. Requires a budget.
+        count_tokens: Returns the tokens in one rank's batch. By default, a batch with `input_ids` counts those that
+            are not padding, and any other batch counts its examples.
+        options: Keyword arguments of `Learner`, such as `broker`, `learner`, `budget` and `sync`.
+    """
+
+    def __init__(
+        self, *, private_data: bool = False, count_tokens: Callable[[Any], int] | None = None, **options: Any
+    ) -> None:
+        check_options(options)
+        self._private_data = private_data
+        self._count_tokens = count_tokens or count_text_tokens
+        self._options = options
+        self._session: Session | None = None
+        self._global_step = 0
+        self._tokens: int | None = None
+        """Tokens since the last optimizer step; None if examples are counted."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the learner, so that the trainer can be copied or sent to a spawned process."""
+        return {**vars(self), "_session": None}
+
+    @property
+    def learner(self) -> Learner:
+        """The learner of the current or last `fit()` call."""
+        return self._started.learner
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        _check_supported(trainer, module)
+        limit = trainer.estimated_stepping_batches
+        num_steps = int(limit) if 0 < limit < math.inf else 0
+        script = Script(
+            module,
+            trainer.optimizers[0],
+            [_drive(trainer, config, num_steps) for config in trainer.lr_scheduler_configs],
+            None if self._private_data else _describe_data(trainer),
+            first_step=trainer.global_step,
+            num_steps=num_steps,
+            world_size=trainer.world_size,
+        )
+        self._session = session = Session(script, self._options, self._count_tokens)
+        self._global_step, self._tokens = trainer.global_step, None
+        if session.loader is not None:
+            # Lightning has no hook that replaces a loader, and has already started to iterate the script's.
+            fetcher = trainer.fit_loop._data_fetcher  # noqa: SLF001
+            fetcher.teardown()
+            fetcher.combined_loader.flattened = [session.loader]
+            iter(fetcher)
+        trainer.should_stop |= session.is_over
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
+        # Counted before training_step, which may remove entries from the batch.
+        tokens = None if self._started.tokens_per_example else self._count_tokens(batch)
+        if tokens is None and self._private_data:
+            tokens = extract_batch_size(batch)
+        if tokens is not None:
+            self._tokens = (self._tokens or 0) + int(tokens)
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        session = self._started
+        session.end_batch()
+        if trainer.global_step != self._global_step:
+            session.step(self._tokens)
+            self._global_step, self._tokens = trainer.global_step, None
+            trainer.should_stop |= session.is_over
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        self._started.leave()
+
+    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        if self._session is not None:
+            # Lightning raises this between batches, but not at the same point on all ranks.
+            if isinstance(exception, SIGTERMException) and trainer.world_size == 1:
+                self._session.leave()
+            self._session.close()
+
+    @property
+    def _started(self) -> Session:
+        if self._session is None:
+            raise UsageError("IslesLightningCallback has no learner yet. Call trainer.fit() first.")
+        return self._session
+
+
+def _check_supported(trainer: Any, module: Any) -> None:
+    strategy = type(trainer.strategy)
+    conflicts = [type(one).__name__ for one in trainer.callbacks if isinstance(one, CONFLICTING_CALLBACKS)]
+    for is_used, what, remedy in (
+        (strategy not in STRATEGIES, strategy.__name__, "Use one device, DDPStrategy or ModelParallelStrategy"),
+        (not module.automatic_optimization, "manual optimization", "Call a Learner from training_step instead"),
+        (is_overridden("lr_scheduler_step", module), "a custom lr_scheduler_step", "Use a torch LRScheduler"),
+        (
+            "dataloader_iter" in inspect.signature(module.training_step).parameters,
+            "training_step(dataloader_iter)",
+            "Take a batch instead",
+        ),
+        (trainer.min_epochs or trainer.min_steps, "min_epochs or min_steps", "Remove it: the run decides when to stop"),
+        (trainer.fast_dev_run or trainer.overfit_batches, "fast_dev_run or overfit_batches", "Debug without isles"),
+        (conflicts, f"the callback {', '.join(conflicts)}", "Remove it"),
+    ):
+        if is_used:
+            raise UsageError(f"IslesLightningCallback does not support {what}. {remedy}.")
+
+
+def _drive(trainer: Any, config: Any, num_steps: int) -> DrivenScheduler:
+    epoch_steps = trainer.num_training_batches / trainer.accumulate_grad_batches
+    if num_steps and config.interval == "step" and config.frequency == 1:
+        return DrivenScheduler(config.scheduler)
+    if num_steps and config.interval == "epoch" and epoch_steps < math.inf:
+        return DrivenScheduler(config.scheduler, math.ceil(epoch_steps) * config.frequency)
+    raise UsageError(
+        f"Cannot map the scheduler {type(config.scheduler).__name__} (interval={config.interval!r}, "
+        f"frequency={config.frequency}) to the run's progress. Set max_steps, and use interval='step' with frequency=1."
+    )
+
+
+def _describe_data(trainer: Any) -> ScriptData:
+    if trainer.reload_dataloaders_every_n_epochs:
+        raise indivisible("reload_dataloaders_every_n_epochs")
+    loader = trainer.train_dataloader
+    check_divisible(loader, getattr(loader, "batch_sampler", None))
+    batches = loader.batch_sampler
+    num_ranks = getattr(batches.sampler, "num_replicas", 1)
+    return ScriptData(
+        loader, batches.batch_size, trainer.num_training_batches, trainer.accumulate_grad_batches, num_ranks
+    )

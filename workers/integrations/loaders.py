@@ -1,0 +1,109 @@
+"""Inspect a script's `DataLoader`, and copy it with other indices."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sized
+from typing import Any, Final, cast
+
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+from isles.proto.errors import UsageError
+from isles.workers.data.sampler import shuffled_index
+from isles.workers.learner import Learner
+
+SAMPLE_EXAMPLES: Final = 256
+"""Examples read to estimate the mean length. The estimate scales the token counts, but not the length of the run."""
+
+TokenCounter = Callable[[Any], int | None]
+"""Returns the tokens in a batch, or None to count its examples."""
+
+
+def count_text_tokens(batch: Any) -> int | None:
+    """Count the `input_ids` that the attention mask does not mark as padding. Returns None for other batches."""
+    if not isinstance(batch, Mapping) or "input_ids" not in batch:
+        return None
+    ids, mask = batch["input_ids"], batch.get("attention_mask")
+    return int(mask.count_nonzero() if mask is not None and mask.shape == ids.shape else ids.numel())
+
+
+def dataset_size(loader: DataLoader[Any]) -> int:
+    return len(cast(Sized, loader.dataset))
+
+
+def indivisible(what: str) -> UsageError:
+    """Build the error for training data that shard leases cannot replace."""
+    return UsageError(
+        f"Cannot divide the training data among learners: it uses {what}. Use one map-style data set with the default "
+        "shuffling, or give each learner different data yourself and pass private_data=True to the callback."
+    )
+
+
+def check_divisible(loader: Any, batch_sampler: Any, shuffler: type = RandomSampler) -> None:
+    """Raise UsageError unless the loader reads each example once per epoch, in batches of one size.
+
+    Args:
+        loader: The script's loader.
+        batch_sampler: Its batch sampler, without the framework's wrappers.
+        shuffler: The framework's own subclass of `RandomSampler`.
+    """
+    if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+        raise indivisible(f"a {type(loader).__name__} as its loader")
+    if isinstance(loader.dataset, IterableDataset):
+        raise indivisible("an IterableDataset")
+    if type(batch_sampler) is not BatchSampler:
+        raise indivisible("batch_size=None" if batch_sampler is None else type(batch_sampler).__name__)
+    if not loader.in_order:
+        raise indivisible("in_order=False")
+    sampler: Any = batch_sampler.sampler
+    if type(sampler) not in {RandomSampler, SequentialSampler, DistributedSampler, shuffler}:
+        raise indivisible(type(sampler).__name__)
+    source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
+    if len(source) != dataset_size(loader) or getattr(sampler, "replacement", False):
+        raise indivisible(f"a {type(sampler).__name__} that does not read each example once")
+    if isinstance(sampler, SequentialSampler) or not getattr(sampler, "shuffle", True):
+        warnings.warn(
+            "isles shuffles the training data, although the loader is sequential. To keep the order, give each "
+            "learner different data and pass private_data=True to the callback.",
+            stacklevel=2,
+        )
+
+
+def check_prefetching(learner: Learner, loader: DataLoader[Any], batch_size: int) -> None:
+    """Raise UsageError unless all ranks draw and deliver batches at the same points of the loop. Collective."""
+    if not loader.in_order:
+        raise UsageError("A loader with in_order=False hides which batches were trained on. Set in_order=True.")
+    own = [dataset_size(loader), batch_size, loader.num_workers * (loader.prefetch_factor or 0)]
+    if (leaders := list(learner.broadcast(own))) != own:
+        raise UsageError(
+            f"The data set size, batch size and number of prefetched batches are {own} on this rank, but {leaders} on "
+            "the first. Create the same loader on all ranks."
+        )
+
+
+def with_batches(loader: DataLoader[Any], batches: Iterable[list[int]]) -> DataLoader[Any]:
+    """Copy a loader with another batch sampler. The original may also serve validation, so it stays as it is."""
+    other = copy.copy(loader)
+    vars(other).update(batch_sampler=batches, _iterator=None)  # DataLoader forbids the assignment
+    return other
+
+
+def mean_tokens(loader: DataLoader[Any], batch_size: int, count_tokens: TokenCounter) -> int:
+    """Estimate the tokens per example from a fixed random sample."""
+    size = dataset_size(loader)
+    num_batches = max(1, min(size, SAMPLE_EXAMPLES) // batch_size)
+    indices = [shuffled_index(position % size, size, "sample") for position in range(num_batches * batch_size)]
+    total = 0
+    for batch in with_batches(loader, BatchSampler(indices, batch_size, drop_last=False)):
+        if (tokens := count_tokens(batch)) is None:
+            return 1
+        total += int(tokens)
+    return max(1, round(total / len(indices)))

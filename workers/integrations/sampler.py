@@ -1,0 +1,100 @@
+"""A batch sampler that divides a map-style `Dataset` among the learners of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sized
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset, Sampler
+
+from isles.proto.errors import UsageError
+from isles.workers.integrations.leased_batches import LeasedBatches
+from isles.workers.integrations.loaders import check_prefetching
+from isles.workers.learner import Learner
+
+
+class LeasedSampler(Sampler[list[int]]):
+    """A `batch_sampler` that gives every learner and rank different examples, through the broker's shard leases.
+
+    The run's seed shuffles each epoch. The broker keeps the position, so a restart needs no sampler state. Prefetched
+    examples count as read only once a step has trained on them. All ranks must make the same calls.
+
+    Example:
+        Iterate through `batches`, and call the sampler's `step` instead of the learner's:
+
+            with Learner(model, optimizer) as learner:
+                sampler = LeasedSampler(learner, dataset, batch_size=32)
+                loader = DataLoader(dataset, batch_sampler=sampler, num_workers=4)
+                for batch in sampler.batches(loader):
+                    ...
+                    optimizer.step()
+                    sampler.step(tokens=32)
+
+    Args:
+        learner: A started learner.
+        dataset: A map-style data set, the same on all learners.
+        batch_size: Examples per batch on each rank. Every batch is full.
+
+    Raises:
+        UsageError: If the data set is empty or a stream, the batch size is below 1, or the learner is not started.
+    """
+
+    def __init__(self, learner: Learner, dataset: Sized, batch_size: int) -> None:
+        if isinstance(dataset, IterableDataset):
+            raise UsageError(f"{type(dataset).__name__} is a stream. LeasedSampler needs a map-style data set.")
+        if batch_size < 1:
+            raise UsageError(f"Invalid batch_size {batch_size}. It must be at least 1.")
+        self._learner = learner
+        self._batch_size = batch_size
+        self._leased = LeasedBatches(learner, len(dataset))
+        self._is_starting = False
+        self._num_steps = learner.num_steps
+
+    def __iter__(self) -> Iterator[list[int]]:
+        if not self._is_starting:
+            raise UsageError(
+                "The loader of a LeasedSampler was iterated directly, so prefetched batches cannot be told from "
+                "trained ones. Write `for batch in sampler.batches(loader)`."
+            )
+        return iter(lambda: self._leased.draw(self._batch_size), None)
+
+    def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Yield the loader's batches, epoch after epoch, until the budget is reached or a stop is requested.
+
+        After a `break`, another call continues with the next batch.
+
+        Args:
+            loader: A `DataLoader` with this sampler as its `batch_sampler`.
+
+        Raises:
+            UsageError: If the loader does not return this sampler's batches in order, or the loop calls
+                `Learner.step` itself.
+        """
+        learner = self._learner
+        if loader.batch_sampler is not self or hasattr(loader, "base_dataloader"):
+            raise UsageError(
+                "The loader does not read directly from this LeasedSampler. Create it with batch_sampler=sampler, and "
+                "do not pass it to accelerator.prepare: the sampler already divides the data among ranks."
+            )
+        check_prefetching(learner, loader, self._batch_size)
+        self._leased.rewind()
+        self._num_steps, self._is_starting = learner.num_steps, True
+        try:
+            batches = iter(loader)
+        finally:
+            self._is_starting = False
+        while not learner.budget_reached and not learner.stop_requested:
+            batch = next(batches)
+            self._leased.deliver()
+            yield batch
+            if learner.num_steps != self._num_steps:
+                raise UsageError("learner.step() does not record the data position. Call sampler.step() instead.")
+
+    def step(self, tokens: int) -> None:
+        """Call `Learner.step`, and mark all batches yielded so far as read. Call it after each optimizer step.
+
+        Args:
+            tokens: Tokens that this rank processed in the step, over all accumulated batches.
+        """
+        self._leased.step(tokens)
+        self._num_steps = self._learner.num_steps
