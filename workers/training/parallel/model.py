@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 
 from isles.proto.errors import ConfigError
 from isles.workers.models.blocks import find_blocks
@@ -105,6 +106,7 @@ class ShardedModel(LocalModel):
         if dtype is not None and not any(isinstance(one, _BatchNorm) for one in module.modules()):
             policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
         for number, block in enumerate(find_blocks(module)):
+            block.register_forward_hook(_copy_views)
             fully_shard(block, mesh=mesh, mp_policy=policy)
             block.register_forward_pre_hook(partial(self._note_call, number))
         root: Any = _Root(module)
@@ -124,3 +126,8 @@ class ShardedModel(LocalModel):
         if calls.min() != calls.max():  # blocks of equal size would silently mix their weights
             raise ConfigError("The ranks ran different blocks of the model, which FSDP cannot do. Use --parallel ddp.")
         return losses.mean().float(), norms.square().sum().sqrt().float()
+
+
+def _copy_views(_block: nn.Module, _inputs: object, output: Any) -> Any:
+    """Copy outputs that are views: an in-place operation on one would silently drop FSDP2's backward hook."""
+    return tree_map_only(Tensor, lambda one: one if one._base is None else one.clone(), output)  # noqa: SLF001

@@ -76,9 +76,10 @@ class Ranks:
     def in_turns(self, action: Callable[[], _Result]) -> _Result:
         """Run `action`, which must not communicate, on one rank of each machine at a time."""
         num_turns = int(self.gather(int(os.environ.get("LOCAL_WORLD_SIZE") or self.size)).max())
-        for turn in range(num_turns):
-            if turn == self.rank % num_turns:
-                result = action()
+        for turn in range(self.rank % num_turns):
+            self.gather(turn)
+        result = action()
+        for turn in range(self.rank % num_turns, num_turns):
             self.gather(turn)
         return result
 

@@ -1,0 +1,113 @@
+"""Runs on every rank: compares inner steps under DDP and FSDP2 with one process that takes all batches as one."""
+
+import json
+import math
+import os
+import sys
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from isles.proto.errors import ConfigError, FencedError
+from isles.workers.data.sampler import ExampleSampler
+from isles.workers.settings import WorkerSettings
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tensors.device import choose_rank_device
+from isles.workers.training.parallel.model import ReplicatedModel, ShardedModel
+from isles.workers.training.parallel.ranks import join_ranks
+from isles.workers.training.step import AUTOCAST_DTYPES, InnerStep
+
+
+class Toy:
+    """Has no `forward`, uneven and empty shards, and an in-place operation on a view. Only example 3 uses `rare`."""
+
+    gradient_norm_max = 0.05
+    count_tokens = staticmethod(len)
+
+    def __init__(self, poisoned=None, factor=1.0):
+        self.poisoned, self.factor = poisoned, factor
+
+    def build_model(self, seed):
+        torch.manual_seed(seed)
+        layers = nn.Sequential(nn.Linear(1, 5), nn.Linear(5, 5), nn.ELU(inplace=True), nn.Linear(5, 1))
+        return nn.ModuleDict({"layers": layers, "rare": nn.Linear(1, 1)})
+
+    def batches(self, shards, seed):
+        return ExampleSampler(21, 2, list, seed=seed, shards=shards)
+
+    def loss(self, model, batch):
+        inputs = torch.tensor(batch, device=next(model.parameters()).device).float().sin().view(-1, 1, 1)
+        total = (model["layers"](inputs).float() - inputs).square().sum()
+        if 3 in batch:
+            total = total + model["rare"](torch.ones_like(inputs[0])).float().sum()
+        return total / len(batch) * (math.nan if self.poisoned in batch else self.factor)
+
+
+def train_epoch(task, model, module, batch_size, **settings):
+    stream = task.batches({}, 1)
+    stream.replace(dict.fromkeys(range(stream.num_shards), 0))
+    stream.batch_size = batch_size
+    module.eval()  # no dropout
+    step = InnerStep(task, model, torch.optim.SGD(module.parameters(), lr=0.1), WorkerSettings(**settings))
+    results = []
+    while not stream.is_exhausted:
+        results.append(step.run(stream))
+    return results
+
+
+def compare(task, ranks, device, accumulation=2, precision="fp32", tolerance=1e-5):
+    reference = task.build_model(1).to(device)
+    expected = train_epoch(task, reference, reference, 2 * accumulation * ranks.size)
+    sharded = ShardedModel(lambda: task.build_model(1), ranks, device, AUTOCAST_DTYPES.get(precision))
+    assert all(isinstance(one, DTensor) for one in sharded.module.parameters())
+    for model in (ReplicatedModel(task.build_model(1).to(device), ranks), sharded):
+        results = train_epoch(task, model, model.module, 2, gradient_accumulation=accumulation, precision=precision)
+        for found, wanted in zip(results, expected, strict=True):
+            assert ranks.gather(found.tokens).sum() == wanted.tokens
+            assert found.loss == pytest.approx(wanted.loss, rel=tolerance, nan_ok=True)
+            assert found.gradient_norm == pytest.approx(wanted.gradient_norm, rel=10 * tolerance, nan_ok=True)
+        whole = {name: one.full_tensor() if model is sharded else one for name, one in model.module.named_parameters()}
+        torch.testing.assert_close(whole, dict(reference.named_parameters()), atol=tolerance, rtol=0)
+    return expected
+
+
+def check_decisions(ranks, device):
+    def fenced():
+        raise FencedError("replaced")
+
+    assert ranks.leader_time(7.0 + ranks.rank) == 7.0
+    with pytest.raises(FencedError, match="replaced"):
+        ranks.on_leader(fenced)
+    if ranks.rank:
+        with pytest.raises(ConfigError, match="batch_size = 8, but rank 0 has 4"):
+            ranks.check_equal({"batch_size": 8})
+    else:
+        ranks.check_equal({"batch_size": 4})
+    experts = ShardedModel(lambda: nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2)]), ranks, device, None)
+    loss = experts.forward(lambda: experts.module[ranks.rank](torch.ones(2, device=device)).sum())
+    with pytest.raises(ConfigError, match="different blocks"):
+        experts.measure(loss.detach(), [])
+
+
+def main():
+    size = int(os.environ["WORLD_SIZE"])
+    device = choose_rank_device("cuda" if torch.cuda.device_count() >= size else "cpu")
+    torch.backends.cudnn.allow_tf32 = False
+    with join_ranks(size, device) as ranks:
+        assert compare(Toy(), ranks, device, accumulation=1)[-1].tokens == 1  # rank 1 has no batch
+        assert [one.is_applied for one in compare(Toy(poisoned=7), ranks, device)].count(False) == 1
+        compare(Toy(factor=100.0), ranks, device, precision="fp16", tolerance=5e-3)  # overflows at first
+        for settings in json.loads(sys.argv[1]):
+            sys.stderr.write(f"{settings}\n")
+            task = load_task("hf", settings)
+            if "dtype" in settings:
+                compare(task, ranks, device, precision="bf16", tolerance=5e-3)
+            else:
+                compare(task, ranks, device)
+        check_decisions(ranks, device)
+
+
+if __name__ == "__main__":
+    main()
