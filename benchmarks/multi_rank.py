@@ -95,7 +95,7 @@ def throughput(arguments: argparse.Namespace, step: Callable[[], None], learner:
         num_steps = arguments.pairs * arguments.steps
         return {
             "bare step ms": 1000 * bare / num_steps,
-            "blocked ms": 1000 * learner.seconds_blocked / num_steps,
+            "leader ms": 1000 * learner.seconds_blocked / num_steps,
             "versions": sum(learner.versions.values()) - first,
             "throughput": bare / synced,
         }

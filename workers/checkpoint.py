@@ -86,8 +86,11 @@ class Checkpoint:
     """When writing: why a rank could not, if so."""
     shards: Sequence[Any] = ()
     """After reading: the entries of all shard files."""
-    tensors_file: str = ""
-    """After reading: a name that is unique to this checkpoint."""
+
+    @property
+    def stamp(self) -> str:
+        """A text by which ranks can tell that they have read the same state."""
+        return repr((self.incarnation, self.num_steps, self.books))
 
 
 class _Index(BaseModel):
@@ -295,7 +298,7 @@ def _read_content(folder: Path, index: _Index, *, is_verified: bool = False) -> 
         files = {index.tensors_file: index.tensors_digest, **index.shard_digests}
         (main, _), *shards = (_read_tensors(folder, name, None if is_verified else one) for name, one in files.items())
         entries = [entry for tensors, texts in shards for entry in _unflatten(json.loads(texts["entries"]), tensors)]
-        return replace(_assemble(index, main), shards=entries, tensors_file=index.tensors_file)
+        return replace(_assemble(index, main), shards=tuple(entries))
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         raise _DamagedError(f"its content has an invalid format ({type(error).__name__})") from error
 

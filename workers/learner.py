@@ -47,6 +47,9 @@ from isles.workers.environment import (
     FromEnv,
     default_budget,
     default_checkpoint_dir,
+    default_run,
+    default_seed,
+    default_sync,
     resolve_route,
     worker_settings,
 )
@@ -124,11 +127,12 @@ class Learner:
             Either is reused after a restart if there is a checkpoint folder.
         rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
         region: Region name for status output and relays. Defaults to `ISLES_WORKER__REGION`, or else `local`.
-        run: Run name. If empty, the learner joins the broker's run, or names a new one `main`.
-        sync: Sync settings of a new run. Defaults to `SyncSettings()`.
+        run: Run name. Defaults to `ISLES_RUN__ID`. If empty, the learner joins the broker's run, or names a new one
+            `main`.
+        sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else `SyncSettings()`.
         budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
             learner waits for another one to start the run.
-        seed: Seed to record for a new run. The learner does not seed any generator itself.
+        seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1. No generator is seeded.
         task: Task name to record for a new run, so that workers and evaluators can build the same model.
         task_settings: Task settings to record for a new run.
         corpus_digest: Digest of the training data to record for a new run.
@@ -162,10 +166,10 @@ class Learner:
         learner: str | FromEnv | None = FROM_ENV,
         rejoin: str = "",
         region: str | FromEnv = FROM_ENV,
-        run: str = "",
-        sync: SyncSettings | None = None,
+        run: str | FromEnv = FROM_ENV,
+        sync: SyncSettings | FromEnv | None = FROM_ENV,
         budget: Budget | FromEnv | None = FROM_ENV,
-        seed: int = 1,
+        seed: int | FromEnv = FROM_ENV,
         task: str = "",
         task_settings: Mapping[str, Scalar] | None = None,
         corpus_digest: str = "",
@@ -187,6 +191,9 @@ class Learner:
             region = worker_settings("region").region
         if isinstance(budget, FromEnv):
             budget = default_budget()
+        run = default_run() if isinstance(run, FromEnv) else run
+        sync = default_sync() if isinstance(sync, FromEnv) else sync
+        seed = default_seed() if isinstance(seed, FromEnv) else seed
         if isinstance(checkpoint_dir, FromEnv):
             checkpoint_dir = default_checkpoint_dir()
         for what, name in {"learner": learner, "region": region, "run": run or DEFAULT_RUN}.items():
@@ -700,7 +707,7 @@ class Learner:
         def lead_and_share(arguments: list[Any]) -> tuple[Any, View | None]:
             view, self._view = self._view, None
             try:
-                return lead(arguments), self._started and self._make_view()
+                return lead(arguments), self._make_view() if self._started else None
             finally:
                 self._view = view
 

@@ -132,10 +132,11 @@ class Channel:
         return values
 
 
-def _meet(ranks: Sequence[int], timeout_seconds: float) -> dist.Store:
+def _meet(ranks: Sequence[int], timeout_seconds: float) -> Any:
     """Wait until all ranks have come, and return a part of the job's store that no earlier learner has used."""
-    default = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - torch has no other name for it
-    store = dist.PrefixStore(f"isles/{digest_of(repr(ranks).encode())}", default)
+    c10d: Any = dist.distributed_c10d
+    default = c10d._get_default_store()  # noqa: SLF001 - torch has no other name for it
+    store = c10d.PrefixStore(f"isles/{digest_of(repr(ranks).encode())}", default)
     own = dist.get_rank()
     generation = store.add(str(own), 1)
     deadline = time.monotonic() + timeout_seconds
@@ -148,4 +149,4 @@ def _meet(ranks: Sequence[int], timeout_seconds: float) -> dist.Store:
                 f"rank {own}. Create, start and step the Learner on every rank, or raise join_timeout_seconds."
             )
         time.sleep(POLL_SECONDS)
-    return dist.PrefixStore(f"generation-{generation}", store)
+    return c10d.PrefixStore(f"generation-{generation}", store)

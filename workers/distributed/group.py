@@ -131,4 +131,4 @@ class GroupExecutor(SyncExecutor):
         }
 
     def _restore_model(self, checkpoint: Checkpoint) -> None:
-        self._ask(self._rank.restore, str(self._group.folder), checkpoint.tensors_file)
+        self._ask(self._rank.restore, str(self._group.folder), checkpoint.stamp)

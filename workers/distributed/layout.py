@@ -1,4 +1,4 @@
-"""Combine what each rank holds into one whole model, and check that the parts fit. Pure."""
+"""Combine what each rank holds into one whole model, and check that the parts fit."""
 
 from __future__ import annotations
 

@@ -198,6 +198,7 @@ class RankModel:
         """Drop the unsharded parameters that FSDP2 keeps after an evaluation. They would hide a new version."""
         for module in self._fsdp_modules:
             module.reshard()
+            module.set_post_optim_event(None)  # the next all-gather must wait for our writes too
 
     # ------------------------------------------------------------------------------------------------------ checkpoints
 
@@ -219,10 +220,10 @@ class RankModel:
         return files, ""
 
     @torch.no_grad()
-    def restore(self, folder: str, tensors_file: str) -> None:
+    def restore(self, folder: str, stamp: str) -> None:
         """Restore this rank's part of the checkpoint that the leader has verified."""
         checkpoint = read_verified(Path(folder))
-        if checkpoint is None or checkpoint.tensors_file != tensors_file:
+        if checkpoint is None or checkpoint.stamp != stamp:
             raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this learner.")
         checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
         self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)

@@ -101,12 +101,16 @@ def _ddp_groups(model: nn.Module) -> list[dist.ProcessGroup]:
         own = {id(one) for one in model.parameters() if one.requires_grad}
         wrappers = [
             one
-            for one in gc.get_objects()
+            for one in gc.get_referrers(*_with_subclasses(DistributedDataParallel))  # instances refer to their class
             if DistributedDataParallel in type(one).__mro__
             and "reducer" in vars(one)
             and not own.isdisjoint(map(id, one.parameters()))
         ]
     return [one.process_group for one in wrappers]
+
+
+def _with_subclasses(base: type[nn.Module]) -> list[type]:
+    return [base, *(one for subclass in base.__subclasses__() for one in _with_subclasses(subclass))]
 
 
 def _fsdp_meshes(module: Any) -> list[Any]:
