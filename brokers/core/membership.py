@@ -3,6 +3,10 @@
 A learner is live if it sent a message within its lease period, whether or not it takes part in rounds. Counters and
 liveness are stored in the index; after a broker restart, a held lease lasts one more lease period.
 
+Heartbeats continue while a training thread hangs. A live learner whose step count stands still is therefore marked as
+stalled, and nothing waits for it until it steps again. It may only have paused, so its contributions are still merged,
+and it keeps its shards until another learner runs out of data.
+
 The index keeps every learner ever seen. Only active learners (live, recently seen or with pending work) stay in memory.
 The rest are archived ("dormant" in the index) until they return, since a run may see months of machine churn.
 """
@@ -27,6 +31,10 @@ OVERDUE_STEPS: Final = 3.0
 """Step durations without progress before a learner's throughput decays. With minute-long steps, most PROGRESS
 messages report nothing new.
 """
+STALLED_STEPS: Final = 10.0
+"""Step durations without a step after which a learner is stalled. The limit is at least one lease period."""
+FIRST_STEP_SECONDS_MAX: Final = 1800.0
+"""The same limit while the step time is unknown. A first step may compile for many minutes."""
 ARCHIVE_SECONDS: Final = 3 * 3600.0
 """Silence after which a learner without pending work is archived. Long enough to investigate an outage, and short
 enough that a thousand machines replaced hourly stay below `LEARNERS_MAX`.
@@ -53,6 +61,11 @@ class _Learner:
     rejoin_digest: str = ""
     has_rejoin: bool = False
     is_draining: bool = False
+    stepped_at: float | None = None
+    """Time of the last PROGRESS that showed a new step or a drain, or else of the first one in this lease."""
+    stepless_seconds: float = 0.0
+    """Time from `stepped_at` to the last PROGRESS. Silence after that says nothing about the training thread."""
+    is_stalled: bool = False
     has_lost_shards: bool = False
     is_changed: bool = True
     info: LearnerInfo | None = None
@@ -133,6 +146,9 @@ class Membership:
     def progress(self, learner: str, message: Progress, now: float) -> None:
         """Record a learner's monotonic counters and measure its throughput on the broker's clock."""
         known = self._wake(learner)
+        if known.stepped_at is None or message.steps > known.steps or message.is_draining:
+            known.stepped_at, known.is_stalled = now, False
+        known.stepless_seconds = now - known.stepped_at
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
         if known.measured_at is None:
@@ -147,9 +163,29 @@ class Membership:
         known.tokens_per_second += share * (rate - known.tokens_per_second)
         known.measured_at, known.measured_tokens = now, known.tokens
 
+    @property
+    def overdue(self) -> list[str]:
+        """The learners whose heartbeats have shown no step for too long."""
+        return [
+            name
+            for name, one in self._learners.items()
+            if one.stepless_seconds > self._lease_seconds
+            and one.stepless_seconds > (STALLED_STEPS * one.step_seconds or FIRST_STEP_SECONDS_MAX)
+        ]
+
+    def mark_stalled(self, learners: Collection[str]) -> None:
+        """Stop waiting for these learners until they step or drain."""
+        for name in learners:
+            self._learners[name].is_stalled = True
+
+    @property
+    def stalled(self) -> dict[str, float]:
+        """The stalled learners, each with its seconds without a step."""
+        return {name: one.stepless_seconds for name, one in self._learners.items() if one.is_stalled}
+
     def workload(self, learner: str, num_fragments: int, num_shards: int) -> Workload:
         """Count the run's merged and unmerged work for a learner whose data set has `num_shards` shards."""
-        peers = self.live - {learner}
+        peers = self.live - {learner, *self.stalled}
         num_training = sum(not self._learners[name].is_draining for name in peers)
         is_idle = not num_training and self._wake(learner).is_draining
         return Workload(
@@ -173,8 +209,12 @@ class Membership:
         return statistics.median(known) if known else 0.0
 
     def has_lost_shards(self, learner: str) -> bool:
-        """Return whether the learner's shards were freed since it last received its shard list."""
-        return self._wake(learner).has_lost_shards
+        """Return whether the learner's shards were freed since it last received its shard list.
+
+        A stalled learner is not told yet, because its communication thread would lease them again.
+        """
+        known = self._wake(learner)
+        return known.has_lost_shards and not known.is_stalled
 
     @property
     def live(self) -> frozenset[str]:
@@ -183,10 +223,10 @@ class Membership:
 
     @property
     def training(self) -> frozenset[str]:
-        """The live learners that have taken a step since starting and are not draining."""
+        """The live learners that have taken a step since starting and are neither draining nor stalled."""
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
-        )
+        ).difference(self.stalled)
 
     def holder(self, learner: str) -> Holder | None:
         """Return the owner of a learner ID, or None if the ID is unused."""
@@ -250,9 +290,9 @@ class Membership:
         known = self._wake(learner)
         known.is_live = False
         known.measured_at = None
-        known.has_lost_shards = True
+        known.stepped_at, known.stepless_seconds, known.is_stalled = None, 0.0, False
         self._put(learner, known)
-        self._index.free_shards_of(learner)
+        self._free_shards([learner])
         self.work.forget(learner)
 
     def infos(self) -> tuple[LearnerInfo, ...]:
@@ -264,15 +304,18 @@ class Membership:
 
         These are the live learners, the contributors and the most recently seen learner, which gives the outer the
         time. Once no live learner is training, learners that left while draining are included and count as present.
+        A stalled learner is reported as not live, so that outers of any version stop waiting for it.
         """
         if not self._learners:
             return ()
-        live = {name for name, one in self._learners.items() if one.is_live}
+        stalled = self.stalled
+        live = self.live.difference(stalled)
         last = max(self._learners, key=lambda name: self._learners[name].last_seen_unix)
         drained: set[str] = set()
         if all(self._learners[name].is_draining for name in live):
             drained = {name for name, one in self._learners.items() if one.is_draining}
-        return self._infos(live | drained | {last} | self._learners.keys() & set(contributors))
+        infos = self._infos(live | drained | {last} | self._learners.keys() & set(contributors))
+        return tuple(info.changed(is_live=False) if info.learner in stalled else info for info in infos)
 
     def _infos(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:
         if len(learners) > LEARNERS_MAX:  # relays may forward work of more learners than fit in a message
@@ -369,8 +412,16 @@ class Membership:
         self._index.put_shard_holder(given_back, "")
         num_missing = num_wanted - (len(held) - len(given_back))
         if num_missing > 0:
+            # A learner that asks while idle has found only shards whose epochs are all read.
+            if self._wake(learner).is_draining or not (held or self._index.free_shards(1, num_shards)):
+                self._free_shards(self.stalled.keys() - {learner})
             self._index.put_shard_holder(self._index.free_shards(num_missing, num_shards), learner)
         return self._index.shards_of(learner)
+
+    def _free_shards(self, learners: Collection[str]) -> None:
+        for name in sorted(learners):
+            self._learners[name].has_lost_shards = True
+            self._index.free_shards_of(name)
 
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:
         """Advance the shard cursors of a contribution. Call in the transaction that accepts it."""

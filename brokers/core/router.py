@@ -247,6 +247,7 @@ class Router:
             log("warning", "learner.expired", learner=expiry.learner, silent_seconds=round(expiry.silent_seconds, 1))
             for expiry in state.membership.expire(now)
         ]
+        instructions += self._check_stalls()
         state.sessions.forget_idle(now - settings.session_idle_seconds)
         state.downloads.drop_idle(now - settings.upload_idle_seconds)
         instructions += state.downloads.serve()
@@ -280,6 +281,13 @@ class Router:
         if self.state.bytes_down:
             self.state.index.add_to_counter(BYTES_DOWN_COUNTER, self.state.bytes_down)
             self.state.bytes_down = 0
+
+    def _check_stalls(self) -> list[Log]:
+        """Detect hung learners, except in a deterministic run, whose only learner blocks while it awaits a version."""
+        state, membership = self.state, self.state.membership
+        if (overdue := membership.overdue) and state.record is not None and not state.record.sync.is_deterministic:
+            membership.mark_stalled(overdue)
+        return state.alerts.record_stalls(membership.stalled, membership.live, state.unix)
 
     def _poll_alerts(self, event: Tick) -> list[Log]:
         """Update the alerts that no message triggers."""

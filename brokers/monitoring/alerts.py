@@ -84,6 +84,22 @@ class Alerts:
             logs += self._check_isolation(learners, training, sync.num_fragments, unix)
         return logs
 
+    def record_stalls(self, stalled: Mapping[str, float], live: Collection[str], unix: float) -> list[Log]:
+        """Keep one alert for each learner in `stalled`, which maps it to its seconds without a step."""
+        name, logs = "learner.stalled", []
+        for learner in [subject for event, subject in self._active if event == name and subject not in stalled]:
+            ended = self._end(name, learner, "learner.resumed", learner=learner)
+            if learner in live:  # a departure has already been logged
+                logs += ended
+        for learner, seconds in stalled.items():
+            text = (
+                f"Learner {learner} sends heartbeats but takes no steps, so rounds go on without it until it steps "
+                "again. If it hangs, check its device and data loader, and restart it. Before a planned pause, call "
+                "Learner.flush()."
+            )
+            logs += self._begin(name, learner, text, unix, learner=learner, seconds=round(seconds, 1))
+        return logs
+
     def _check_participation(
         self, learners: Collection[str], training: Collection[str], where: Mapping[str, int], cycle: int, unix: float
     ) -> list[Log]:

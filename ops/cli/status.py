@@ -11,7 +11,7 @@ import click
 
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
-from isles.ops.terminal.alerts import alert_lines
+from isles.ops.terminal.alerts import alert_lines, stalled_learners
 from isles.ops.terminal.format import amount, brief, bytes_text, counted, make_table, percent, rate, seconds_text, show
 from isles.proto.transport.address import DEFAULT_BROKER
 
@@ -145,11 +145,13 @@ def _settings_line(epoch: int) -> str:
 
 def _learner_table(status: Status, unix: float) -> Table:
     table = make_table(("region", "learner", "state"), ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen"))
+    stalled = stalled_learners(status)
     for learner in sorted(status.learners, key=lambda one: (one.region, one.learner)):
+        state = "[yellow]stalled[/]" if learner.learner in stalled else "[green]live[/]"
         table.add_row(
             learner.region,
             learner.learner,
-            "[green]live[/]" if learner.is_live else "[dim]gone[/]",
+            state if learner.is_live else "[dim]gone[/]",
             amount(learner.steps),
             amount(learner.tokens),
             rate(learner.tokens_per_second),

@@ -14,7 +14,8 @@ SHOWN_MAX: Final = 4
 def alert_lines(status: Status, *, num_max: int | None = None) -> list[str]:
     """Return the active alerts with their durations. A missing quorum comes first."""
     lines = [_line(one, status) for one in status.warnings]
-    live = sum(learner.is_live for learner in status.learners)
+    stalled = stalled_learners(status)
+    live = sum(one.is_live and one.learner not in stalled for one in status.learners)
     if status.run and status.progress < 1 and live < status.num_required:
         lines.insert(0, f"learners.missing: {live} of {status.num_required} required learners are live, rounds wait")
     if status.run and status.progress < 1:
@@ -22,6 +23,11 @@ def alert_lines(status: Status, *, num_max: int | None = None) -> list[str]:
     if num_max is not None and len(lines) > num_max:
         lines = [*lines[: num_max - 1], f"and {counted(len(lines) - num_max + 1, 'warning')} more: see `isles status`"]
     return lines
+
+
+def stalled_learners(status: Status) -> frozenset[str]:
+    """Return the learners that send heartbeats but take no steps."""
+    return frozenset(one.subject for one in status.warnings if one.name == "learner.stalled")
 
 
 def _relay_lines(status: Status) -> list[str]:

@@ -22,7 +22,7 @@ from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import bits_down, bits_up
 from isles.ops.monitor.logs import LoggedWarning
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines
+from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines, stalled_learners
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.format import (
     amount,
@@ -369,6 +369,7 @@ def _process_table(view: View, now: float) -> RenderableType:
     table = make_table(("process", "region", "state"), ("steps", "tokens/s", "s/step", "silent", "restarts"))
     known = {learner.learner: learner for learner in view.status.learners} if view.status is not None else {}
     relays = {relay.relay: relay for relay in view.status.relays} if view.status is not None else {}
+    stalled = stalled_learners(view.status) if view.status is not None else frozenset()
     order = list(dict.fromkeys(view.regions.values()))
     lasting = view.faults.lasting if view.faults is not None else ()
     hit = {name: fault for fault in lasting for name in fault.processes}
@@ -378,7 +379,7 @@ def _process_table(view: View, now: float) -> RenderableType:
         colour = REGION_COLOURS[order.index(region) % len(REGION_COLOURS)] if region in order else ""
         restarts = f"[yellow]{child.num_restarts}[/]" if child.num_restarts else "[dim]0[/]"
         relay = relays.get(child.name) if child.role == "relay" else None
-        state = child_state(child, learner, now, view.unix, relay)
+        state = child_state(child, learner, now, view.unix, relay, is_stalled=child.name in stalled)
         if child.is_running and child.name in hit and _is_hit(child, hit[child.name]):
             state = f"[bold yellow]{hit[child.name].state}, {_seconds_left(hit[child.name], now)}[/]"
         table.add_row(
@@ -400,7 +401,13 @@ def _learner_cells(learner: LearnerInfo | None, relay: RelayInfo | None, unix: f
 
 
 def child_state(
-    child: Child, learner: LearnerInfo | None, now: float, unix: float, relay: RelayInfo | None = None
+    child: Child,
+    learner: LearnerInfo | None,
+    now: float,
+    unix: float,
+    relay: RelayInfo | None = None,
+    *,
+    is_stalled: bool = False,
 ) -> str:
     """Return a process's state with colour markup. `now` (monotonic) and `unix` are the same instant."""
     if child.restart_at is not None:
@@ -416,7 +423,8 @@ def child_state(
     # A lease outlives its process, so check that the broker has seen the learner since this process started.
     if learner is None or learner.last_seen_unix < unix - (now - child.started_at):
         return "[yellow]joining[/]"
-    return "[green]training[/]" if learner.is_live else "[yellow]unheard[/]"
+    state = "[yellow]stalled[/]" if is_stalled else "[green]training[/]"
+    return state if learner.is_live else "[yellow]unheard[/]"
 
 
 def _relay_state(child: Child, relay: RelayInfo | None, now: float, unix: float) -> str:

@@ -56,6 +56,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.accompanied": ("learner",),
     "learner.outdated": ("learner", "num_expired", "versions_behind", "text"),
     "learner.caught_up": ("learner",),
+    "learner.stalled": ("learner", "seconds", "text"),
+    "learner.resumed": ("learner",),
     "run.duplicated": ("role", "id", "run", "store", "text"),
     "blob.corrupt": ("digest", "text"),
     # relay

@@ -85,3 +85,11 @@ def test_the_status_shows_them_to_people_and_programs(status: Status) -> None:
     shown = as_json(status, 1000.0)
     assert [one["name"] for one in shown["warnings"]] == ["round.alone", "learner.outdated"]
     assert shown["store"]["disk_free_bytes"] == 20
+
+
+def test_a_stalled_learner_is_marked_and_does_not_count_as_required(status):
+    status = status.changed(warnings=(warning("learner.stalled", "us-0"),), num_required=1)
+    assert alert_lines(status)[0].startswith("learners.missing: 0 of 1")
+    console = Console(file=io.StringIO(), width=100)
+    console.print(*render(status, 1000.0, "tcp://127.0.0.1:7700"))
+    assert "us us-0 stalled" in " ".join(console.file.getvalue().split())

@@ -1,0 +1,102 @@
+"""Learners that send heartbeats but take no steps."""
+
+import pytest
+
+from isles.brokers.core.membership import FIRST_STEP_SECONDS_MAX
+from isles.outer.rounds.quorum import able_learners
+from isles.proto.messages import AskStatus, Leave, List, Progress, Shards
+
+HUNG = Progress(steps=5, tokens=50, step_seconds=0.1, unmerged=((0, 50), (0, 50)))
+STEPPED = HUNG.changed(steps=6)
+IDLE = Progress(is_draining=True, unmerged=((0, 0), (0, 0)))
+
+
+def beat(stage, worker, report, seconds):
+    """Repeat one report for this long."""
+    for _ in range(int(seconds) // 5 + 1):
+        worker.ask(report)
+        stage.advance(5.0)
+
+
+def joined(stage, role="worker"):
+    member = stage.member(role, "peer", "c1" * 8)
+    member.join()
+    return member
+
+
+def quorum(stage):
+    return able_learners(joined(stage, "outer").ask(List(fragment=0)).learners, ())
+
+
+def alerts(worker):
+    return [(one.name, one.subject) for one in worker.ask(AskStatus()).warnings]
+
+
+@pytest.mark.parametrize(
+    ("report", "limit"),
+    [(HUNG, 10), (HUNG.changed(step_seconds=30.0), 300), (Progress(), FIRST_STEP_SECONDS_MAX)],
+    ids=["short steps", "long steps", "first step"],
+)
+def test_a_hung_learner_leaves_the_quorum_until_it_steps(stage, worker, report, limit):
+    beat(stage, worker, report, limit)
+    assert (quorum(stage), alerts(worker)) == ({"us-1"}, [])
+    beat(stage, worker, report, 5)
+    assert (quorum(stage), alerts(worker)) == (set(), [("learner.stalled", "us-1")])
+    beat(stage, worker, STEPPED, 0)
+    assert (quorum(stage), alerts(worker)) == ({"us-1"}, [])
+    assert [stage.events().count(name) for name in ("learner.stalled", "learner.resumed")] == [1, 1]
+
+
+def test_a_flushing_learner_may_idle(stage, worker):
+    beat(stage, worker, HUNG.changed(is_draining=True), 100)
+    beat(stage, worker, HUNG, 0)
+    assert "learner.stalled" not in stage.events()
+
+
+def test_a_network_outage_is_no_stall(stage, worker):
+    worker.ask(HUNG)
+    stage.advance(30.0)
+    beat(stage, worker, HUNG, 0)
+    assert "learner.stalled" not in stage.events()
+
+
+def test_a_deterministic_learner_may_wait_for_a_version(stage, worker, record):
+    sync = record.sync.model_copy(update={"is_deterministic": True})
+    stage.router.state._record = record.model_copy(update={"sync": sync})
+    beat(stage, worker, HUNG, 100)
+    assert quorum(stage) == {"us-1"}
+
+
+def test_the_alert_ends_when_the_learner_leaves(stage, worker):
+    beat(stage, worker, HUNG, 15)
+    worker.ask(Leave())
+    stage.advance(1.0)
+    assert not alerts(worker)
+    assert "learner.resumed" not in stage.events()
+
+
+def test_peers_do_not_count_on_its_unmerged_tokens(stage, worker):
+    beat(stage, worker, HUNG, 15)
+    peer = joined(stage)
+    workload = peer.ask(IDLE).workload
+    assert (workload.tokens_peers, workload.num_training) == (0, 0)
+    worker.ask(STEPPED)
+    assert peer.ask(IDLE).workload.tokens_peers == 100
+
+
+def test_it_keeps_its_shards_until_a_peer_has_read_all_others(stage, worker):
+    ask = Shards(num_wanted=1, num_shards=2)
+    assert worker.ask(ask).shards == {0: 0}
+    beat(stage, worker, HUNG, 15)
+    peer = joined(stage)
+    assert peer.ask(ask).shards == {1: 0}
+    peer.ask(IDLE)
+    assert peer.ask(ask.changed(returned={1: 9})).shards == {0: 0}
+    assert not worker.ask(HUNG).has_lost_shards
+    assert worker.ask(STEPPED).has_lost_shards
+
+
+def test_a_newcomer_gets_its_shards_if_none_is_free(stage, worker):
+    worker.ask(Shards(num_wanted=stage.settings.num_shards))
+    beat(stage, worker, HUNG, 15)
+    assert joined(stage).ask(Shards(num_wanted=1)).shards == {0: 0}
