@@ -1,6 +1,6 @@
 """Measure the effect of one malicious learner out of eight on the loss.
 
-    .venv/bin/python -P benchmarks/hostile.py [--short] [--seeds 1] [--only NAME]
+    .venv/bin/python -P benchmarks/hostile.py [--short] [--seeds 1] [--only NAME] [--strict]
 
 All learners train the small byte-level GPT of `benchmarks/convergence` in one process on its virtual clock. Pending
 deltas, codecs, metadata and payload screening, outlier detection, merges and outer steps use production code. One
@@ -17,7 +17,7 @@ learner trains normally but submits:
 The metric is the final validation loss of the global parameters in nats per byte, compared with eight and with seven
 honest learners. All rows have the same initial parameters, data and time. Exits with 0 if no attack raises the loss
 more than 3 % above that of eight honest learners and no honest contribution is clipped or rejected. `boldest` and the
-rows without screening do not affect the exit code.
+rows without the default screening do not affect the exit code.
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ HOSTILE: Final = "l3"
 CLAIMED_TOKENS: Final = 10**12
 BEGUN_UNIX: Final = 1e9
 NO_LIMITS: Final = Limits(0.0, 0.0, 0.0, 0.0, 1.0)
+STRICT_LIMITS: Final = Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2)
+"""The settings recommended for similar learners with the same data."""
 SHORT_TASK: Final = {"layers": 1, "width": 32, "context": 32, "batch_size": 2, "validation_windows": 16}
 
 ATTACKS: Final = ("sign-flipped", "scaled x100", "not finite", "random", "claims", "flipped and claims", "boldest")
@@ -291,6 +293,7 @@ def main() -> int:
     parser.add_argument("--only", default="", help="select attacks by name substring")
     parser.add_argument("--merge-rule", choices=("mean", "rda"), default="mean")
     parser.add_argument("--unlimited", action="store_true", help="also run each attack with payload screening only")
+    parser.add_argument("--strict", action="store_true", help="also run each attack with strict screening")
     arguments = parser.parse_args()
     if arguments.short:
         arguments.steps, arguments.seeds = 60, 1
@@ -304,13 +307,14 @@ def main() -> int:
     print("|---|---|---|---|---|---|---|")
     attacks = [name for name in ATTACKS if arguments.only in name]
     rows = [("", DEFAULT_LIMITS), ("absent", DEFAULT_LIMITS), *((name, DEFAULT_LIMITS) for name in attacks)]
+    rows += [(name, STRICT_LIMITS) for name in attacks if arguments.strict]
     rows += [(name, NO_LIMITS) for name in attacks if arguments.unlimited]
     honest_loss: float | None = None
     is_kept = True
     for attack, limits in rows:
         begun = time.process_time()
         worlds = run(attack, task, limits, arguments)
-        name = (attack or "honest") + ("" if limits is DEFAULT_LIMITS else ", no limits")
+        name = (attack or "honest") + {STRICT_LIMITS: ", strict", NO_LIMITS: ", no limits"}.get(limits, "")
         loss, is_untouched = show(name, worlds, honest_loss, time.process_time() - begun)
         honest_loss = loss if honest_loss is None else honest_loss
         if limits is DEFAULT_LIMITS and attack != "boldest":

@@ -17,9 +17,9 @@ The delta is replaced before encoding, and the attacker's local state stays hone
 restarts after half a minute.
 
 All runs start from the same parameters and end after equal honest work, in the round that reaches the budget of merged
-tokens. Rejected work does not count, so the others make up for it. Noise is merged and does count, so that run's budget
-is one seventh larger. Eight honest workers are the baseline without an attack. Seven show the eighth's effect: at equal
-tokens they take more steps each, over more rounds, and reach a lower loss.
+tokens. Rejected work does not count, so the others make up for it. Noise and negated deltas are merged and do count, so
+those budgets are one seventh larger. Eight honest workers are the baseline without an attack. Seven show the eighth's
+effect: at equal tokens they take more steps each, over more rounds, and reach a lower loss.
 
 Exits with 0 if all runs reach their budget, no attack raises the validation loss more than 3 % above the baseline and
 no honest contribution is rejected, otherwise 1. --short is a smoke test.
@@ -64,8 +64,8 @@ HONEST: Final = "none"
 ABSENT: Final = "absent"
 REFERENCES: Final = (HONEST, ABSENT)
 ATTACKS: Final = ("sign-flipped", "scaled x100", "not finite", "random")
-MERGED: Final = frozenset({"random"})
-"""Attacks that pass screening, so their tokens count toward the budget."""
+MERGED: Final = frozenset({"sign-flipped", "random"})
+"""Attacks that pass the default screening, so their tokens count toward the budget."""
 LOSS_RATIO_MAX: Final = 1.03
 
 WORKERS: Final = "us=4,eu=3"
@@ -137,11 +137,20 @@ class Liar:
         self._honest[digest_of(sent.payload)] = honest.payload
         return sent
 
-    def decode(self, payload: bytes, *, num_values: int) -> torch.Tensor:
-        """Replace the decoder of `isles.proto.codec.torch_codec`, which `CommThread` uses only for its own payloads."""
-        from isles.proto.codec.torch_codec import decode
+    def decode_parts(self, payload: bytes, *, num_values: int) -> Iterator[tuple[int, torch.Tensor]]:
+        """Decode the honest payload in place of a forged one that was merged."""
+        from isles.proto.codec.torch_codec import decode_parts
 
-        return decode(self._honest.get(digest_of(payload), payload), num_values=num_values)
+        return decode_parts(self._honest.get(digest_of(payload), payload), num_values=num_values)
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Patch the learners of this process."""
+        with (
+            patch("isles.workers.comm.thread.encode_delta", self.encode_delta),
+            patch("isles.workers.sync.delta_buffers.decode_parts", self.decode_parts),
+        ):
+            yield
 
     def _spoiled(self, unmerged: torch.Tensor) -> torch.Tensor:
         """Return the forged delta, float32 [num_values]."""
@@ -161,8 +170,7 @@ def work(attack: str, seed: int, words: list[str]) -> int:
     """Run a worker that performs `attack`. `words` are the arguments of `isles worker`."""
     from isles.ops.cli.main import run
 
-    liar = Liar(attack, seed)
-    with patch.multiple("isles.workers.comm.thread", encode_delta=liar.encode_delta, decode=liar.decode):
+    with Liar(attack, seed).installed():
         return run(words)
 
 

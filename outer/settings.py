@@ -112,7 +112,7 @@ class OuterSettings(BaseModel):
     opposition_max: Share = Field(
         default=DEFAULT_LIMITS.opposition_max,
         description="Reject a delta if its cosine to the sum of the others in its round is below minus this value. 1 "
-        "disables the check.",
+        "disables the check. Use 0.25 only if all learners sample the same data.",
     )
     scratch_dir: Annotated[str, Field(max_length=4096)] = Field(
         default="",

@@ -109,7 +109,7 @@ def _reason_text(state: State, learner: str) -> str:
     return (
         f"Too many consecutive contributions of learner {learner} were rejected (last reason: "
         f"{streak.reason[:REASON_MAX]}). Fix its training or data, then restart it in {minutes:.0f} min or after "
-        f"an operator runs `isles unquarantine {learner}`."
+        f"an operator runs `isles unquarantine {learner}`. The limit is broker.quarantine_rejections."
     )
 
 

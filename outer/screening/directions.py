@@ -24,8 +24,10 @@ _Key = TypeVar("_Key")
 def find_opposed(sketches: Mapping[_Key, bytes], limit: float) -> dict[_Key, float]:
     """Return the cosine of each delta to the sum of the other unit-norm deltas, where it is below -`limit`.
 
-    Empty sketches are skipped. Nothing is compared if fewer than PEERS_MIN remain.
+    Empty sketches are skipped. Nothing is compared if fewer than PEERS_MIN remain, or if `limit` is 1.
     """
+    if limit >= 1:  # rounding can put a cosine below -1
+        return {}
     vectors = {key: _unpack(sketch) for key, sketch in sketches.items() if sketch}
     if len(vectors) < PEERS_MIN:
         return {}

@@ -41,4 +41,5 @@ def codec_error(
     """Return an error message about `what` if the fragment does not accept `codec`, otherwise an empty string."""
     codecs = list(dict.fromkeys(codecs_of(slices[0], one).up for one in (sync, *reversed(past))))
     before = f" (previously {' or '.join(codecs[1:])})" if codecs[1:] else ""
-    return "" if codec in codecs else f"{what} uses codec {codec}, but the run uses {codecs[0]}{before}"
+    setting = "" if slices[0].is_buffers else "; see sync.codec_up"
+    return "" if codec in codecs else f"{what} uses codec {codec}, but the run uses {codecs[0]}{before}{setting}"

@@ -4,10 +4,14 @@
                  (n: steps of the contribution; n_i, T_i: steps and norm of sample i)
     clip         min(1, F U / norm) in rounds of three or more, otherwise min(1, 3 F U / norm)
     reject       in rounds of three or more: norm > R U, or norm > F U after N consecutive clips of this learner
+                 (here U is computed without G, so that no delta is rejected for holding many steps)
     weight       at most W times the median weight of the samples
     direction    cosine to the sum of the round's other unit-norm deltas is at least -D
     tokens       a learner's reported total is at most C times the larger of the total possible at the median
                  throughput and the total reported by the median live learner
+
+N and D are off by default. An honest site with different data can have larger deltas in every round, and near an
+optimum the deltas sum to zero, so each one opposes the sum of the others.
 
 The samples are each learner's last merged contribution plus the contributions of this round. A participant thus has two
 samples and any other learner one, however often it contributes. A round without history is its own baseline, and the
@@ -36,7 +40,7 @@ from isles.proto.ids import ContributionId, Version
 from isles.proto.messages import COUNT_MAX, Conduct, Contribution, Habit, LearnerInfo, Rejection, VersionInfo
 
 GROWTH_MAX: Final = 4.0
-"""G: cap on scaling the baseline norm by reported steps.
+"""G: cap on scaling the clip threshold by reported steps.
 
 A fourfold norm takes four times as many aligned steps, or sixteen times as many uncorrelated ones.
 """
@@ -53,7 +57,7 @@ SLACK_SECONDS: Final = 60.0
 INTERVAL_SECONDS_MAX: Final = 86400.0
 """Cap on the time counted between two versions.
 
-With the default C it allows two months of work without an outer. It also keeps the token limit effective when a clock
+It allows C days of work without an outer. It also keeps the token limit effective when a clock
 that was years behind is corrected.
 """
 
@@ -77,12 +81,14 @@ class Limits:
     """R: reject a delta above this multiple of the baseline norm."""
     weight_factor: float = 4.0
     """W: cap a learner's weight and throughput at this multiple of the median."""
-    claim_factor: float = 64.0
-    """C: reject reported token totals that imply more than this multiple of the median throughput."""
-    opposition_max: float = 0.25
+    claim_factor: float = 4096.0
+    """C: reject reported token totals that imply more than this multiple of the median throughput. A GPU among
+    CPUs can be a thousand times faster than the median.
+    """
+    opposition_max: float = 1.0
     """D: reject a delta whose cosine to the others in its round is below -D. 1 disables the check."""
-    clips_max: int = 2
-    """N: consecutive clips allowed per learner and fragment. The next oversized delta is rejected."""
+    clips_max: int = 0
+    """N: consecutive clips allowed per learner and fragment. The next oversized delta is rejected. 0 means no limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,9 +180,9 @@ def detect_outliers(
     opposed = find_opposed({one.contribution.id: one.sketch for one in candidates}, limits.opposition_max)
 
     @cache
-    def baseline_norm(num_steps: int) -> float:
-        alone = _baseline_norm(peers, num_steps) if has_peers else 0.0
-        return max(alone, _baseline_norm(samples, num_steps))
+    def baseline_norm(num_steps: int, growth_max: float = GROWTH_MAX) -> float:
+        alone = _baseline_norm(peers, num_steps, growth_max) if has_peers else 0.0
+        return max(alone, _baseline_norm(samples, num_steps, growth_max))
 
     # Most norms are within the single-step bound and need no baseline. Computing a median per step count for thousands
     # of learners would take minutes, and the outer would lose its leases.
@@ -189,8 +195,9 @@ def detect_outliers(
         stats = habits.get(name.learner)
         fault = _check_reported_tokens(one, stats.tokens if stats else 0, tokens_max, limits)
         fault = fault or _check_direction(opposed.get(name), limits)
-        if fault is None and has_peers and not is_buffers:
-            fault = _check_norm(one, baseline, stats.clips if stats else 0, limits)
+        if fault is None and baseline and has_peers and not is_buffers:
+            uncapped = baseline_norm(one.contribution.steps, math.inf)
+            fault = _check_norm(one, uncapped, stats.clips if stats else 0, limits)
         if fault is not None:
             faults[name] = fault
         elif one.norm and baseline and clip_factor and one.norm > clip_factor * baseline:
@@ -300,9 +307,9 @@ def next_screening_stats(
     return Conduct(habits=habits, usual_tokens=usual_tokens, seen_unix=unix)
 
 
-def _baseline_norm(samples: Iterable[tuple[float, int]], steps: int) -> float:
+def _baseline_norm(samples: Iterable[tuple[float, int]], steps: int, growth_max: float) -> float:
     """Return the median of the samples' norms, each scaled to `steps` steps."""
-    return median_of_known(norm * min(max(1.0, steps / max(1, others)), GROWTH_MAX) for norm, others in samples)
+    return median_of_known(norm * min(max(1.0, steps / max(1, others)), growth_max) for norm, others in samples)
 
 
 def _baseline_rate(past: Conduct, candidates: Sequence[Candidate]) -> float:

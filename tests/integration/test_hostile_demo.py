@@ -17,6 +17,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
 from isles.workers.comm.delta_encoding import Encode
+from isles.workers.sync import delta_buffers
 from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.events import SubmitDelta
 from isles.workers.tensors.flat import FlatModel
@@ -65,7 +66,9 @@ def test_a_lie_is_about_the_work_that_was_done_and_its_learner_knows_the_truth(p
         take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
         sent = liar.encode_delta(Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec))
         lies[attack] = decode(sent.payload, num_values=count)
-        assert torch.allclose(liar.decode(sent.payload, num_values=count), work, atol=0.1)
+        with liar.installed():
+            [(_, subtracted)] = delta_buffers.decode_parts(sent.payload, num_values=count)
+        assert torch.allclose(subtracted, work, atol=0.1)
     assert torch.allclose(lies["sign-flipped"], -work, atol=0.1)
     assert torch.allclose(lies["scaled x100"], 100.0 * work, atol=10.0)
     norm = torch.linalg.vector_norm

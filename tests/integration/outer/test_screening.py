@@ -149,7 +149,7 @@ def test_a_delta_that_is_too_long_is_merged_scaled_down_and_said_so(world: Any, 
 
 
 def test_one_that_says_the_opposite_of_the_others_is_rejected(world: Any, hostile: Any) -> None:
-    world.outer("first")
+    world.outer("first", opposition_max=0.25)
     common = world.delta(1000)
 
     def contribute() -> None:

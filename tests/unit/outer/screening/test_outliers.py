@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -24,11 +26,13 @@ from isles.outer.screening.outliers import (
     detect_outliers,
     next_screening_stats,
 )
+from isles.outer.screening.sketch import sketch
 from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Conduct, Contribution
 
 UNIX = 1e9
 NOTHING = Conduct()
+STRICT = Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2)
 NO_LIMITS = Limits(0.0, 0.0, 0.0, 0.0, 1.0)
 
 
@@ -45,12 +49,12 @@ def candidate(learner: str, norm: float | None = 1.0, weight: float = 1000.0, **
     return Candidate(Contribution(**(values | fields)), weight, norm)
 
 
-def after(rounds: Sequence[Sequence[Candidate]]) -> Conduct:
+def after(rounds: Sequence[Sequence[Candidate]], limits: Limits = DEFAULT_LIMITS) -> Conduct:
     """The conduct after these rounds, one second apart."""
     past = NOTHING
     for version, candidates in enumerate(rounds, start=1):
         unix = UNIX + version
-        judgement = detect_outliers(candidates, past, DEFAULT_LIMITS, unix=unix)
+        judgement = detect_outliers(candidates, past, limits, unix=unix)
         passed = [one for one in candidates if one.contribution.id not in judgement.faults]
         past = next_screening_stats(past, passed, judgement, version=version, unix=unix)
     return past
@@ -163,6 +167,57 @@ def test_learners_that_all_become_slower_or_faster_are_believed(slowdown: float)
         past = next_screening_stats(past, slow, judgement, version=version, unix=past.seen_unix + seconds)
 
 
+def sites(deltas):
+    return [replace(one, sketch=sketch(delta)) for one, delta in zip(honest(len(deltas)), deltas, strict=True)]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_sites_whose_deltas_cancel_at_the_optimum_are_merged(seed):
+    optima = np.random.default_rng(seed).standard_normal((4, 2000), np.float32)
+    for own in (optima, optima[[0, 0, 0, 1]]):
+        candidates = sites(own - own.mean(axis=0))
+        assert not detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX).faults
+        assert "direction" in kinds(detect_outliers(candidates, NOTHING, STRICT, unix=UNIX))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({"norm": 10.0}, id="other data"),
+        pytest.param({"norm": 10.0, "tokens": 1}, id="small noisy batches"),
+        pytest.param({"norm": 5.0, "tokens": 100_000}, id="large batches"),
+        pytest.param({"norm": 1000.0, "tokens": 100_000, "steps": 10_000}, id="fast"),
+        pytest.param({"norm": 0.1, "tokens": 10, "steps": 1, "seconds": 3600.0}, id="pauses"),
+    ],
+)
+@pytest.mark.parametrize("num_unlike", [1, 4])
+def test_unequal_learners_are_never_rejected(fields, num_unlike):
+    candidates = [*honest(5 - num_unlike), *(candidate(f"u{number}", **fields) for number in range(num_unlike))]
+    past = NOTHING
+    for version in range(1, 100):
+        unix = UNIX + version * fields.get("seconds", 1.0)
+        decision = detect_outliers(candidates, past, DEFAULT_LIMITS, unix=unix)
+        assert not decision.faults
+        past = next_screening_stats(past, candidates, decision, version=version, unix=unix)
+
+
+@pytest.mark.parametrize(
+    ("setting", "fields", "sign"),
+    [
+        ("reject_factor", {"norm": 100.0}, 1),
+        ("max_consecutive_clips", {"norm": 5.0}, 1),
+        ("max_token_rate_ratio", {"tokens": 10**6}, 1),
+        ("max_negative_cosine", {}, -1),
+    ],
+)
+def test_a_rejection_names_its_setting(setting, fields, sign):
+    delta = np.ones(500, np.float32)
+    past = after([[*honest(3), candidate("odd", 5.0)]] * 2)
+    odd = replace(candidate("odd", **fields), sketch=sketch(sign * delta))
+    [rejection] = detect_outliers([*sites([delta] * 3), odd], past, STRICT, unix=UNIX + 3).rejections
+    assert f"(outer.{setting})" in rejection.reason
+
+
 def test_what_was_not_measured_is_not_judged() -> None:
     candidates = [candidate("a", None), candidate("b", 0.0), candidate("c", 5.0)]
     judgement = detect_outliers(candidates, NOTHING, DEFAULT_LIMITS, unix=UNIX)
@@ -240,10 +295,10 @@ def test_what_went_too_far_enters_the_past_as_it_was_merged() -> None:
 def test_who_goes_too_far_again_and_again_is_rejected_in_the_end() -> None:
     far = candidate("far", norm=5.0)
     twice = after([[*honest(3), far]] * 2)
-    [fault] = detect_outliers([*honest(3), far], twice, DEFAULT_LIMITS, unix=UNIX + 3).faults.values()
+    [fault] = detect_outliers([*honest(3), far], twice, STRICT, unix=UNIX + 3).faults.values()
     assert fault.kind == "norm"
     assert "after 2 consecutive clips" in fault.text
-    assert not detect_outliers([*honest(3), far], after([[*honest(3), far]]), DEFAULT_LIMITS, unix=UNIX + 2).faults
+    assert not detect_outliers([*honest(3), far], after([[*honest(3), far]]), STRICT, unix=UNIX + 2).faults
     without = Limits(clips_max=0)
     assert not detect_outliers([*honest(3), far], twice, without, unix=UNIX + 3).faults
 
@@ -251,19 +306,19 @@ def test_who_goes_too_far_again_and_again_is_rejected_in_the_end() -> None:
 def test_one_that_is_as_long_as_others_is_forgiven_what_was_clipped_before() -> None:
     far, usual = candidate("far", norm=5.0), candidate("far")
     past = after([[*honest(3), far], [*honest(3), far], [*honest(3), usual], [*honest(3), far]])
-    assert not detect_outliers([*honest(3), far], past, DEFAULT_LIMITS, unix=UNIX + 5).faults
+    assert not detect_outliers([*honest(3), far], past, STRICT, unix=UNIX + 5).faults
 
 
 def test_a_rejection_does_not_forgive_it() -> None:
     far = candidate("far", norm=5.0)
-    past = after([[*honest(3), far]] * 5)
-    assert detect_outliers([*honest(3), far], past, DEFAULT_LIMITS, unix=UNIX + 6).faults
+    past = after([[*honest(3), far]] * 5, STRICT)
+    assert detect_outliers([*honest(3), far], past, STRICT, unix=UNIX + 6).faults
 
 
 def test_where_nobody_can_tell_the_odd_one_out_nobody_is_rejected_for_what_was_clipped() -> None:
     far = candidate("far", norm=20.0)
     past = after([honest(3), *([[honest(1)[0], far]] * 4)])
-    assert not detect_outliers([honest(1)[0], far], past, DEFAULT_LIMITS, unix=UNIX + 6).faults
+    assert not detect_outliers([honest(1)[0], far], past, STRICT, unix=UNIX + 6).faults
     assert all(habit.clips == 0 for habit in past.habits)
 
 
