@@ -63,7 +63,7 @@ class LoadWatch:
         for module in self._tensors.model.modules():
             if any(self._watched(module)):
                 self._hooks.append(base.register_state_dict_pre_hook(module, on_save))
-                self._hooks.append(base.register_load_state_dict_pre_hook(module, on_load))
+                self._hooks.append(base._register_load_state_dict_pre_hook(module, on_load, with_module=True))  # noqa: SLF001 - see above
         for optimizer in self._optimizers:
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
                 self._hooks.append(optimizer.register_step_pre_hook(self._on_step))
@@ -133,4 +133,5 @@ def _sample(tensor: Tensor) -> Tensor:
 def _distance(first: Tensor, second: Tensor) -> float:
     if first.shape != second.shape:
         return FAR
-    return float(torch.dist(*(one.cpu().double().nan_to_num(FAR, FAR, -FAR) for one in (first, second))))
+    first, second = (one.cpu().double().nan_to_num(FAR, FAR, -FAR) for one in (first, second))
+    return float(torch.dist(first, second))

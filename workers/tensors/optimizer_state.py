@@ -133,7 +133,7 @@ def _compose(kind: str, name: str, parts: tuple[Any, ...]) -> Any:
     )
 
 
-def _subclasses(base: type) -> Iterator[Any]:
+def _subclasses(base: type[Tensor]) -> Iterator[Any]:
     for subclass in base.__subclasses__():
         yield subclass
         yield from _subclasses(subclass)

@@ -162,6 +162,23 @@ def test_buffers_and_what_another_optimizer_trains_are_copied_at_once(make: Call
     assert is_late(kit, 0)
 
 
+def test_with_several_optimizers_a_copy_is_deferred_only_if_all_wait_for_it(make):
+    kit = make(IdleThread())
+    kit.copies.close()
+    first, second = (SGD(part.parameters(), lr=0.5) for part in (kit.model[:1], kit.model[1:]))
+    kit.copies = Snapshotter(kit.flat, [first, second], kit.clock, IdleThread())
+    kit.copies.start()
+    first.step()
+    assert not is_late(kit, 0)
+    first.step()
+    second.step()
+    copies, expected = kit.take()
+    assert not copies
+    kit.backward()
+    second.step()
+    assert torch.equal(copies[0], expected)
+
+
 def test_values_that_a_copy_alone_does_not_tell_are_read_at_once(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread(), dtype=torch.bfloat16)
     kit.step()

@@ -232,6 +232,14 @@ def test_groups_of_parameters_keep_their_share_of_the_learning_rate(
     assert [group["lr"] for group in optimizer.param_groups] == pytest.approx([rate * share for share in shares])
 
 
+def test_a_tensor_learning_rate_is_updated_in_place():
+    rate = torch.tensor(7.0)
+    optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
+    Bench(FakeLearner(num_steps_max=4), optimizer=optimizer).trainer.train()
+    assert optimizer.param_groups[0]["lr"] is rate
+    assert float(rate) == pytest.approx(FakeTask.schedule.at(0.75))
+
+
 def as_rows_used_twice(parameter: Tensor) -> None:
     """Gives it the gradient that a sparse embedding has."""
     assert parameter.grad is not None

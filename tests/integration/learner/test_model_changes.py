@@ -1,0 +1,110 @@
+"""Changes to a running learner's model raise an error that names the tensor; temporary swaps work."""
+
+import copy
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+from isles.proto.errors import ManifestError, UsageError
+from isles.workers.comm import thread
+from isles.workers.tensors import flat, inspection, model_watch
+
+
+@pytest.fixture
+def toy(world):
+    model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+    model[0].bias.requires_grad_(False)
+    toy = world.make(model=model)
+    toy.learner.start()
+    toy.old = copy.deepcopy(model.state_dict())
+    toy.train(2)
+    yield toy
+    toy.learner.close()
+
+
+CHANGES = {
+    "unfreeze": (lambda model: model.requires_grad_(True), "'0.bias'.*frozen or absent"),
+    "replace": (lambda model: model.add_module("2", nn.Linear(8, 1)), "'2.weight'.*frozen or absent"),
+    "add": (lambda model: model.append(nn.Linear(1, 1)), "'3.weight'.*frozen or absent"),
+    "remove": (lambda model: model.pop(2), "'2.weight' was removed"),
+    "resize": (lambda model: setattr(model[2].bias, "data", torch.ones(3)), r"'2.bias'.*shape \(3,\)"),
+    "cast": (lambda model: model.bfloat16(), "'0.weight'.*has become torch.bfloat16"),
+    "assign": (lambda model: model.load_state_dict(model.state_dict(), assign=True), "'0.weight'"),
+}
+
+
+@pytest.mark.parametrize("call", ["step", "drain"])
+@pytest.mark.parametrize("kind", CHANGES)
+def test_a_structural_change_is_refused_even_if_the_optimizer_is_unaware(toy, kind, call):
+    change, words = CHANGES[kind]
+    change(toy.model)
+    calls = {"step": lambda: [toy.learner.step(10) for _ in range(8)], "drain": toy.learner.drain}
+    with pytest.raises(ManifestError, match=words):
+        calls[call]()
+
+
+def test_harmless_changes_are_accepted(toy, world):
+    world.start_outer()
+    toy.model[1] = nn.ReLU()
+    toy.model[2] = torch.compile(toy.model[2], backend="eager")
+    toy.model[0].requires_grad_(False)
+    assert toy.learner.drain()
+
+
+@pytest.mark.parametrize("call", ["train", "flush", "drain"])
+@pytest.mark.parametrize("is_submodule", [False, True])
+def test_loaded_weights_are_refused(toy, call, is_submodule):
+    if is_submodule:
+        toy.model[2].load_state_dict({"weight": toy.old["2.weight"]}, strict=False)
+    else:
+        toy.model.load_state_dict(toy.old)
+    with pytest.raises(UsageError, match=r"load_state_dict changed parameter '\d.weight'"):
+        {"train": toy.train, "flush": toy.learner.flush, "drain": toy.learner.drain}[call]()
+
+
+def load(model, state):
+    model.load_state_dict(state)
+
+
+def write(model, state):
+    for name, parameter in model.named_parameters():
+        parameter.data.copy_(state[name])
+
+
+@pytest.mark.parametrize("swap_in", [load, write])
+@pytest.mark.parametrize("swap_out", [load, write])
+def test_temporary_swaps_work(toy, swap_in, swap_out):
+    for _ in range(5):
+        own = copy.deepcopy(toy.model.state_dict())
+        toy.learner.wait_for_snapshot()
+        swap_in(toy.model, toy.old)
+        swap_out(toy.model, own)
+        toy.train()
+    assert toy.learner.num_steps == 7
+
+
+def test_copies_of_the_model_are_independent_and_no_hook_outlives_the_learner(toy):
+    copy.deepcopy(toy.model).load_state_dict(toy.old)
+    toy.train()
+    toy.learner.close()
+    assert not any(one._load_state_dict_pre_hooks or one._state_dict_pre_hooks for one in toy.model.modules())
+
+
+def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_thread(request, monkeypatch):
+    assert not inspection.allows_threads(torch.device("mps"))
+    for module in (thread, inspection, model_watch):
+        monkeypatch.setattr(module, "allows_threads", lambda _: False)
+    readers = set()
+
+    def recorded(call):
+        return lambda *arguments: (readers.add(threading.current_thread()), call(*arguments))[1]
+
+    monkeypatch.setattr(inspection, "digest_of", recorded(inspection.digest_of))
+    monkeypatch.setattr(flat.FlatModel, "gather", recorded(flat.FlatModel.gather))
+    toy = request.getfixturevalue("toy")
+    toy.model[0].bias.add_(1)
+    with pytest.raises(ManifestError, match="frozen and was changed"):
+        toy.train(8)
+    assert readers == {threading.current_thread()}
