@@ -66,6 +66,8 @@ class _Learner:
     stepless_seconds: float = 0.0
     """Time from `stepped_at` to the last PROGRESS. Silence after that says nothing about the training thread."""
     is_stalled: bool = False
+    is_starting: bool = False
+    """Whether this incarnation has a broker-assigned ID and has sent no heartbeat yet."""
     has_lost_shards: bool = False
     is_changed: bool = True
     info: LearnerInfo | None = None
@@ -79,6 +81,8 @@ class Expiry:
 
     learner: str
     silent_seconds: float
+    is_starting: bool = False
+    """Whether the silence is expected, because heartbeats begin only once the model is loaded."""
 
 
 class Holder(NamedTuple):
@@ -126,7 +130,7 @@ class Membership:
             if known is not None:
                 self._put(learner, known)
             self.work.forget(learner)
-            known = _Learner(region, incarnation, True, now, unix)
+            known = _Learner(region, incarnation, True, now, unix, is_starting=bool(rejoin_digest))
             known.tokens_before, known.steps_before = self._index.work_before(learner, incarnation)
             known.tokens, known.steps = self._index.work(learner, incarnation)
         self._learners[learner] = known
@@ -146,6 +150,7 @@ class Membership:
     def progress(self, learner: str, message: Progress, now: float) -> None:
         """Record a learner's monotonic counters and measure its throughput on the broker's clock."""
         known = self._wake(learner)
+        known.is_starting = False
         if known.stepped_at is None or message.steps > known.steps or message.is_draining:
             known.stepped_at, known.is_stalled = now, False
         known.stepless_seconds = now - known.stepped_at
@@ -278,7 +283,7 @@ class Membership:
     def expire(self, now: float) -> list[Expiry]:
         """End and return the expired leases."""
         expired = [
-            Expiry(name, now - known.heard_at)
+            Expiry(name, now - known.heard_at, known.is_starting)
             for name, known in self._learners.items()
             if known.is_live and now - known.heard_at > self._lease_seconds
         ]

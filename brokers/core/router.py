@@ -243,10 +243,13 @@ class Router:
         state = self.state
         settings, now = state.settings, state.now
         state.uploads.disk_free_bytes = event.disk_free_bytes
-        instructions: list[Instruction] = [
-            log("warning", "learner.expired", learner=expiry.learner, silent_seconds=round(expiry.silent_seconds, 1))
-            for expiry in state.membership.expire(now)
-        ]
+        instructions: list[Instruction] = []
+        for expiry in state.membership.expire(now):
+            learner, seconds = expiry.learner, round(expiry.silent_seconds, 1)
+            if expiry.is_starting:
+                instructions.append(log("info", "learner.starting", learner=learner, silent_seconds=seconds))
+            else:
+                instructions.append(log("warning", "learner.expired", learner=learner, silent_seconds=seconds))
         instructions += self._check_stalls()
         state.sessions.forget_idle(now - settings.session_idle_seconds)
         state.downloads.drop_idle(now - settings.upload_idle_seconds)

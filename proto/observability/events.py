@@ -32,6 +32,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "keys.unreadable": ("text",),
     "connections.cut": ("stranger", "surplus", "overfull"),
     "learner.expired": ("learner", "silent_seconds"),
+    "learner.starting": ("learner", "silent_seconds"),
     "run.initialised": ("run", "learner", "num_fragments", "num_parameters"),
     "contribution.accepted": ("learner", "fragment", "number", "incarnation", "base_version", "tokens", "bytes"),
     "contribution.expired": ("learner", "fragment", "number", "incarnation", "base_version", "head"),

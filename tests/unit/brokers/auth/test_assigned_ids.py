@@ -209,3 +209,14 @@ def test_learners_of_one_key_and_of_all_are_bounded(
     assert "learners_per_key_max" in denied(stage.member("worker", "", A, key=public("s")).join())
     assert "learners_per_key_max" in denied(stage.member("worker", "chosen", A, key=public("s")).join())
     assert isinstance(stage.member("worker", "us-1", A, key=public("u")).join(), Welcome), "another key has its own"
+
+
+@pytest.mark.parametrize("has_heartbeat", [False, True])
+def test_silence_is_a_warning_only_after_the_first_heartbeat(stage, given, has_heartbeat):
+    member, _ = given(A)
+    if has_heartbeat:
+        member.ask(Progress())
+    stage.advance(stage.settings.learner_lease_seconds + 1)
+    assert not stage.router.state.membership.live
+    logged = {"learner.expired", "learner.starting"}.intersection(stage.events())
+    assert logged == {"learner.expired" if has_heartbeat else "learner.starting"}
