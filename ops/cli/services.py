@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import os
 import secrets
@@ -188,9 +189,10 @@ def _named(config: Config) -> Config:
 
 
 def _stop_on_signals() -> threading.Event:
-    """Return an event set by the first termination signal. Repeating that signal has its default effect.
+    """Return an event set by the first termination signal. Only a second Ctrl-C interrupts the shutdown.
 
-    SIGHUP counts unless it is ignored, as under `nohup`.
+    SIGTERM often arrives twice, from a scheduler and from the supervisor. SIGHUP counts unless it is ignored, as under
+    `nohup`.
     """
     should_stop = threading.Event()
     is_signalled = False
@@ -200,11 +202,15 @@ def _stop_on_signals() -> threading.Event:
         if not is_signalled:  # a nested signal would deadlock on the event's lock
             is_signalled = True
             should_stop.set()
-        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        if number == signal.SIGINT:
+            signal.signal(number, signal.default_int_handler)
+        # A job-wide signal also kills DataLoader workers. torch's handler would then raise during the last checkpoint.
+        signal.signal(signal.SIGCHLD, lambda *_: None)
 
     handles_hangup = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
     for number in (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if handles_hangup else [])):
         signal.signal(number, stop)
+    atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # Python removes handlers before it unloads modules
     # Data loaders stop their forked workers with SIGTERM and wait for them to exit.
     os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
     return should_stop

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from isles.ops.launcher.child_process import ChildProcess
+from isles.ops.launcher.child_process import ChildProcess, sigterm_blocked
 from isles.ops.launcher.restart_policy import Finalized, PauseDetector
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint
@@ -59,11 +59,12 @@ class Finalizer:
         if not status.run:
             return Finalized("the run never began: no worker uploaded initial parameters")
         arguments = ["export", *self._endpoint.flags, "--output", str(self._folder.model), *self._export_flags]
-        self._exporter = ChildProcess(
-            [*arguments, "--timeout", f"{EXPORT_SECONDS:g}"],
-            output=self._folder.errors(EXPORTER),
-            environment=self._environment,
-        )
+        with sigterm_blocked():  # the export is part of the shutdown that a job-wide SIGTERM asks for
+            self._exporter = ChildProcess(
+                [*arguments, "--timeout", f"{EXPORT_SECONDS:g}"],
+                output=self._folder.errors(EXPORTER),
+                environment=self._environment,
+            )
         self._deadline = now + 1.2 * EXPORT_SECONDS
         return None
 

@@ -57,7 +57,10 @@ def local_rank(child: str, commands: Mapping[str, Sequence[str]]) -> int:
 
 
 class Signals:
-    """Context manager that counts SIGINT and SIGTERM. Signals that are never consumed have no effect."""
+    """Context manager that counts requests to stop. Signals that are never consumed have no effect.
+
+    Every SIGINT counts. SIGTERM counts only as the first signal, because schedulers and wrapper scripts repeat it.
+    """
 
     def __init__(self) -> None:
         self._count = 0
@@ -74,9 +77,10 @@ class Signals:
             # The user may interrupt again while this process exits, which must not look like a crash.
             signal.signal(number, signal.SIG_IGN if self._has_come else handler)
 
-    def _handle_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._count += 1
-        self._has_come = True
+    def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
+        is_first, self._has_come = not self._has_come, True
+        if is_first or number == signal.SIGINT:
+            self._count += 1
 
     def take(self) -> int:
         """Return the number of signals since the last call."""

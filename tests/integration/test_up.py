@@ -207,6 +207,57 @@ def test_an_interrupted_run_drains_exits_with_130_and_goes_on_later(
     assert again["val_loss_first"] == first["val_loss_first"]
 
 
+@pytest.mark.long
+def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(up, tmp_path):
+    run_dir = tmp_path / "run"
+    flags = ("--workers=us=1", "--no-evaluator", "--set=worker.checkpoint_seconds=3600")
+    process = up(*flags, "--rounds=100000")
+    wait_for(process, lambda: count_rounds(run_dir) >= 2, "round 2")
+    assert not list(run_dir.rglob("checkpoint.json"))
+    for pid in (*pids(run_dir).values(), process.pid):
+        os.kill(pid, signal.SIGTERM)
+
+    def has_ended_after_another_sigterm():
+        process.terminate()
+        return process.poll() is not None
+
+    wait_for(process, has_ended_after_another_sigterm, "the end")
+    assert finish(process)[0] == 130
+    first = summary_of(run_dir)
+    assert first["text"] == "stopped as asked"
+    saved = json.loads(next(run_dir.rglob("checkpoint.json")).read_text().splitlines()[1])
+    assert saved["tokens"] == first["tokens_produced"] == first["tokens_merged"] > 0
+
+    process = up(*flags)
+    wait_for(process, lambda: count_rounds(run_dir) > first["rounds_committed"], "a round after the resumption")
+    process.terminate()
+    assert finish(process)[0] == 130
+    assert not has_event(run_dir, "us-0", "learner.reset")
+    drained = [one for one in events_of(run_dir, "us-0") if one["event"] == "learner.drained"]
+    assert drained[-1]["tokens"] == summary_of(run_dir)["tokens_merged"] > saved["tokens"]
+
+
+@pytest.mark.long
+def test_a_preempted_worker_checkpoints_without_waiting_for_its_broker(up, tmp_path):
+    run_dir = tmp_path / "run"
+    long_waits = ("worker.checkpoint_seconds=3600", "worker.drain_timeout_seconds=600", "up.drain_seconds=1200")
+    process = up("--workers=us=1", "--no-evaluator", "--rounds=100000", *(f"--set={one}" for one in long_waits))
+    wait_for(process, lambda: count_rounds(run_dir) >= 2, "round 2")
+    process.send_signal(signal.SIGSTOP)  # as in a job without a supervisor, nothing restarts the broker
+    children = pids(run_dir)
+    for name in ("broker", "outer"):
+        os.kill(children[name], signal.SIGTERM)
+    wait_for(process, lambda: has_event(run_dir, "broker", "process.stopped"), "the end of the broker")
+
+    def is_saved_after_another_sigterm():
+        os.kill(children["us-0"], signal.SIGTERM)
+        return any(run_dir.rglob("checkpoint.json"))
+
+    wait_for(process, is_saved_after_another_sigterm, "a checkpoint")
+    os.kill(children["us-0"], signal.SIGKILL)
+    assert not has_event(run_dir, "us-0", "learner.drained")
+
+
 def progressed(run_dir: Path) -> bool:
     """Whether a round was committed since the newest start of the broker."""
     names = [one["event"] for one in events_of(run_dir, "broker")]

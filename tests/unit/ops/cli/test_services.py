@@ -140,3 +140,27 @@ def test_a_process_ends_with_its_supervisor_also_where_no_further_thread_can_be_
             assert child.wait(timeout=20) == -signal.SIGTERM
         finally:
             child.kill()
+
+
+REPEATED_SIGNALS = """
+import os
+from signal import SIGCHLD, SIGHUP, SIGINT, SIGTERM, raise_signal, signal
+from isles.ops.cli.services import _stop_on_signals
+
+class SignalDuringExit:
+    def __del__(self, kill=os.kill, arguments=(os.getpid(), int(SIGTERM))):
+        kill(*arguments)
+
+should_stop, last = _stop_on_signals(), SignalDuringExit()
+signal(SIGCHLD, lambda *_: print("DataLoader worker is killed by signal"))
+for number in (SIGTERM, SIGCHLD, SIGTERM, SIGHUP, SIGHUP, SIGINT, SIGTERM):
+    raise_signal(number)
+try:
+    raise_signal(SIGINT)
+except KeyboardInterrupt:
+    print(should_stop.is_set())
+"""
+
+
+def test_only_a_second_ctrl_c_interrupts_the_shutdown():
+    assert subprocess.check_output([sys.executable, "-P", "-c", REPEATED_SIGNALS], text=True) == "True\n"
