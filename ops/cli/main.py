@@ -84,6 +84,9 @@ class Commands(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        from isles.proto.runtime.platforms import require_posix
+
+        require_posix()
         name = current_command(cmd_name)
         entry = COMMANDS.get(name)
         if entry is None:

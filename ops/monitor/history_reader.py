@@ -17,6 +17,7 @@ from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
 from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
+from isles.brokers.store.local.lock import refuse_remote_holder
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint, key_in
@@ -235,10 +236,9 @@ def index_snapshot(run: Path) -> Iterator[StoreHistoryReader]:
     """
     store = store_of(run)
     with TemporaryDirectory(prefix="isles-") as folder:
-        address = f"{(store / INDEX_NAME).resolve().as_uri()}?mode=ro"
         try:
             with (
-                closing(sqlite3.connect(address, uri=True)) as source,
+                closing(_connect_read_only(store)) as source,
                 closing(sqlite3.connect(Path(folder, INDEX_NAME))) as copy,
             ):
                 source.backup(copy)
@@ -257,9 +257,10 @@ def index_snapshot(run: Path) -> Iterator[StoreHistoryReader]:
 
 def check_index(run: Path) -> None:
     """Check the integrity of the whole index, including unused parts. Raises StoreError if it is damaged."""
-    path = (store_of(run) / INDEX_NAME).resolve()
+    store = store_of(run)
+    path = (store / INDEX_NAME).resolve()
     try:
-        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as database:
+        with closing(_connect_read_only(store)) as database:
             found = str(database.execute("PRAGMA integrity_check(1)").fetchone()[0])
     except sqlite3.OperationalError:
         return  # cannot be opened or read: the next reader reports a more specific error
@@ -270,6 +271,11 @@ def check_index(run: Path) -> None:
             f"The index {path} is damaged ({' '.join(found.split())}). Restore the store folder from a backup; "
             "nothing in it was changed."
         )
+
+
+def _connect_read_only(store: Path) -> sqlite3.Connection:
+    refuse_remote_holder(store)
+    return sqlite3.connect(f"{(store / INDEX_NAME).resolve().as_uri()}?mode=ro", uri=True)
 
 
 def store_of(run: Path) -> Path:

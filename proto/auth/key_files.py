@@ -138,7 +138,7 @@ def _read_bytes(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> by
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
             raise ConfigError(f"Invalid {what} {path}: it is not a regular file.")
-        if is_secret and found.st_mode & 0o077:
+        if is_secret and found.st_mode & _forbidden_permissions(descriptor, found.st_uid):
             raise ConfigError(
                 f"The {what} {path} is accessible to other users (mode {stat.S_IMODE(found.st_mode):04o}). Run `chmod "
                 f"600 {path}`, and replace the key if it may have been read."
@@ -152,6 +152,16 @@ def _read_bytes(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> by
     if len(data) > bytes_max:
         raise ConfigError(f"Invalid {what} {path}: it is longer than {bytes_max} bytes.")
     return data
+
+
+def _forbidden_permissions(descriptor: int, owner: int) -> int:
+    """Return the mode bits that a secret must not have. Root may provide secrets that their reader cannot chmod."""
+    forbidden = stat.S_IRWXG | stat.S_IRWXO
+    if owner != 0:
+        return forbidden
+    if os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:  # a Kubernetes Secret has mode 0644 by default
+        return forbidden & ~(stat.S_IRGRP | stat.S_IROTH)
+    return forbidden if os.geteuid() == 0 else forbidden & ~stat.S_IRGRP
 
 
 # ------------------------------------------------------------------------------------------------------------- writing

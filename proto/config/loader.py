@@ -29,6 +29,10 @@ from isles.proto.ids import NAME_PATTERN, Name
 from isles.proto.run_record import BUDGET_MAX, Budget
 
 VARIABLE_PREFIX: Final = "ISLES_"
+SERVICE_LINK: Final = re.compile(
+    r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?=)"
+)
+"""Start of a `NAME=value` that Kubernetes sets for a Service. A typo such as `ISLES_BROKER_PORT=7700` is not one."""
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
 """Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
 RENAMED_SETTINGS: Final[Mapping[str, str]] = {
@@ -303,6 +307,8 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
         key = f"{section}.{name}"
         name = RENAMED_SETTINGS.get(key, key).partition(".")[2]
         if not separator or model is None or not _takes(model, name):
+            if SERVICE_LINK.match(f"{variable}={environment[variable]}"):
+                continue
             variables = [variable_name(public_key(f"{s}.{n}")) for s, m in models.items() for n in m.model_fields]
             hint = _did_you_mean(variable, variables, "use ISLES_<SECTION>__<KEY> with a setting from `--help-all`")
             raise ConfigError(f"the variable {variable} is not a known setting: {hint}")

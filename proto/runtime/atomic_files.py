@@ -1,8 +1,9 @@
-"""Atomic file replacement."""
+"""Atomic, durable file replacement."""
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import secrets
 from collections.abc import Iterator
@@ -54,10 +55,27 @@ def replacing(path: Path, *, is_concurrent: bool = False, is_durable: bool = Tru
             raise
 
 
+def sync_descriptor(descriptor: int) -> None:
+    """Make an open file or directory survive a power failure. Raises OSError.
+
+    Use this instead of `os.fsync`, which on macOS leaves the data in the drive's cache.
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            # Fall back only if the file system lacks the call. After an I/O error, a second sync may falsely succeed.
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP):
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
 def _sync(path: Path) -> None:
     """Flush a file or directory to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_descriptor(descriptor)
     finally:
         os.close(descriptor)

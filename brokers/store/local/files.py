@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Final, Protocol
 
 from isles.brokers.core.events import Bytes
+from isles.proto.runtime.atomic_files import sync_descriptor
 
 SYNC_AHEAD_BYTES: Final = 2 << 20
 """Bytes written between background syncs. A fast disk takes 3 ms for this much, and each sync has a fixed cost."""
@@ -119,7 +120,7 @@ class DiskFiles:
         self._may_sync_ahead.release()
 
     def sync(self, file: IO[bytes]) -> None:
-        os.fsync(file.fileno())
+        sync_descriptor(file.fileno())
 
     def rename(self, path: Path, new_path: Path) -> None:
         path.rename(new_path)
@@ -127,7 +128,7 @@ class DiskFiles:
     def sync_folder(self, folder: Path) -> None:
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(handle)
+            sync_descriptor(handle)
         finally:
             os.close(handle)
 

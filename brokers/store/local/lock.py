@@ -1,13 +1,18 @@
-"""File lock that allows one broker process per store folder."""
+"""File lock that allows one broker process per store folder. The file names the last holder's machine."""
 
 from __future__ import annotations
 
 import fcntl
 import os
+import socket
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from isles.brokers.store.errors import store_error
-from isles.proto.errors import StoreLockedError
+from isles.proto.errors import StoreLockedError, UsageError
+
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class StoreLock:
@@ -32,9 +37,39 @@ class StoreLock:
             self.release()
             text = f"the store folder {folder} cannot be locked ({error}): put it on a file system that has locks"
             raise store_error(text, error, folder) from error
+        with suppress(OSError):  # a store on a full disk must still open
+            os.ftruncate(self._handle, 0)
+            os.write(self._handle, f"{_kernel_id()} {socket.gethostname()}".encode())
 
     def release(self) -> None:
         """Release the lock. Idempotent."""
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
+
+
+def refuse_remote_holder(folder: Path) -> None:
+    """Raise UsageError if another machine holds the store. Call before opening the index without the lock.
+
+    SQLite coordinates its write-ahead log through shared memory, so a reader on another machine may see or cause
+    corruption.
+    """
+    with suppress(OSError), (folder / "lock").open(encoding="utf-8", errors="replace") as file:
+        kernel, _, host = file.read().partition(" ")
+        if not host or kernel == _kernel_id():
+            return
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise UsageError(
+                f"The store {folder} is in use on another machine ({host}), and its SQLite index cannot be read safely "
+                "over a shared disk. Run this command on that machine, or stop the broker first."
+            ) from None
+
+
+def _kernel_id() -> str:
+    """Identify this machine. Its containers have host names of their own, but can share memory."""
+    try:
+        return BOOT_ID.read_text(encoding="ascii").strip()
+    except OSError:
+        return socket.gethostname()

@@ -83,6 +83,7 @@ _P = TypeVar("_P", bound=Part)
 def connect(path: Path | str) -> sqlite3.Connection:
     """Open the database in autocommit mode, with durable commits."""
     database = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=256)
+    database.execute("PRAGMA fullfsync=ON")  # macOS; also applies to WAL checkpoints
     database.execute("PRAGMA journal_mode=WAL")
     database.execute("PRAGMA synchronous=FULL")
     database.execute("PRAGMA temp_store=MEMORY")
