@@ -101,6 +101,6 @@ class Spirals:
     @torch.no_grad()
     def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
         """Classify the point in `prompt`, such as "0.3 0.1"."""
-        inputs = torch.tensor([[float(part) for part in prompt.split()]])
+        inputs = torch.tensor([[float(part) for part in prompt.split()]]).to(next(model.parameters()).device)
         probability = float(torch.sigmoid(model(inputs)))
         return f" lies on spiral {int(probability > 0.5)} ({max(probability, 1 - probability):.0%} sure)"

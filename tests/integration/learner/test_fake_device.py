@@ -1,0 +1,25 @@
+"""Run learner tests again with the models on a fake accelerator."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.fake_device import DEVICE
+
+HERE = Path(__file__).parent
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "files", ["fake_device_cases.py", pytest.param("test_training.py test_restart.py", marks=pytest.mark.long)]
+)
+def test_on_a_fake_device(files, tmp_path):
+    options = ("-q", "-p", "support.fake_device", "-p", "no:cacheprovider", f"--basetemp={tmp_path}")
+    environment = {**os.environ, "TEST_DEVICE": DEVICE, "PYTHONPATH": str(HERE.parents[1])}
+    subprocess.run(
+        [sys.executable, "-P", "-m", "pytest", *options, *files.split()], cwd=HERE, env=environment, check=True
+    )
