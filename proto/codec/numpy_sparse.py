@@ -116,7 +116,8 @@ def measure_tail(codec: StepCodec, tail: Vector, found: Largest, *, is_fixed_ord
 def _means(largest: Vector) -> Vector:
     """Return each row's mean. Rows are sorted first, since `partition` orders them differently on each processor."""
     ordered = np.sort(largest.view(np.uint32), axis=1).view(np.float32)
-    return (row_sums(ordered.astype(np.float64)) / largest.shape[1]).astype(np.float32)
+    means: Vector = (row_sums(ordered.astype(np.float64)) / largest.shape[1]).astype(np.float32)
+    return means
 
 
 def thresholds(scales: Vector, leasts: Vector) -> tuple[Vector, Vector]:
