@@ -1,7 +1,5 @@
 """Tests that need the fake device. test_fake_device.py runs them in a subprocess."""
 
-import runpy
-
 import pytest
 import torch
 from torch import nn
@@ -73,8 +71,11 @@ def test_training_and_a_restart_give_the_same_bits_as_on_the_cpu(make_world, dty
         assert on_device.digests(fragment) == on_cpu.digests(fragment)
 
 
-def test_the_example_task_validates_and_samples(pytestconfig):
-    task = runpy.run_path(str(pytestconfig.rootpath / "examples" / "own_task.py"))["make"]({})
+def test_the_example_task_validates_and_samples(pytestconfig, monkeypatch):
+    monkeypatch.syspath_prepend(pytestconfig.rootpath / "examples")
+    from own_task import make
+
+    task = make({})
     on_cpu, on_device = (
         (task.validation_loss(model), task.sample(model, "0.3 0.1", 1, temperature=1.0, seed=0))
         for model in (task.build_model(0), task.build_model(0).to(DEVICE))
