@@ -124,7 +124,7 @@ def make_logger(process: str, name: str, *, file: Path | None = None, level: str
     stream: Any = _Lines(_printer(sys.stderr) if file is None else _appender(file))
     is_terminal = file is None and sys.stderr is not None and sys.stderr.isatty()
     renderer: Any = (
-        structlog.dev.ConsoleRenderer(colors=True, pad_event_to=24)
+        structlog.dev.ConsoleRenderer(24, colors=True)  # event width; its keyword differs between structlog releases
         if is_terminal
         else structlog.processors.JSONRenderer(default=str)
     )
