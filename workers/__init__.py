@@ -7,10 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from isles.proto.runtime.platforms import require_posix
+
 if TYPE_CHECKING:
     from isles.workers.learner import Learner
 
 __all__ = ["Learner"]
+
+require_posix()
 
 
 def __getattr__(name: str) -> Any:

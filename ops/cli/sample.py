@@ -162,8 +162,13 @@ def load_parameters(model: nn.Module, tensors: Mapping[str, Tensor], path: Path)
 
     Raises UsageError if the tensors do not match the model.
     """
+    from isles.workers.tensors.names import renamer
+
+    rename = renamer(model, tensors)
+    keys = {rename(key): key for key in model.state_dict()}
+    state = {keys.get(name, name): values for name, values in tensors.items()}
     try:
-        missing, unexpected = model.load_state_dict(dict(tensors), strict=False)
+        missing, unexpected = model.load_state_dict(state, strict=False)
     except RuntimeError as error:
         raise UsageError(f"{path} does not match the model: {' '.join(str(error).split())[:300]}") from error
     names = {name for name, one in model.named_parameters() if one.requires_grad and one.numel()}

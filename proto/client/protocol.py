@@ -304,7 +304,8 @@ class Client:
     def _send_hello(self, now: float) -> list[Instruction]:
         self._hello_deadline = now + self._hello_retry_seconds
         self._hello_retry_seconds = min(2 * self._hello_retry_seconds, JOIN_RETRY_SECONDS_MAX)
-        return [Send(Channel.CONTROL, self._proved(self.hello).addressed(request=self._hello_request))]
+        hello = self._proved(self.hello.with_capabilities())
+        return [Send(Channel.CONTROL, hello.addressed(request=self._hello_request))]
 
     def _proved(self, message: Message) -> Message:
         """Attach a fresh proof, since the authenticated fields may have changed since the last attempt."""

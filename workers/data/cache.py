@@ -14,6 +14,7 @@ from filelock import FileLock, Timeout
 
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
+from isles.proto.runtime.atomic_files import sync_descriptor
 
 FORMAT_VERSION: Final = 1
 """Increase this when the same input would produce a different entry."""
@@ -82,7 +83,7 @@ def _write(folder: Path, build: Callable[[Path], dict[str, Any]]) -> dict[str, A
         (partial / "entry.json").write_text(json.dumps({"metadata": metadata, "sizes": _sizes(partial)}))
         for path in partial.iterdir():
             with path.open("r+b") as file:
-                os.fsync(file.fileno())
+                sync_descriptor(file.fileno())
         partial.rename(folder)
     finally:
         shutil.rmtree(partial, ignore_errors=True)

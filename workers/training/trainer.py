@@ -37,8 +37,8 @@ POLL_SECONDS: Final = 0.005
 """Poll interval while waiting for shard leases."""
 
 STALL_SECONDS: Final = 300.0
-"""Time without progress by any learner after which a waiting worker does the remaining work itself. A peer whose
-training thread hangs still sends heartbeats, so its lease never expires."""
+"""Time without progress by any learner after which a waiting worker does the remaining work itself. This covers
+the hung peers that the broker has not marked as stalled: those in their first step or in a flush."""
 
 
 class Trainer:

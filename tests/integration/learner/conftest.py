@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import threading
 import time
@@ -50,6 +51,8 @@ SYNC = SyncSettings(
     num_fragments=2, interval_steps=4, codec_up="int8", codec_down="int8", merge_rule="mean", grace_max_seconds=0.01
 )
 BUDGET = Budget(tokens=100_000)
+DEVICE = os.environ.get("TEST_DEVICE", "cpu")
+"""Where the toy models train; test_fake_device.py sets it."""
 
 
 class Toy:
@@ -84,7 +87,7 @@ class Toy:
 
     def train(self, num_steps: int = 1, cursor: dict[int, int] | None = None) -> None:
         for _ in range(num_steps):
-            inputs = torch.randn(16, 4)
+            inputs = torch.randn(16, 4).to(DEVICE)
             loss = ((self.model(inputs) - inputs.sum(1, keepdim=True)) ** 2).mean()
             loss.backward()
             self.optimizer.step()
@@ -197,6 +200,8 @@ class World:
         model: nn.Module = arguments.pop("model", default)
         if (dtype := arguments.pop("dtype", None)) is not None:
             model.to(dtype)
+        if DEVICE != "cpu":
+            model.to(DEVICE)
         kind = arguments.pop("optimizer", torch.optim.AdamW)
         optimizer = kind(model.parameters(), lr=0.01)
         settings = {

@@ -314,7 +314,7 @@ def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: li
         if role == "buffer_maximum":
             step = part * torch.stack(deltas).amin(0)
         elif role == "buffer_average":
-            step = part * mean
+            step = part * (values[-1] - (first - mean))  # toward the mean of the values that the learners held
         else:
             buffer = MOMENTUM**part * buffer + part * mean
             step = RATE * part * (mean + MOMENTUM * buffer)
