@@ -2,9 +2,11 @@
 
 import json
 import pkgutil
+import signal
 import subprocess
 import sys
 import tarfile
+from contextlib import suppress
 
 import click
 import pytest
@@ -98,14 +100,23 @@ def test_the_released_example_loop_trains_beside_a_learner_of_the_release(releas
     ]
     processes = [subprocess.Popen([*ISLES, *arguments]) for arguments in services]
     try:
-        for name, environment in {"old": old, "new": None}.items():
-            loop = [sys.executable, "examples/own_loop.py", name, str(address), "3000000"]
-            processes.append(subprocess.Popen(loop, env=environment, stdout=subprocess.PIPE, text=True))
+        for name, environment in {"new": None, "old": old}.items():
+            loop = [sys.executable, "examples/own_loop.py", name, str(address), "500000"]
+            processes.append(learner := subprocess.Popen(loop, env=environment, stdout=subprocess.PIPE, text=True))
+            while learner.poll() is None and name not in contributors(tmp_path / "broker.jsonl"):
+                with suppress(subprocess.TimeoutExpired):
+                    learner.wait(0.02)
+            # The first learner pauses while the second starts, or it would use up the budget alone.
+            processes[2].send_signal(signal.SIGSTOP if name == "new" else signal.SIGCONT)
         errors = [float(learner.communicate()[0].removeprefix("error ")) for learner in processes[2:]]
     finally:
         for process in processes:
             process.kill()
             process.wait()
     assert max(errors) < 0.1
-    events = map(json.loads, (tmp_path / "broker.jsonl").read_text().splitlines())
-    assert {event["learner"] for event in events if event["event"] == "contribution.accepted"} == {"old", "new"}
+    assert contributors(tmp_path / "broker.jsonl") == {"old", "new"}
+
+
+def contributors(log):
+    events = map(json.loads, log.read_text().split("\n")[:-1] if log.exists() else [])
+    return {event["learner"] for event in events if event["event"] == "contribution.accepted"}
