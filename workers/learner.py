@@ -74,6 +74,7 @@ class _Started:
     executor: SyncExecutor
     comm_thread: CommThread
     loads: LoadWatch
+    watch: ModelWatch
 
 
 class Learner:
@@ -283,6 +284,8 @@ class Learner:
         started.loads.check()
         begun = self._clock.now()
         seconds = begun - self._stepped_at
+        if started.watch.suspects:
+            started.executor.check_model()
         if self._is_flushing:
             self._is_flushing, self._report_at_tokens = False, 0.0
             self._running.session.resume()
@@ -354,11 +357,13 @@ class Learner:
             while not session.is_drained and started.comm_thread.mailbox.wait(deadline - self._clock.now()):
                 executor.process_pending()
         finally:  # write the checkpoint even after an interrupt
-            self._checkpoint_now()
+            unstorable = self._checkpoint_now()
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
         started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+        if unstorable is not None:
+            raise unstorable
         return session.is_drained
 
     def close(self) -> None:
@@ -398,6 +403,7 @@ class Learner:
             UnreachableError: If the copy does not finish in time.
         """
         self._running.executor.snapshots.finish()
+        self._running.loads.take_reference()
 
     @property
     def name(self) -> str:
@@ -633,7 +639,7 @@ class Learner:
         )
         executor.execute(instructions)
         loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
-        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads)
+        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads, watch)
 
     def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
         """Wait for the versions that were newest when this learner joined."""
@@ -687,10 +693,15 @@ class Learner:
         if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
             self._checkpoint()
 
-    def _checkpoint_now(self) -> None:
+    def _checkpoint_now(self) -> ConfigError | None:
+        """Write a checkpoint. Return the error for unstorable state, which must not stop a drain."""
         if self._writer is not None and not self._running.executor.is_inconsistent:
             self._writer.wait()
-            self._checkpoint(is_last=True)
+            try:
+                self._checkpoint(is_last=True)
+            except ConfigError as error:
+                return error
+        return None
 
     def _checkpoint(self, *, is_last: bool = False) -> None:
         begun, record = self._clock.now(), self._running.record

@@ -107,6 +107,8 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
     index.put_value(RUN_RECORD, record.model_dump_json().encode())
+    if record.features:
+        index.require_features()
     index.put_value(INITIALISER, initialiser.encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())
     for info in message.versions:

@@ -123,6 +123,9 @@ class Index(Protocol):
     def close(self) -> None:
         """Close the index. Idempotent."""
 
+    def require_features(self) -> None:
+        """Make releases that know no run features refuse this index."""
+
     # small values
 
     def value(self, key: str) -> bytes | None: ...

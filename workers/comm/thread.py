@@ -104,7 +104,7 @@ class CommThread:
     ) -> None:
         """Set up the thread. The initial `deltas` and `payloads` come from a checkpoint, `shards` from WELCOME.
 
-        `check_model` runs before each contribution and raises if the model has changed in an unsupported way. `worker`
+        `check_model` runs before each contribution, to find changes for the training thread to confirm. `worker`
         runs the CPU-heavy work and defaults to one thread.
         """
         self.mailbox = Mailbox()

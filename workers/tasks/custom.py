@@ -17,6 +17,7 @@ from isles.workers.tasks.base import Batches, defines
 from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
 from isles.workers.tasks.settings import parse_settings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
+from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.lr_schedule import LearningRateSchedule
 
 HELD_OUT_FRACTION: Final = 0.05
@@ -63,7 +64,7 @@ class _Defaults(ConfiguredTask):
         peak = settings.learning_rate
         if defines(self._own, "make_optimizer") and "learning_rate" not in self._given:
             with torch.random.fork_rng(devices=[]):
-                groups = self._own.make_optimizer(self._own.build_model(0)).param_groups
+                groups = single_optimizer(self._own.make_optimizer(self._own.build_model(0))).param_groups
             peak = max(float(group["lr"]) for group in groups)
         return LearningRateSchedule(peak, settings.warmup_fraction, settings.floor_fraction)
 

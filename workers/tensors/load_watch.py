@@ -1,8 +1,9 @@
 """Detect weights that `load_state_dict` put into a running learner's model and that are still there at its next step.
 
 The learner would submit the jump as training and undo the work of the whole run. Temporary swaps (EMA, SAM) are
-harmless. To tell them apart, hooks sample each parameter's own values, at `state_dict` and before the first load, and
-the loaded ones. A load is in effect if the parameters are nearer to the loaded values than to their own.
+harmless. To tell them apart, hooks sample each parameter's own values, at `wait_for_snapshot`, at `state_dict` and
+before the first load, and the loaded ones. A load is in effect if the parameters are nearer to the loaded values than
+to their own.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from isles.workers.tensors.inspection import ModelTensors
 SAMPLE_VALUES: Final = 1024
 """Approximate number of values compared per tensor."""
 OWN_SAMPLES_MAX: Final = 8
-"""Samples kept per tensor between two steps; more than the swaps of one evaluation."""
+"""Recent samples kept per tensor between two steps, besides the first ones."""
 FAR: Final = 1e30
 """Stands in for NaN and infinity in distances."""
 
@@ -41,6 +42,41 @@ class _ModuleHook:
         return partial, ("".format,)  # a built-in that ignores its arguments
 
 
+class _OwnSamples:
+    """Samples of the values that one parameter has held since the learner's last step."""
+
+    def __init__(self) -> None:
+        self._recent: deque[Tensor] = deque(maxlen=OWN_SAMPLES_MAX)
+        self._first: Tensor | None = None
+        self._reference: Tensor | None = None
+        """Taken when the loop announced a swap, so it precedes the swap."""
+        self._earlier: list[Tensor] = []
+        """The samples from before the reference."""
+
+    def add(self, sample: Tensor, *, is_reference: bool = False) -> None:
+        self._recent.append(sample)
+        if is_reference and self._reference is None:
+            self._earlier, self._reference = self.candidates(), sample
+        elif not is_reference and self._first is None:
+            self._first = sample
+
+    def unpin(self) -> None:
+        """Let the next samples become the first ones, because an optimizer moves the parameter."""
+        self._recent.extend(self._pinned())
+        self._first = self._reference = None
+
+    def candidates(self) -> list[Tensor]:
+        """Return the values that a load may restore."""
+        samples = list(self._recent)
+        if self._reference is None or _distance(self._reference, samples[-1]):
+            return samples + self._pinned()
+        # The parameter returned to the reference, so the values sampled since then were swapped in.
+        return [self._reference, *self._earlier]
+
+    def _pinned(self) -> list[Tensor]:
+        return [one for one in (self._first, self._reference) if one is not None]
+
+
 class LoadWatch:
     """Watches `load_state_dict` on a model and its submodules. Use it only on the training thread."""
 
@@ -51,7 +87,7 @@ class LoadWatch:
         self._before_load = before_load
         self._names = {id(one): name for name, one in tensors.parameters.items()}
         self._hooks: list[RemovableHandle] = []
-        self._own: dict[str, deque[Tensor]] = defaultdict(lambda: deque(maxlen=OWN_SAMPLES_MAX))
+        self._own: dict[str, _OwnSamples] = defaultdict(_OwnSamples)
         self._loaded: dict[str, Tensor] = {}
         self._trained_on: set[str] = set()
         """Parameters whose loaded values an optimizer has stepped from."""
@@ -73,6 +109,13 @@ class LoadWatch:
         while self._hooks:
             self._hooks.pop().remove()
 
+    def take_reference(self) -> None:
+        """Sample all parameters before the loop changes them in ways that no hook sees."""
+        if self._hooks:
+            for name, parameter in self._tensors.parameters.items():
+                if name not in self._loaded:
+                    self._own[name].add(_sample(parameter), is_reference=True)
+
     def check(self) -> None:
         """Raise UsageError if loaded weights are in effect. Call it before the learner reads or writes the model."""
         if not self._own:
@@ -80,8 +123,8 @@ class LoadWatch:
         if names := self._trained_on or self._in_effect():
             raise UsageError(
                 f"load_state_dict changed parameter {min(names)!r} after the learner started, and the run would take "
-                "the change for training. Load weights before starting the learner or after leaving it. To swap them "
-                "temporarily, restore a copy of state_dict() before the next step."
+                "the change for training. Load weights before starting the learner, or call drain() before loading. "
+                "To swap them temporarily, call wait_for_snapshot() first and restore them before the next step."
             )
         self._own.clear()
         self._loaded.clear()
@@ -97,7 +140,7 @@ class LoadWatch:
             return
         for _key, name, parameter in self._watched(module):
             if name not in self._loaded:
-                self._own[name].append(_sample(parameter))
+                self._own[name].add(_sample(parameter))
 
     def _on_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
         self._before_load()
@@ -110,17 +153,22 @@ class LoadWatch:
 
     def _on_step(self, *_: Any) -> None:
         """Decide before the optimizer moves the parameters, which blurs the comparison."""
-        if not torch.compiler.is_compiling() and self._loaded and not self._trained_on:
+        if torch.compiler.is_compiling():
+            return
+        if self._loaded and not self._trained_on:
             self._trained_on = self._in_effect()
             if not self._trained_on:
                 self._loaded.clear()
+        for samples in self._own.values():
+            samples.unpin()
 
     def _in_effect(self) -> set[str]:
         names, margin = set(), 0.0
         for name, loaded in self._loaded.items():
-            if all(_distance(loaded, own) for own in self._own[name]):
+            candidates = self._own[name].candidates()
+            if all(_distance(loaded, own) for own in candidates):
                 live = _sample(self._tensors.parameters[name])
-                margin += min(_distance(live, own) for own in self._own[name]) - _distance(live, loaded)
+                margin += min(_distance(live, own) for own in candidates) - _distance(live, loaded)
                 names.add(name)
         return names if margin > 0 else set()
 

@@ -34,10 +34,12 @@ class ModelWatch:
         frozen = {name: named[name] for name in self._digests if not named[name].is_inference()}
         self._changes = {name: _num_changes(one) for name, one in frozen.items()}
         self._hashes_in_background = all(allows_threads(one.device) for one in frozen.values())
+        self.suspects: set[str] = set()
+        """Frozen parameters that differed in the background, perhaps during a swap. `check_structure` decides."""
         self._remember_structure()
 
     def check_structure(self) -> None:
-        """Raise ManifestError if tensors were added, removed, replaced, unfrozen, resized or cast.
+        """Raise ManifestError if the model's tensors, their forms or the values of `suspects` have changed.
 
         Call it on the training thread between steps: during a step, a loop may swap tensors temporarily.
         """
@@ -51,12 +53,19 @@ class ModelWatch:
         if not self._ids.issuperset(map(id, optimized)):
             check_optimizer(self._described.model, *self._optimizers)
         if not self._hashes_in_background:
-            self._compare_frozen()
+            self.suspects.update(self._changes)
+        for name in filter(self.suspects.__contains__, self._changes):
+            if self._has_changed(name):
+                raise ManifestError(
+                    f"Parameter {name!r} is frozen and was changed, so it differs between learners. Make it a "
+                    "buffer (register_buffer), which is merged and checkpointed."
+                )
+            self.suspects.discard(name)
 
     def check_frozen(self) -> None:
-        """Raise ManifestError if frozen values have changed. Call it in the background: it hashes written tensors."""
+        """Add changed frozen parameters to `suspects`. Call it in the background: it hashes written tensors."""
         if self._hashes_in_background:
-            self._compare_frozen()
+            self.suspects.update([name for name in self._changes if self._has_changed(name)])
 
     def _remember_structure(self) -> None:
         """Keep live views of the modules' tables, which are much faster to scan than `named_parameters`."""
@@ -86,18 +95,14 @@ class ModelWatch:
                     f"{named[name].dtype} of shape {tuple(named[name].shape)}. {REMEDY}"
                 )
 
-    def _compare_frozen(self) -> None:
-        for name, seen in self._changes.items():
-            parameter = self._parameters[name]
-            if seen == (num_changes := _num_changes(parameter)):
-                continue
-            if not parameter.requires_grad:  # otherwise `check_structure` has the better message
-                if values_digest(parameter) != self._digests[name]:
-                    raise ManifestError(
-                        f"Parameter {name!r} is frozen and was changed, so it differs between learners. Make it a "
-                        "buffer (register_buffer), which is merged and checkpointed."
-                    )
-                self._changes[name] = num_changes
+    def _has_changed(self, name: str) -> bool:
+        parameter = self._parameters[name]
+        num_changes = _num_changes(parameter)
+        if num_changes != self._changes[name] and not parameter.requires_grad:  # unfreezing has its own message
+            if values_digest(parameter) != self._digests[name]:
+                return True
+            self._changes[name] = num_changes
+        return False
 
 
 def _num_changes(parameter: Tensor) -> int:

@@ -37,8 +37,11 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
             f"The checkpoint's optimizer does not match this worker's ({error}). Pass the parameters in the same "
             "groups and order, or use another checkpoint folder."
         ) from error
+    written: set[int] = set()
     for number, (group, before) in enumerate(groups):
-        group.update({key: _reuse(before.get(key), value) for key, value in optimizer.param_groups[number].items()})
+        group.update(
+            {key: _reuse(before.get(key), value, written) for key, value in optimizer.param_groups[number].items()}
+        )
         optimizer.param_groups[number] = group
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     for number, kept in saved.get("state", {}).items():
@@ -46,7 +49,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
             continue  # not per-parameter state
         found, before = optimizer.state[parameters[number]], states.get(parameters[number], {})
         for key in kept.keys() & found.keys():
-            found[key] = _reuse(before.get(key), _uncast(kept[key], found[key]))
+            found[key] = _reuse(before.get(key), _uncast(kept[key], found[key]), written)
 
 
 def _uncast(saved: Any, loaded: Any) -> Any:
@@ -59,18 +62,26 @@ def _uncast(saved: Any, loaded: Any) -> Any:
 
 
 @torch.no_grad()
-def _reuse(old: Any, new: Any) -> Any:
-    """Return `new`, written into the tensors of `old` where they fit."""
+def _reuse(old: Any, new: Any, written: set[int]) -> Any:
+    """Return `new`, written into the tensors of `old` where they fit.
+
+    `written` collects their IDs. A shared tensor is written once, and stays shared only where the values agree.
+    """
     if old is new:
         return new
     if type(old) in (list, tuple) and type(new) is type(old) and len(old) == len(new):
-        return type(new)(map(_reuse, old, new))
-    if isinstance(old, Tensor) and isinstance(new, float):
-        return old.fill_(new)
-    if isinstance(old, Tensor) and isinstance(new, Tensor):
-        fits = (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout)
-        return old.copy_(new) if fits else new
-    return new
+        return type(new)(_reuse(one, other, written) for one, other in zip(old, new, strict=True))
+    if not isinstance(old, Tensor):
+        return new
+    if isinstance(new, float):
+        new = torch.full_like(old, new)
+    if not isinstance(new, Tensor) or (old.shape, old.dtype, old.layout) != (new.shape, new.dtype, new.layout):
+        return new
+    if id(old) in written:
+        new = new.to(old.device)
+        return old if torch.equal(old, new) else new
+    written.add(id(old))
+    return old.copy_(new)
 
 
 def _pack(value: Any, path: str) -> Any:

@@ -22,6 +22,16 @@ def as_optimizers(given: Optimizer | Sequence[Optimizer]) -> tuple[Optimizer, ..
     return found
 
 
+def single_optimizer(made: Optimizer) -> Optimizer:
+    """Return the result of a task's `make_optimizer`. Raises ConfigError unless it is one optimizer."""
+    if not hasattr(made, "param_groups"):
+        raise ConfigError(
+            f"The task's make_optimizer returned a {type(made).__name__}. Return one optimizer, with parameter groups "
+            "if needed, or pass several to a Learner in your own training loop."
+        )
+    return made
+
+
 class InnerOptimizers:
     """The optimizers' state and their copies of the parameters. Use it only on the training thread."""
 

@@ -34,6 +34,7 @@ from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, log_device
+from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.run_plan import plan_budget, plan_sync
@@ -138,7 +139,7 @@ class _Worker:
         is_private = getattr(task, "private_data", False)
         batches = task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed)
         model = task.build_model(seed).to(self.device)
-        optimizer = task.make_optimizer(model)
+        optimizer = single_optimizer(task.make_optimizer(model))
         shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
         with self._make_learner(record, task, model, optimizer, sync, budget) as learner:
             found = learner.record

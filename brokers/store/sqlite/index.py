@@ -16,6 +16,8 @@ from isles.brokers.store.index import CommitStats, QuarantineState, RunTotals, S
 from isles.brokers.store.sqlite.schema import (
     BLOBS,
     FORMAT,
+    FORMAT_WITH_FEATURES,
+    FORMATS,
     SCHEMA,
     blob_ref,
     connect,
@@ -207,14 +209,14 @@ class SqliteIndex(LearnerTables):
     """The tables of `Index`; `IN_MEMORY` as the path for tests and simulations."""
 
     def __init__(self, path: Path | str) -> None:
-        """Open or create the file. Raises StoreError if it is not an index of this format."""
+        """Open or create the file. Raises StoreError if it is not an index of a known format."""
         try:
             self._db = connect(path)
             self._transactions = Transactions(self._db)
             self._current: set[tuple[str, str, str]] = set()
             """Cache of incarnations known to be current, since every message is checked."""
             found = self._format()
-            if found == FORMAT:
+            if found in FORMATS:
                 self._db.executescript(SCHEMA)
         except sqlite3.DatabaseError as error:
             text = (
@@ -222,11 +224,12 @@ class SqliteIndex(LearnerTables):
                 "copy; nothing in it was changed"
             )
             raise store_error(text, error, Path(path).parent) from error
-        if found != FORMAT:
+        if found not in FORMATS:
             self.close()
             raise StoreError(
-                f"The index {path} has format {found}, but this build of isles supports only {FORMAT}. Use the build "
-                "that started the run, or start a new run in an empty folder. The index was not changed."
+                f"The index {path} has format {found}, but this build of isles supports only {FORMAT} and "
+                f"{FORMAT_WITH_FEATURES}. Use the build that started the run, or start a new run in an empty folder. "
+                "The index was not changed."
             )
 
     def _format(self) -> int:
@@ -236,6 +239,9 @@ class SqliteIndex(LearnerTables):
             if (found := self.value("format")) is None:
                 self.put_value("format", found := str(FORMAT).encode())
         return int(found) if found.isdigit() else -1
+
+    def require_features(self) -> None:
+        self.put_value("format", str(FORMAT_WITH_FEATURES).encode())
 
     def transaction(self) -> AbstractContextManager[None]:
         return self._transactions

@@ -15,7 +15,10 @@ from isles.brokers.store.index import DamagedEntryError
 from isles.proto.messages import BlobRef, Part, VersionInfo
 
 FORMAT: Final = 5
-"""Schema version. Increase it for every change that an older broker cannot read."""
+"""Schema version. Use a new number for every change that an older broker cannot read."""
+FORMAT_WITH_FEATURES: Final = 6
+"""The same schema, for a run with features. Releases that would ignore them refuse this format."""
+FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES)
 
 BLOBS: Final = ("update", "parameters", "momentum", "remainder")
 """A version's blob fields, which are cleared once it is pruned."""

@@ -108,3 +108,48 @@ def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_th
     with pytest.raises(ManifestError, match="frozen and was changed"):
         toy.train(8)
     assert readers == {threading.current_thread()}
+
+
+def test_a_background_check_during_a_swap_of_frozen_values_is_harmless(toy):
+    watch, own = toy.learner._running.watch, copy.deepcopy(toy.model.state_dict())
+    load(toy.model, {name: values + 1 for name, values in own.items()})
+    watch.check_frozen()
+    assert watch.suspects == {"0.bias"}
+    load(toy.model, own)
+    toy.train()
+    toy.model[0].bias.add_(1)
+    watch.check_frozen()
+    with pytest.raises(ManifestError, match="frozen and was changed"):
+        toy.train()
+
+
+def test_a_backup_is_recognised_after_many_calls_of_state_dict(toy):
+    own = copy.deepcopy(toy.model.state_dict())
+    write(toy.model, toy.old)
+    for _ in range(20):
+        toy.model.state_dict()
+    load(toy.model, own)
+    toy.train()
+    assert toy.learner.num_steps == 3
+
+
+@pytest.mark.parametrize("swap_out", [load, write])
+def test_a_backup_of_named_parameters_may_be_restored(toy, swap_out):
+    toy.learner.wait_for_snapshot()
+    own = copy.deepcopy(dict(toy.model.named_parameters()))
+    write(toy.model, toy.old)
+    swap_out(toy.model, own)
+    toy.train()
+    assert toy.learner.num_steps == 3
+
+
+@pytest.mark.parametrize("call", ["train", "drain"])
+def test_weights_that_were_saved_during_a_swap_may_not_be_loaded(toy, call):
+    toy.learner.wait_for_snapshot()
+    own = copy.deepcopy(dict(toy.model.named_parameters()))
+    write(toy.model, toy.old)
+    saved = copy.deepcopy(toy.model.state_dict())
+    write(toy.model, own)
+    load(toy.model, saved)
+    with pytest.raises(UsageError, match=r"call drain\(\) before loading"):
+        {"train": toy.train, "drain": toy.learner.drain}[call]()

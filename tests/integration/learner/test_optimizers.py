@@ -8,6 +8,7 @@ import torch
 from torch import nn, optim
 
 from isles.proto.errors import ConfigError, ManifestError
+from isles.workers.tensors.optimizer_state import load_state, save_state
 
 BUILT_IN = {
     name: kind
@@ -124,3 +125,24 @@ def test_state_that_cannot_be_stored_is_refused(make):
 def test_an_empty_list_is_refused(make):
     with pytest.raises(ConfigError, match="non-empty list"):
         make(optimizer=lambda parameters, lr: [])
+
+
+def test_a_drain_submits_the_work_before_it_refuses_unstorable_state(make, world):
+    world.start_outer()
+    with make(checkpoint_seconds=1000.0) as toy:
+        toy.train(3)
+        toy.optimizer.param_groups[0]["projector"] = object()
+        with pytest.raises(ConfigError, match="cannot be checkpointed"):
+            toy.learner.drain(30.0)
+    assert world.status().totals.tokens_merged == 30
+
+
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize("rates", [[0.5, 0.25], [0.5, 0.5]])
+def test_groups_that_share_a_rate_tensor_resume_with_their_own_rates(kind, rates):
+    shared = torch.tensor(1.0)
+    first = optim.AdamW([{"params": [torch.ones(1)], "lr": kind(rate)} for rate in rates])
+    again = optim.AdamW([{"params": [torch.ones(1)]} for _ in rates], lr=shared)
+    load_state(again, save_state(first))
+    assert [group["lr"].item() for group in again.param_groups] == rates
+    assert [group["lr"] is shared for group in again.param_groups] == [True, rates[0] == rates[1]]

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import ConfigError, UsageError
 from isles.workers.tasks.base import Task
 from isles.workers.tasks.custom import CustomTask
 from isles.workers.tasks.sharing import adopt_custom
@@ -54,3 +54,10 @@ def test_paths_stay_local_and_the_batch_size_is_a_default():
     ).shared_settings
     assert adopt_custom(record, {}) == {"width": 3, "batch_size": 8}
     assert adopt_custom(record, {"data": "/there", "batch_size": 2}) == {"width": 3, "data": "/there", "batch_size": 2}
+
+
+def test_a_list_of_optimizers_is_refused():
+    own = Line()
+    own.make_optimizer = lambda model: [torch.optim.SGD(model.parameters(), lr=0.25)]
+    with pytest.raises(ConfigError, match="make_optimizer returned a list"):
+        CustomTask(own, {}).schedule.at(0)
