@@ -86,6 +86,8 @@ class _Started:
     executor: SyncExecutor
     comm_thread: CommThread
     loads: LoadWatch
+    watch: ModelWatch | None
+    """None with several ranks, which each watch their own part."""
 
 
 class Learner:
@@ -328,6 +330,8 @@ class Learner:
         started.loads.check()
         begun = self._clock.now()
         seconds = begun - self._stepped_at
+        if started.watch is not None and started.watch.suspects:
+            started.executor.check_model()
         if self._is_flushing:
             self._is_flushing, self._report_at_tokens = False, 0.0
             self._running.session.resume()
@@ -470,11 +474,13 @@ class Learner:
             while not session.is_drained and started.comm_thread.mailbox.wait(deadline - self._clock.now()):
                 executor.process_pending()
         finally:  # write the checkpoint even after an interrupt
-            self._checkpoint_now()
+            unstorable = self._checkpoint_now()
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
         started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+        if unstorable is not None:
+            raise unstorable
         return session.is_drained
 
     def close(self) -> None:
@@ -525,8 +531,11 @@ class Learner:
         Raises:
             UnreachableError: If the copy does not finish in time.
         """
-        if not self._view:  # ranks copy within `step`
+        if self._group is not None and self._view:  # ranks copy within `step`
+            self._group.rank.take_reference()
+        else:
             self._running.executor.snapshots.finish()
+            self._running.loads.take_reference()
 
     @property
     def stop_requested(self) -> bool:
@@ -867,7 +876,7 @@ class Learner:
             num_steps=0 if counted is None else counted.num_steps,
         )
         instructions = session.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), self._clock.now())
-        flat, executor, check_frozen = self._bind_model(session, joined)
+        flat, executor, watch = self._bind_model(session, joined)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             unshard = partial(for_this_rank, tensors=tensors, optimizers=self._optimizers)
@@ -888,24 +897,24 @@ class Learner:
             progress=self._report,
             clock=self._clock,
             log=self._log,
-            check_model=check_frozen,
+            check_model=watch.check_frozen if watch is not None else lambda: None,
         )
         executor.execute(instructions)
         loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
-        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads)
+        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads, watch)
 
     def _bind_model(
         self, session: SyncStateMachine, joined: Joined
-    ) -> tuple[FlatModel, SyncExecutor, Callable[[], None]]:
-        """Return the flat model, its executor, and the model check for the communication thread."""
+    ) -> tuple[FlatModel, SyncExecutor, ModelWatch | None]:
+        """Return the flat model, its executor, and the watch of a single process."""
         tensors, optimizers = joined.tensors, self._optimizers
         common: dict[str, Any] = {"should_stop": self._poll_stop, "clock": self._clock, "log": self._log}
         if (group := self._group) is not None:
             group.flatten(tensors, joined.manifest)
-            return group.flat, GroupExecutor(group, session, optimizers, **common), lambda: None
+            return group.flat, GroupExecutor(group, session, optimizers, **common), None
         flat, watch = FlatModel(tensors, joined.manifest), ModelWatch(tensors, optimizers)
         executor = SyncExecutor(session, flat, optimizers, tensors.buffers, check_model=watch.check_structure, **common)
-        return flat, executor, watch.check_frozen
+        return flat, executor, watch
 
     def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
         """Wait for the versions that were newest when this learner joined."""
@@ -959,10 +968,15 @@ class Learner:
         if self._writer is not None and self._clock.now() >= self._next_checkpoint and not self._writer.is_busy:
             self._checkpoint()
 
-    def _checkpoint_now(self) -> None:
+    def _checkpoint_now(self) -> ConfigError | None:
+        """Write a checkpoint. Return the error for unstorable state, which must not stop a drain."""
         if self._writer is not None and not self._running.executor.is_inconsistent:
             self._writer.wait()
-            self._checkpoint(is_last=True)
+            try:
+                self._checkpoint(is_last=True)
+            except ConfigError as error:
+                return error
+        return None
 
     def _checkpoint(self, *, is_last: bool = False) -> None:
         begun, record = self._clock.now(), self._running.record

@@ -121,6 +121,11 @@ class RankModel:
 
     # ---------------------------------------------------------------------------------------------------------- syncing
 
+    def take_reference(self) -> None:
+        """Sample this rank's weights before a temporary swap."""
+        if self._loads is not None:
+            self._loads.take_reference()
+
     def check_loads(self) -> None:
         """Raise UsageError if other weights were loaded."""
         if self._loads is not None:
@@ -129,8 +134,8 @@ class RankModel:
     def check(self) -> dict[str, bool]:
         """Prepare for reads and writes, and return which optimizer state seems to hold parameter copies here."""
         self._reshard()
-        self._watch.check_structure()
         self._watch.check_frozen()
+        self._watch.check_structure()
         self.inner.inspect()
         return self.inner.is_copy_by_key
 

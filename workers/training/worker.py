@@ -34,6 +34,7 @@ from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
+from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
@@ -171,7 +172,7 @@ class _Worker:
         if self.ranks.size > 1:
             self._check_ranks(task, batches, seed, sync)
         model = self._build_model(task, seed)
-        optimizer = task.make_optimizer(model.module)
+        optimizer = single_optimizer(task.make_optimizer(model.module))
         shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
         with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner:
             found = learner.record

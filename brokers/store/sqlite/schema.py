@@ -15,7 +15,10 @@ from isles.brokers.store.index import DamagedEntryError
 from isles.proto.messages import BlobRef, Part, VersionInfo
 
 FORMAT: Final = 5
-"""Schema version. Increase it for every change that an older broker cannot read."""
+"""Schema version. Use a new number for every change that an older broker cannot read."""
+FORMAT_WITH_FEATURES: Final = 6
+"""The same schema, for a run with features. Releases that would ignore them refuse this format."""
+FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES)
 
 BLOBS: Final = ("update", "parameters", "momentum", "remainder")
 """A version's blob fields, which are cleared once it is pruned."""
@@ -83,6 +86,7 @@ _P = TypeVar("_P", bound=Part)
 def connect(path: Path | str) -> sqlite3.Connection:
     """Open the database in autocommit mode, with durable commits."""
     database = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=256)
+    database.execute("PRAGMA fullfsync=ON")  # macOS; also applies to WAL checkpoints
     database.execute("PRAGMA journal_mode=WAL")
     database.execute("PRAGMA synchronous=FULL")
     database.execute("PRAGMA temp_store=MEMORY")
