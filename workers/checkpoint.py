@@ -12,7 +12,6 @@ Loading never executes code.
 from __future__ import annotations
 
 import json
-import os
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
@@ -31,7 +30,7 @@ from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import ConfigError, place_of
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
-from isles.proto.runtime.atomic_files import atomic_write, replacing
+from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
 from isles.workers.sync.fragment_state import FragmentSyncState
 
@@ -175,7 +174,7 @@ def _write_tensors(folder: Path, checkpoint: Checkpoint) -> _Index:
         raise OSError(checkpoint.shard_error)
     for name in checkpoint.shard_files:
         with (folder / name).open("r+b") as file:
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
     tensors: dict[str, torch.Tensor] = {}
     for kind in ("theta", "anchor", "residual"):
         vectors: dict[int, torch.Tensor] = getattr(checkpoint, f"{kind}s")
