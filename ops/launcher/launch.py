@@ -114,6 +114,7 @@ class Launch:
             drain_seconds=settings.drain_seconds,
             stall_seconds=settings.stall_seconds,
             has_script=self.script is not None,
+            num_load_turns=settings.ranks if settings.parallel == "fsdp" else 1,
         )
         lines = {name: line for name, (_, line) in children.items()}
         chaos = self._chaos_session(lines, supervision)

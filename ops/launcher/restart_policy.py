@@ -4,7 +4,8 @@ Events: ChildExited, Observed, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
-Repeated refusals or a crash loop fail the run with an error message, so no wait is unbounded.
+Repeated refusals or a crash loop fail the run with an error message. The only unbounded wait is for a script that has
+left a finished run, and may be evaluating or saving its model.
 
 Every shutdown has the same stages: workers drain, the evaluator reports, results are written (`Finalize`), then the
 outer, the relays and the broker stop. Children are kept alive until their own stage, because a draining worker needs
@@ -13,7 +14,7 @@ its broker.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
@@ -78,6 +79,8 @@ class Observed:
     rounds: int
     asked_at: float
     """Time of the status request. The status is not applied to children that exited later."""
+    is_live: Mapping[str, bool] = field(default_factory=dict)
+    """Whether each learner that the broker lists is still in the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +172,8 @@ class Child:
     is_running: bool = False
     is_done: bool = False
     """The child exited normally and needs no restart."""
+    has_left: bool = False
+    """The child's learner was in the run and no longer is."""
     started_at: float = 0.0
     ended_at: float = 0.0
     restart_at: float | None = None
@@ -191,6 +196,8 @@ class RestartPolicy:
     """The run fails after this long without a new round. 0 disables the timeout."""
     has_script: bool = False
     """The workers are a user's script, which may end before the budget is reached."""
+    num_load_turns: int = 1
+    """Ranks of a worker that load the model one after another. Each gets the full startup time."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
@@ -205,6 +212,7 @@ class RestartPolicy:
     _completed_at: float | None = None
     _stages: list[Role | Literal["conclude"]] = field(default_factory=list)
     _is_stage_begun: bool = False
+    _has_committed: bool = False
     _has_ended: bool = False
 
     @classmethod
@@ -215,9 +223,11 @@ class RestartPolicy:
         drain_seconds: float,
         stall_seconds: float,
         has_script: bool = False,
+        num_load_turns: int = 1,
     ) -> RestartPolicy:
         """Create a policy for (name, role) pairs."""
-        return cls({name: Child(name, role) for name, role in children}, drain_seconds, stall_seconds, has_script)
+        by_name = {name: Child(name, role) for name, role in children}
+        return cls(by_name, drain_seconds, stall_seconds, has_script, num_load_turns)
 
     @property
     def num_restarts(self) -> int:
@@ -234,7 +244,8 @@ class RestartPolicy:
             return ""
         if len(names) > NAMES_SHOWN:
             names = [*names[:NAMES_SHOWN], f"{len(names) - NAMES_SHOWN} more"]
-        return AWAITED[stage].format(names=" and ".join(filter(None, (", ".join(names[:-1]), *names[-1:]))))
+        text = "the script to exit on {names}" if is_finishing and self.has_script else AWAITED[stage]
+        return text.format(names=" and ".join(filter(None, (", ".join(names[:-1]), *names[-1:]))))
 
     def start(self, now: float) -> list[Instruction]:
         """Return the instructions that start all children."""
@@ -315,8 +326,11 @@ class RestartPolicy:
 
     def _observe(self, observed: Observed, now: float) -> None:
         if observed.rounds != self.rounds:
+            self._has_committed = self.rounds >= 0
             self.rounds, self._progressed_at = observed.rounds, now
         self.progress = observed.progress
+        for name in observed.is_live.keys() & self.children.keys():
+            self.children[name].has_left = not observed.is_live[name]
         if self.status is not None:
             return
         if observed.progress < 1:
@@ -352,8 +366,12 @@ class RestartPolicy:
 
     def _stall(self, now: float) -> str:
         """Return the failure message if the run has stalled, otherwise an empty string."""
+        if self.has_script and self._completed_at is not None:
+            return ""
         has_begun = self.rounds >= 0
         seconds = self.stall_seconds * (1.0 if has_begun else STARTUP_FRACTION)
+        if not self._has_committed:  # the ranks of a resumed run load in turns too
+            seconds += self.stall_seconds * STARTUP_FRACTION * (self.num_load_turns - 1)
         if not seconds or now - self._progressed_at < seconds:
             return ""
         text = (
@@ -396,6 +414,10 @@ class RestartPolicy:
         if self._completed_at is None:
             return False
         workers = [child for child in self.children.values() if child.role == "worker"]
+        # Later restarts are not awaited: a script that always fails at its end would restart for ever.
+        deadline = self._completed_at + self.drain_seconds
+        if self.has_script and any(one.is_running and one.has_left and one.started_at <= deadline for one in workers):
+            return False
         is_over = all(child.is_done or _is_quarantined(child) for child in workers)
         return is_over or now - self._completed_at >= self.drain_seconds
 

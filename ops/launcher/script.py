@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +22,15 @@ RUN_KEYS: Final = ("run.id", "run.seed", "run.tokens", "run.rounds")
 """The `run` settings that `Learner` reads from the environment. It also reads all of `sync`."""
 BUILT_IN_SECTIONS: Final = ("run", "task", "worker", "evaluator")
 """Sections whose other settings configure only the built-in worker and evaluator."""
+RANK_LAUNCHERS: Final = (
+    "torchrun",
+    "torch.distributed.run",
+    "torch.distributed.launch",
+    "accelerate launch",
+    "accelerate-launch",
+    "accelerate.commands.launch",
+)
+"""Their copies would compete for one port, and they hide the exit codes of their ranks."""
 GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
 GPU_DRIVER_FILES: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """NVIDIA, AMD and WSL. Without any of them, torch is not imported to count GPUs."""
@@ -51,7 +61,14 @@ def default_run_dir(command: Sequence[str]) -> Path:
 
 
 def check_script(command: Sequence[str], requested: Config, other_flags: Sequence[str]) -> None:
-    """Raise ConfigError if the command does not exist, or if a setting or any of `other_flags` cannot reach it."""
+    """Raise ConfigError if the command cannot be used, or if a setting or any of `other_flags` cannot reach it."""
+    program = " ".join(Path(word).name for word in takewhile(lambda word: not word.endswith((".py", ".sh")), command))
+    for launcher in RANK_LAUNCHERS:
+        if f" {launcher} " in f" {program} ":
+            raise ConfigError(
+                f"Cannot run `{launcher}` under `isles up`, which starts the ranks itself. Use "
+                "`isles up --ranks N -- python train.py`."
+            )
     if shutil.which(command[0]) is None:
         raise ConfigError(f"Cannot run {command[0]!r}: no such program. Write it as in `isles up -- python train.py`.")
     unused = list(other_flags)

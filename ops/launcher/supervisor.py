@@ -188,7 +188,8 @@ class Supervisor:
             return []
         self._note_changes(status)
         self._describe_model()
-        return [Observed(status.progress, status.totals.rounds_committed, self._poller.status_asked_at)]
+        is_live = {learner.learner: learner.is_live for learner in status.learners}
+        return [Observed(status.progress, status.totals.rounds_committed, self._poller.status_asked_at, is_live)]
 
     def _describe_model(self) -> None:
         """Log once how the model's tensors are synchronised, according to the run record."""

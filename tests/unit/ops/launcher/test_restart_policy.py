@@ -363,3 +363,15 @@ def test_no_way_of_dying_leaves_the_run_waiting_for_ever(world: World) -> None:
         if ends(world.orders):
             break
     assert ends(world.orders) == [End("interrupted", "stopped as asked; nobody answered")]
+
+
+@pytest.mark.parametrize(("rounds", "limit"), [((), 1200), ((7,), 1800), ((7, 8), 900)])
+def test_ranks_that_load_in_turns_get_more_time_until_the_first_round(rounds, limit):
+    world = World(stall_seconds=900)
+    world.supervision.num_load_turns = 4
+    for count in rounds:
+        world.observes(0.1, count)
+    world.wait(limit - 1)
+    assert world.supervision.status is None
+    world.wait(2)
+    assert world.supervision.status == "failed"

@@ -4,7 +4,17 @@ import pytest
 
 from isles.ops.cli import main
 from isles.ops.cli.options import load_config
-from isles.ops.launcher.restart_policy import ChildExited, Finalize, Misconfigured, Observed, RestartPolicy, Start
+from isles.ops.launcher.restart_policy import (
+    ChildExited,
+    Finalize,
+    Interrupted,
+    Misconfigured,
+    Observed,
+    RestartPolicy,
+    Start,
+    Terminate,
+    Tick,
+)
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import default_run_dir, plan_script
 from isles.ops.settings import section_models
@@ -28,6 +38,10 @@ def variables_of(tmp_path, *assignments):
             )
         ),
         ("-- no-such-script.py", "no such program"),
+        ("-- bin/torchrun a.py", "--ranks N"),
+        ("-- uv run accelerate launch a.py", "--ranks N"),
+        ("-- python -m torch.distributed.run a.py", "--ranks N"),
+        ("-- no-such-script.py --name torchrun", "no such program"),
         ("--parallel=fsdp", "Add --ranks"),
         ("--set=worker.parallel=ddp", "is for torchrun"),
     ],
@@ -67,3 +81,29 @@ def test_a_script_is_restarted_only_after_a_failure():
     assert (policy.handle(ChildExited("b", 0), 4), policy.status) == ([Finalize()], "finished")
     policy.handle(Misconfigured("another seed"), 5)
     assert (policy.status, policy.text) == ("failed", "another seed")
+
+
+def after_the_budget(**is_live):
+    policy = RestartPolicy.of([(one, "worker") for one in is_live], drain_seconds=9, stall_seconds=30, has_script=True)
+    policy.start(0)
+    policy.handle(Observed(1.0, 3, 0, is_live), 0)
+    return policy, [order for now in range(100) for order in policy.handle(Tick(), now)]
+
+
+@pytest.mark.parametrize(
+    ("event", "stopped"), [(ChildExited("a", 0), "b"), (ChildExited("a", 1), "b"), (Interrupted(), "ab")]
+)
+def test_a_script_that_has_left_a_finished_run_is_awaited(event, stopped):
+    policy, orders = after_the_budget(a=False, b=True)
+    assert (orders, policy.status) == ([], None)
+    assert policy.handle(event, 100) == [Terminate(name) for name in stopped]
+
+
+def test_a_script_that_ignores_the_budget_is_stopped():
+    assert after_the_budget(a=True)[1][0] == Terminate("a")
+
+
+def test_scripts_that_fail_in_turns_at_their_end_do_not_restart_for_ever():
+    policy, _ = after_the_budget(a=False, b=False)
+    assert policy.handle(ChildExited("a", 1), 100) == [Start("a")]
+    assert policy.handle(ChildExited("b", 1), 101) == [Terminate("a")]
