@@ -138,7 +138,7 @@ class LightningScript(Script):
             devices=self.num_ranks,
             callbacks=list(self.callbacks),
             logger=False,
-            enable_checkpointing=False,
+            enable_checkpointing=len(self.callbacks) > 1,
             enable_progress_bar=False,
             enable_model_summary=False,
             **others,

@@ -16,7 +16,7 @@ from isles.proto.errors import UsageError
 from isles.workers.integrations.loaders import check_divisible, count_text_tokens, indivisible
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.session import Session, check_options
+from isles.workers.integrations.session import Session, check_options, own_folder
 from isles.workers.learner import Learner
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
@@ -69,6 +69,18 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
     def learner(self) -> Learner:
         """The learner of the current or last `fit()` call."""
         return self._started.learner
+
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        for saver in trainer.checkpoint_callbacks:
+            if stage == "fit" and isinstance(saver, callbacks.ModelCheckpoint):
+                saver.setup(trainer, module, stage)  # resolves the default folder
+                folder = own_folder(str(saver.dirpath))
+                if saver.save_last and folder != str(saver.dirpath):  # ckpt_path="last" is resolved before any hook
+                    raise UsageError(
+                        f"With save_last, learners would resume from each other's checkpoints in {saver.dirpath}. "
+                        "Pass dirpath=Path(folder, os.environ['ISLES_WORKER__ID']) to ModelCheckpoint."
+                    )
+                saver.dirpath = folder
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         _check_supported(trainer, module)

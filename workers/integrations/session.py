@@ -6,14 +6,16 @@ import inspect
 import time
 import warnings
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
+import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Budget, Scalar
-from isles.workers.environment import default_budget
+from isles.workers.environment import default_budget, worker_settings
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import (
     TokenCounter,
@@ -25,6 +27,7 @@ from isles.workers.integrations.loaders import (
 )
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.learner import Learner
+from isles.workers.training.identity import learner_seed
 
 FLUSH_SECONDS: Final = 0.05
 """Longest wait between checks for the end of the run."""
@@ -38,6 +41,12 @@ START_FRACTION: Final = "script_start_fraction"
 def check_options(options: Mapping[str, Any]) -> None:
     """Raise TypeError for a keyword that `Learner` does not take, before the script loads its data."""
     inspect.signature(Learner).bind(None, None, **options)
+
+
+def own_folder(folder: str) -> str:
+    """Append the environment's learner ID, if any, so that copies of one command do not save to one folder."""
+    name = worker_settings("id").id
+    return f"{folder.rstrip('/')}/{name}" if name and Path(folder).name != name else folder
 
 
 class Session:
@@ -78,6 +87,7 @@ class Session:
             self._start_fraction = float(recorded.get(START_FRACTION) or 0)
             self._first_progress = learner.progress
             self._first_tokens = learner.tokens
+            self.reseed()
             if script.data is not None:
                 self._divide(script.data)
             for scheduler in script.schedulers:
@@ -88,6 +98,12 @@ class Session:
             raise
         if learner.is_finished:
             warnings.warn(f"Run {learner.record.run} is already finished. Loaded its final weights.", stacklevel=2)
+
+    def reseed(self) -> None:
+        """Give each learner, data rank and restart its own dropout masks."""
+        learner = self.learner
+        step = max(learner.num_steps, self._script.first_step)
+        torch.manual_seed(learner_seed(learner.record.seed, learner.name, step) + learner.data_rank)
 
     def end_batch(self, num_examples: int = 0) -> None:
         """Record a forward and backward pass. `num_examples` is used only if the script keeps its own loader."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from pathlib import Path
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
@@ -14,7 +15,7 @@ from isles.proto.errors import UsageError
 from isles.workers.integrations.loaders import check_divisible, indivisible
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.session import Session, check_options
+from isles.workers.integrations.session import Session, check_options, own_folder
 from isles.workers.learner import Learner
 
 
@@ -40,6 +41,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         self._private_data = private_data
         self._options = options
         self._session: Session | None = None
+        self._is_resuming = False
         self._tokens_seen: int | None = None
         """The trainer's token counter at the last step; None if examples are counted."""
 
@@ -48,6 +50,9 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         """The learner of the current or last `train()` call."""
         return self._started.learner
 
+    def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        _use_own_folder(args)  # before `train` looks for the last checkpoint
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._session is not None:  # the trainer tells no callback of an exception
             self._session.close()
@@ -55,6 +60,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
         _check_supported(args, state, optimizer)
+        _use_own_folder(args)  # `add_callback` skips `on_init_end`
+        self._is_resuming = state.global_step > 0
         script = Script(
             model,
             optimizer,
@@ -73,6 +80,11 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             args.include_num_input_tokens_seen = "non_padding"
             self._tokens_seen = state.num_input_tokens_seen
         control.should_training_stop |= session.is_over
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if self._is_resuming:  # the trainer has restored the generators of a checkpoint that learners may share
+            self._is_resuming = False
+            self._started.reseed()
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._started.end_batch(args.train_batch_size)
@@ -134,6 +146,12 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         total, self._tokens_seen = state.num_input_tokens_seen - self._tokens_seen, state.num_input_tokens_seen
         # The trainer sums over all ranks, including those that share a batch.
         return int(total * self.learner.data_world_size // args.world_size) if self.learner.data_rank == 0 else 0
+
+
+def _use_own_folder(args: Any) -> None:
+    args.output_dir = own_folder(str(args.output_dir))
+    if args.should_save:
+        Path(args.output_dir).mkdir(parents=True, exist_ok=True)
 
 
 def _check_supported(args: Any, state: Any, optimizer: Any) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
 import os
 import re
 import secrets
@@ -206,3 +207,11 @@ def _try_lock(name: str, folder: Path) -> IdentityLock | None:
         if error.errno not in NO_LOCKS:
             raise
     return IdentityLock(name, folder, descriptor)
+
+
+def learner_seed(seed: int, name: str, num_steps: int) -> int:
+    """Derive the seed of a learner's local randomness, such as dropout, from step `num_steps` on.
+
+    It differs between learners and between restarts, so that dropout masks are not repeated.
+    """
+    return int.from_bytes(hashlib.sha256(f"{seed} {name} {num_steps}".encode()).digest()[:8]) >> 1

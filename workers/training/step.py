@@ -64,7 +64,10 @@ class InnerStep:
 
     def run(self, stream: Batches) -> StepResult:
         """Train on the next batches of `stream`; fewer than usual if the stream reports `is_exhausted`."""
-        batches, num_own = self._draw(stream)
+        return self.train_on(*self.draw(stream))
+
+    def train_on(self, batches: list[Any], num_own: int) -> StepResult:
+        """Train on the result of `draw`."""
         weights = self._weigh(batches, num_own)
         tokens = sum(int(self._count_tokens(batch)) for batch in batches[:num_own])
         result = self._try_step(batches, weights, tokens)
@@ -73,7 +76,7 @@ class InnerStep:
             result = self._try_step(batches, weights, tokens)
         return result
 
-    def _draw(self, stream: Batches) -> tuple[list[Any], int]:
+    def draw(self, stream: Batches) -> tuple[list[Any], int]:
         """Return this rank's batches, and how many of them count.
 
         Every rank advances its stream over the batches of all ranks, which keeps the cursors equal. All must run the

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -139,7 +139,13 @@ class Trainer:
         while self._await_work():
             started = self._clock.now()
             rate = self._set_learning_rate()
-            tokens = self._take_inner_step()
+            try:
+                batches, num_own = self._inner_step.draw(self._batches)
+            except Exception:
+                if self._ranks.size > 1 or not self._should_stop():
+                    raise
+                break  # a job-wide SIGTERM also kills the processes of a DataLoader
+            tokens = self._take_inner_step(batches, num_own)
             self._learner.step(tokens=tokens, cursor={} if self._is_private else self._batches.cursors)
             if self._leases is None and not self._is_private:
                 self._exchange_shards()
@@ -197,9 +203,9 @@ class Trainer:
                 group["lr"] = rate * share
         return rate
 
-    def _take_inner_step(self) -> int:
+    def _take_inner_step(self, batches: list[Any], num_own: int) -> int:
         """Take one optimizer step and return its tokens, or 0 if it was skipped as non-finite."""
-        result = self._inner_step.run(self._batches)
+        result = self._inner_step.train_on(batches, num_own)
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
             return 0

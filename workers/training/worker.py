@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import socket
 from contextlib import AbstractContextManager, ExitStack
@@ -35,7 +34,7 @@ from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.optimizers import single_optimizer
-from isles.workers.training.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
+from isles.workers.training.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
@@ -297,11 +296,3 @@ def make_deterministic() -> None:
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.use_deterministic_algorithms(True)
     torch.set_num_threads(1)
-
-
-def learner_seed(seed: int, name: str, num_steps: int) -> int:
-    """Derive the seed of a learner's local randomness, such as dropout, from step `num_steps` on.
-
-    It differs between learners and between restarts, so that dropout masks are not repeated.
-    """
-    return int.from_bytes(hashlib.sha256(f"{seed} {name} {num_steps}".encode()).digest()[:8]) >> 1

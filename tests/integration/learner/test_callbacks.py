@@ -248,3 +248,38 @@ def test_two_ranks_form_one_learner(tmp_path):
             assert result["tokens"] == sum(1 + index % 5 for index in seen) < 100 + 8 * 5, case
         else:
             assert (sorted(seen), result["tokens"]) == (list(range(72)), 3 * 72), case
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_learners_draw_different_random_numbers(script, make_world, resumes):
+    checkpoint = script(None, stop_at=2).train().checkpoint if resumes else None
+    drawn = []
+    for name in ("us-0", "us-1"):
+        one = script(make_world(), name)
+        one.net.register_forward_pre_hook(lambda *_: drawn.append(torch.rand((), dtype=torch.float64).item()))
+        one.train(resume=checkpoint)
+    assert len(set(drawn)) == len(drawn) > 0
+
+
+def test_a_trainer_saves_and_resumes_in_its_own_folder(scripts, make_world, tmp_path, monkeypatch):
+    monkeypatch.setenv("ISLES_WORKER__ID", "us-0")
+    world, out = make_world(), tmp_path / "out"
+    with leaves_early():
+        scripts.TransformersScript(out, world, size=48, stop_at=3).train()
+    assert len(scripts.TransformersScript(out, world, size=48).train(resume=True).rates) == 9
+    assert set(out.glob("*/*")) == {out / "us-0/checkpoint-3", out / "us-0/checkpoint-12"}
+
+
+def test_lightning_saves_in_its_own_folder(scripts, make_world, tmp_path, monkeypatch):
+    def train(**options):
+        one = scripts.LightningScript(tmp_path, make_world())
+        one.callbacks.append(scripts.lightning.pytorch.callbacks.ModelCheckpoint(**options))
+        one.train(default_root_dir=tmp_path)
+
+    monkeypatch.setenv("ISLES_WORKER__ID", "us-0")
+    train()
+    assert [path.parent for path in tmp_path.rglob("*.ckpt")] == [tmp_path / "checkpoints/us-0"]
+    with pytest.raises(UsageError, match="dirpath"):
+        train(save_last=True)
+    train(save_last=True, dirpath=tmp_path / "us-0")
+    assert (tmp_path / "us-0/last.ckpt").exists()

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.constants import default_pg_timeout
 
 from isles.proto import errors
 from isles.proto.errors import ConfigError, IslesError, UnreachableError
@@ -103,6 +104,15 @@ def count_ranks(parallel: Parallel) -> int:
     return int(os.environ["WORLD_SIZE"])
 
 
+def store_prefix() -> str:
+    """Return a key prefix for this attempt. torchrun's store survives a restart, with the addresses of dead ranks.
+
+    Each machine counts its own restarts, so ranks on several machines cannot rely on equal counts.
+    """
+    is_local = os.environ.get("LOCAL_WORLD_SIZE") == os.environ["WORLD_SIZE"]
+    return f"isles/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0') if is_local else 0}"
+
+
 @contextmanager
 def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
     """Create the process groups. A lost connection between ranks in the block becomes an UnreachableError."""
@@ -110,10 +120,12 @@ def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
         yield SINGLE
         return
     try:
+        store, rank, _ = next(dist.rendezvous("env://", timeout=default_pg_timeout))  # type: ignore[attr-defined]
+        store = dist.PrefixStore(store_prefix(), store)  # type: ignore[attr-defined]
         if device.type == "cuda":
-            dist.init_process_group("nccl", device_id=device)
+            dist.init_process_group("nccl", store=store, rank=rank, world_size=size, device_id=device)
         else:
-            dist.init_process_group("gloo")
+            dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
         yield Ranks(dist.get_rank(), size, dist.new_group(backend="gloo"))
     except RuntimeError as error:
         if not isinstance(error, dist.DistError) and "gloo/transport" not in str(error):

@@ -27,10 +27,10 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.comm.run_record import explicit_settings, make_task, shared_task_settings
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.identity import IdentityLock
+from isles.workers.training.identity import IdentityLock, learner_seed
 from isles.workers.training.lr_schedule import LearningRateSchedule
 from isles.workers.training.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
-from isles.workers.training.worker import _Worker, learner_seed, rate_fractions
+from isles.workers.training.worker import _Worker, rate_fractions
 
 
 class FakeLearner:
@@ -489,3 +489,17 @@ def test_only_what_was_stated_on_purpose_must_agree_with_the_run() -> None:
     assert difference is not None
     assert difference.startswith("seed is 7")
     assert record(seed=8, sync=SyncSettings(quorum=2)).first_difference(found) is None
+
+
+def test_a_failed_fetch_is_a_stop_only_if_one_was_requested(monkeypatch):
+    bench, stops = Bench(), iter([False, True])
+
+    def fail(_):
+        bench.is_stopped = next(stops)
+        raise RuntimeError("the loader died")
+
+    monkeypatch.setattr(FakeBatches, "next_batch", fail)
+    with pytest.raises(RuntimeError, match="loader died"):
+        bench.trainer.train()
+    assert not bench.trainer.train()
+    assert bench.learner.taken == []
