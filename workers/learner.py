@@ -146,6 +146,7 @@ class Learner:
             the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
         join_timeout_seconds: Longest wait to join the run and receive its parameters, and for the other ranks.
+            Restoring a checkpoint does not count.
         drain_timeout_seconds: Longest wait for the remaining work to be merged when leaving.
         should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait
             and sets `stop_requested`.
@@ -313,10 +314,13 @@ class Learner:
             RefusedError: If the broker refuses this learner permanently.
             ManifestError: If the model's structure or frozen values have changed.
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
-            UsageError: If an argument is out of range, other weights were loaded, or the learner is not in a run.
+            UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, or the
+                model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
         """
         if (group := self._group) is None:
+            if not self._counters.steps:
+                self._check_still_alone()
             self._step(*parse_step(tokens, cursor))
         else:
             self._touch_model(
@@ -450,7 +454,7 @@ class Learner:
         if self._group is None:
             return self._drain(limit)
         if not self._is_left:
-            self._drain_result = self._touch_model("drain", lambda _: self._drain(limit), seconds=limit)
+            self._drain_result = self._touch_model("drain", lambda _: self._lead_drain(limit), seconds=limit)
             self._is_left = True
             self._group.rank.close()
         return bool(self._drain_result)
@@ -699,6 +703,13 @@ class Learner:
             )
         return self._group
 
+    def _check_still_alone(self) -> None:
+        if self._started is not None and (topology := find_topology(self._model, self._process_group)):
+            raise UsageError(
+                f"The model was wrapped for ranks {topology.ranks} after learner {self._name} started, so they would "
+                "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
+            )
+
     def _data_place(self) -> tuple[int, int]:
         if self._group is not None and self._group.rank.data_place is not None:
             return self._group.rank.data_place
@@ -764,6 +775,13 @@ class Learner:
         self._group.flat.initial.clear()
         return self.record.model_dump_json()
 
+    def _lead_drain(self, limit: float) -> bool:
+        try:
+            return self._drain(limit)
+        finally:  # once another rank exits, the launcher may kill this one
+            if self._writer is not None:
+                self._writer.wait()
+
     def _poll_stop(self) -> bool:
         """Return whether a wait should end."""
         return self._should_stop() if self._group is None else self._group.calls.poll_stop()
@@ -822,6 +840,7 @@ class Learner:
             ).join()
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
+            seconds_left = deadline - self._clock.now()  # restoring a large checkpoint does not count
             self._started = started = self._begin(connection, joined)
         except BaseException:
             connection.close()
@@ -829,7 +848,7 @@ class Learner:
         started.comm_thread.start()
         started.executor.start()
         started.loads.start()
-        self._await_heads(started, joined, deadline)
+        self._await_heads(started, joined, self._clock.now() + seconds_left)
         self._stepped_at = self._clock.now()
         self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
         fields = {"versions": self.versions, "progress": round(self.progress, 4)}

@@ -7,6 +7,7 @@ dies or closes it, the ranks that wait for that one fail at once. Messages are m
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,6 +32,8 @@ POLL_SECONDS: Final = 0.02
 FRAME_BYTES: Final = 1024
 """Size of a message's first transfer. The messages of an ordinary step need no second one."""
 LENGTH_BYTES: Final = 8
+ABSENT: Final = "-"
+"""Stands for a nonce or digest that a rank has not published."""
 
 
 class Channel:
@@ -107,7 +110,7 @@ class Channel:
     def _lost(self, reason: str) -> UnreachableError:
         return UnreachableError(
             f"Rank {self.ranks[self.index]} lost another rank of its learner ({reason}). See the other ranks' output "
-            "for the cause, and restart all of them, for example with torchrun --max-restarts."
+            "for the cause, and restart all of them."
         )
 
     def _send_message(self, value: Any, peers: Sequence[int]) -> None:
@@ -133,20 +136,30 @@ class Channel:
 
 
 def _meet(ranks: Sequence[int], timeout_seconds: float) -> Any:
-    """Wait until all ranks have come, and return a part of the job's store that no earlier learner has used."""
+    """Wait until all ranks have come, and return a part of the job's store that no earlier learner has used.
+
+    torchrun keeps the store across restarts, so any entry may be stale. Each rank therefore publishes a new nonce and
+    a digest of all nonces that it sees. Only a rank that is here now can have the same digest.
+    """
     c10d: Any = dist.distributed_c10d
     default = c10d._get_default_store()  # noqa: SLF001 - torch has no other name for it
     store = c10d.PrefixStore(f"isles/{digest_of(repr(ranks).encode())}", default)
-    own = dist.get_rank()
-    generation = store.add(str(own), 1)
+    own, nonce, published = dist.get_rank(), secrets.token_hex(16), ABSENT
+    store.set(str(own), f"{nonce} {published}")
     deadline = time.monotonic() + timeout_seconds
-    missing = list(ranks)
-    while missing := [rank for rank in missing if store.add(str(rank), 0) < generation]:
+    while True:
+        entries = [store.get(key).decode() if store.check([key]) else ABSENT for key in map(str, ranks)]
+        seen = digest_of(repr([entry.split()[0] for entry in entries]).encode())
+        if seen != published:
+            store.set(str(own), f"{nonce} {seen}")
+            published = seen
+        missing = [rank for rank, entry in zip(ranks, entries, strict=True) if rank != own and not entry.endswith(seen)]
+        if not missing:
+            return c10d.PrefixStore(seen, store)
         if time.monotonic() >= deadline:
-            store.add(str(own), -1)
+            store.set(str(own), f"{nonce} {ABSENT}")
             raise UsageError(
                 f"Ranks {missing} did not start a Learner within {timeout_seconds:g} s, but they train one model with "
                 f"rank {own}. Create, start and step the Learner on every rank, or raise join_timeout_seconds."
             )
         time.sleep(POLL_SECONDS)
-    return c10d.PrefixStore(f"generation-{generation}", store)

@@ -82,6 +82,19 @@ class RankGroup:
         if any(one != agreed for one in verdicts):
             self.calls.ask(self.rank.adopt_copies, agreed)
 
+    def check_optimizer_state(self) -> None:
+        """Raise ConfigError if replicas differ in their optimizer state keys. Only the first one's is saved."""
+        firsts: dict[str, tuple[int, list[str]]] = {}
+        for rank, keys_by_name in zip(self.calls.channel.ranks, self.calls.ask(self.rank.state_keys), strict=True):
+            for name, keys in keys_by_name.items():
+                first, expected = firsts.setdefault(name, (rank, keys))
+                if keys != expected:
+                    raise ConfigError(
+                        f"The optimizer state of {name!r} is {expected} on rank {first}, but {keys} on rank {rank}, so "
+                        "it cannot be checkpointed. Use an optimizer with the same state on all ranks, or start this "
+                        "learner without a checkpoint folder."
+                    )
+
     def _with_whole_digest(self, spec: TensorSpec) -> TensorSpec:
         if spec.role != "frozen" or spec.name in self.layout.replicated:
             return spec
@@ -117,6 +130,7 @@ class GroupExecutor(SyncExecutor):
         self._ask(self._rank.forget, self._group.flat.names(fragment))
 
     def _save_local_state(self) -> dict[str, Any]:
+        self._group.check_optimizer_state()
         layout = self._group.layout
         is_plain = not any(map(is_dtensor, self._rank.tensors.parameters.values()))
         if is_plain and layout.replicated == layout.specs.keys():  # the leader has it all, and writes in the background

@@ -60,6 +60,7 @@ class RankModel:
         """The data rank and the number of data ranks."""
         calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
         calls.register(self.is_finite, self.forget, self.sees, self.save, self.restore, self.adopt_copies)
+        calls.register(self.state_keys)
 
     # --------------------------------------------------------------------------------------------------------- starting
 
@@ -209,6 +210,14 @@ class RankModel:
 
     def sees(self, path: str) -> bool:
         return Path(path).exists()
+
+    def state_keys(self) -> dict[str, list[str]]:
+        """Return parameter name -> keys of its optimizer state, for the parameters that are not sharded."""
+        return {
+            name: sorted(str(key) for one in self._optimizers for key in one.state.get(parameter, ()))
+            for name, parameter in self.tensors.parameters.items()
+            if not is_dtensor(parameter)
+        }
 
     def save(self, prefix: str) -> tuple[list[str], str]:
         """Write this rank's shard files. Return their names and the text of an error, if any."""

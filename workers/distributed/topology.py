@@ -37,7 +37,7 @@ def find_topology(model: nn.Module, group: dist.ProcessGroup | None) -> Topology
 
     Raises:
         ManifestError: If the model is sharded in an unsupported way.
-        UsageError: If `group` lacks this rank or another one of the model.
+        UsageError: If `group` lacks this rank or another one of the model, or is needed and missing.
     """
     if not (dist.is_available() and dist.is_initialized()):
         return None
@@ -50,9 +50,12 @@ def find_topology(model: nn.Module, group: dist.ProcessGroup | None) -> Topology
     meshes = list(dict.fromkeys(one.device_mesh for one in model.parameters() if is_dtensor(one)))
     ddp_groups = _ddp_groups(model)
     data_groups = [dist.get_process_group_ranks(one) for one in ddp_groups]
-    data_groups += [_ranks_of(mesh) for module in sharded for mesh in _fsdp_meshes(module)]
-    data_ranks = max(data_groups or map(_named_data_ranks, meshes), key=len, default=[dist.get_rank()])
+    fsdp_meshes = [mesh for module in sharded for mesh in _fsdp_meshes(module)]
+    data_groups += map(_ranks_of, fsdp_meshes)
+    data_ranks = max(data_groups or [_peers(mesh, "dp") for mesh in meshes], key=len, default=[dist.get_rank()])
     linked = sorted(set(data_ranks).union(*data_groups, *map(_ranks_of, meshes)))
+    for mesh in fsdp_meshes or meshes:  # torch's caches may give a DTensor an equal mesh of another root
+        _check_root_mesh(mesh, linked, data_ranks, has_group=group is not None)
     if group is None:
         group = next((one for one in ddp_groups if one.size() == len(linked)), None)
     ranks = linked if group is None else dist.get_process_group_ranks(group)
@@ -90,6 +93,23 @@ def _check_sharding(model: nn.Module, *, has_group: bool) -> None:
                 raise ManifestError(f"Parameter {name!r} is sharded by {system}, which is not supported. {remedy}")
 
 
+def _check_root_mesh(mesh: Any, linked: list[int], data_ranks: list[int], *, has_group: bool) -> None:
+    """Refuse parallelism that shows only in the mesh from which `mesh` was sliced."""
+    root = vars(mesh).get("_root_mesh") or mesh
+    same_batch = _peers(root, "cp", "context")
+    if any(rank in data_ranks or rank not in linked for rank in same_batch if rank != dist.get_rank()):
+        raise ManifestError(
+            f"The device mesh {root.mesh_dim_names} has context parallelism over ranks {same_batch}, which is not "
+            "supported: they would read different batches. Use data or tensor parallelism instead."
+        )
+    if not has_group and not set(_ranks_of(root)) <= set(linked):
+        raise UsageError(
+            f"The model is on ranks {linked}, but its device mesh {root.mesh_dim_names} has ranks {_ranks_of(root)}, "
+            "so it may be one pipeline stage. Pass process_group= with the ranks of all stages, or with only these "
+            "ranks if they hold the whole model."
+        )
+
+
 def _ddp_groups(model: nn.Module) -> list[dist.ProcessGroup]:
     """Return the groups of the DDP wrappers in or around the model.
 
@@ -120,13 +140,14 @@ def _fsdp_meshes(module: Any) -> list[Any]:
     return [group.mesh_info.mesh for group in groups if group is not None]
 
 
-def _named_data_ranks(mesh: Any) -> list[int]:
-    """Return this rank's peers along the mesh dimensions that are named `dp...`, for DTensors without FSDP2."""
+def _peers(mesh: Any, *prefixes: str) -> list[int]:
+    """Return this rank's peers along the mesh dimensions whose names have one of these prefixes, and itself."""
     coordinate = mesh.get_coordinate()
     if coordinate is None or not mesh.mesh_dim_names:
         return [dist.get_rank()]
     pairs = zip(mesh.mesh_dim_names, coordinate, strict=True)
-    return list(mesh.mesh[tuple(slice(None) if name.startswith("dp") else at for name, at in pairs)].flatten().tolist())
+    index = tuple(slice(None) if name.startswith(prefixes) else at for name, at in pairs)
+    return list(mesh.mesh[index].flatten().tolist())
 
 
 def _ranks_of(mesh: Any) -> list[int]:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import threading
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
@@ -13,11 +14,15 @@ from integration.learner.conftest import World
 from integration.learner.test_optimizer_copies import ScheduleFree
 from torch import distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial
 
 from isles import Budget, Learner, SyncSettings
 from isles.proto.errors import ConfigError, FencedError, ManifestError, UnreachableError, UsageError
 from isles.proto.messages import Fenced
+from isles.proto.runtime.clock import SystemClock
+from isles.workers import checkpoint
+from isles.workers.distributed.channel import Channel
 from isles.workers.tensors.dtensors import local
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -327,3 +332,123 @@ def fail_while_training(folder):
 
 def test_an_error_on_one_rank_reaches_all(ranks, tmp_path):
     ranks().run(fail_while_training, tmp_path)
+
+
+def meet_after_a_rank_died_waiting():
+    for early in (0, 1):
+        if dist.get_rank() == early:
+            with mock.patch("time.sleep", side_effect=SystemExit), pytest.raises(SystemExit):
+                Channel([0, 1], 100)
+        dist.barrier()
+        if dist.get_rank() != early:
+            with pytest.raises(UsageError, match=rf"Ranks \[{early}\] did not start"):
+                Channel([0, 1], 0)
+        dist.barrier()
+        channel = Channel([0, 1], 100)
+        assert channel.broadcast(dist.get_rank()) == 0
+        dist.barrier()
+
+
+def test_ranks_ignore_what_an_earlier_attempt_left_in_the_store(ranks):
+    ranks().run(meet_after_a_rank_died_waiting)
+
+
+def wrap_after_the_start(folder):
+    with run(folder) as arguments:
+        job = Job("plain")
+        if dist.get_rank() == 0:
+            job.join(**arguments).start()
+        job.model = nn.parallel.DistributedDataParallel(job.net)
+        if dist.get_rank() == 0:
+            with pytest.raises(UsageError, match=r"wrapped for ranks \[0, 1\] after"):
+                job.learner.step(1)
+            job.learner.close()
+
+
+def test_a_late_ddp_wrapper_is_refused_at_the_first_step(ranks, tmp_path):
+    ranks().run(wrap_after_the_start, tmp_path)
+
+
+def shard_over_a_part_of_the_mesh(folder):
+    with run(folder) as arguments:
+
+        def learner(over, group=None):
+            model = fully_shard(nn.Linear(2, 2), mesh=over)
+            return Learner(model, adam(model.parameters()), process_group=group, **arguments)
+
+        stage = mesh(pp=2, dp=1)["dp"]
+        with pytest.raises(UsageError, match="may be one pipeline stage"):
+            learner(stage).start()
+        assert learner(stage, stage.get_group()).broadcast(dist.get_rank()) == dist.get_rank()
+        for over in (mesh(dp=1, cp=2)._flatten("both"), mesh(dp=1, cp=2)["dp"]):
+            with pytest.raises(ManifestError, match="context parallelism"):
+                learner(over, dist.group.WORLD).start()
+        assert learner(mesh(pp=1, dp=2, cp=1)["dp"]).data_world_size == 2
+
+
+def test_lone_stages_and_context_parallelism_are_refused(ranks, tmp_path):
+    ranks().run(shard_over_a_part_of_the_mesh, tmp_path)
+
+
+def split_the_optimizer_state(folder):
+    with run(folder) as arguments:
+        job = Job("ddp")
+        job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), checkpoint_seconds=3600).start()
+        job.train()
+        for parameter in list(job.optimizer.state)[dist.get_rank() :: 2]:
+            del job.optimizer.state[parameter]
+        with pytest.raises(ConfigError, match="same state on all ranks"):
+            job.learner.drain()
+        job.learner.close()
+
+
+def test_optimizer_state_that_differs_between_replicas_is_not_checkpointed(ranks, tmp_path):
+    ranks().run(split_the_optimizer_state, tmp_path)
+    assert not (tmp_path / "checkpoint" / checkpoint.INDEX_NAME).exists()
+
+
+class SkippingClock(SystemClock):
+    skipped = 0.0
+
+    def now(self):
+        return super().now() + self.skipped
+
+    def skip(self, *_, **__):
+        self.skipped += 1000
+
+
+def read_the_checkpoint_slowly(folder):
+    clock = SkippingClock()
+    with (
+        run(folder) as arguments,
+        mock.patch("isles.workers.learner.read_checkpoint", clock.skip),
+        Job("ddp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), clock=clock),
+    ):
+        return clock.skipped
+
+
+def test_reading_a_checkpoint_does_not_count_toward_the_join_timeout(ranks, tmp_path):
+    assert ranks().run(read_the_checkpoint_slowly, tmp_path) == [1000, 0]
+
+
+class LazyThread(threading.Thread):
+    """Does its work only when it is waited for."""
+
+    def start(self):
+        self.work = [self.run]
+
+    def join(self, _timeout):
+        while self.work:
+            self.work.pop()()
+
+
+def write_the_checkpoint_slowly(folder):
+    with run(folder) as arguments, mock.patch.object(checkpoint, "threading", mock.Mock(Thread=LazyThread)):
+        job, path = Job("ddp"), Path(folder, "checkpoint")
+        with job.join(**arguments, checkpoint_dir=path) as learner:
+            learner.drain(0)
+            return (path / checkpoint.INDEX_NAME).exists()
+
+
+def test_no_rank_leaves_drain_before_the_checkpoint_is_written(ranks, tmp_path):
+    assert ranks().run(write_the_checkpoint_slowly, tmp_path) == [True, True]
