@@ -85,7 +85,8 @@ def main() -> int:
                     train, [(number, address, arguments, barrier) for number in range(count)], chunksize=1
                 )
             steps = sum(map(len, seen))
-            jump = max((after - before for before, after in pairwise(max(seen, key=len))), default=0.0)
+            longest = max(seen, key=len)
+            jump = max((after - before for before, after in pairwise(longest)), default=0.0)
             print(f"{steps} steps for a budget of {arguments.steps}; largest jump in progress {jump:.1%}")
             is_on_target &= 0 <= steps - arguments.steps <= max(0.02 * arguments.steps, 2 * count)
     return 0 if is_on_target or arguments.short else 1

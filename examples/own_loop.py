@@ -7,6 +7,7 @@ python examples/own_loop.py us-0 & python examples/own_loop.py eu-0
 from __future__ import annotations
 
 import math
+import os
 import sys
 import zlib
 from pathlib import Path
@@ -51,8 +52,10 @@ def main(name: str, broker: str, tokens: int) -> float:
 if __name__ == "__main__":
     torch.set_num_threads(1)  # the model is small, and there are several learners on this machine
     given = dict(enumerate(sys.argv[1:]))
+    name = given.get(0) or os.environ.get("ISLES_WORKER__ID", "us-0")  # `isles up -- COMMAND` sets both variables
+    broker = given.get(1) or os.environ.get("ISLES_WORKER__BROKER", "tcp://127.0.0.1:7700")
     try:
-        last = main(given.get(0, "us-0"), given.get(1, "tcp://127.0.0.1:7700"), int(given.get(2, 1_000_000)))
+        last = main(name, broker, int(given.get(2, 1_000_000)))
     except IslesError as error:
         sys.exit(f"{type(error).__name__}: {error}")
     print(f"error {last:.5f}")
