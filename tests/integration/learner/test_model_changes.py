@@ -8,7 +8,6 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.comm import thread
 from isles.workers.tensors import flat, inspection, model_watch
 
 
@@ -94,7 +93,7 @@ def test_copies_of_the_model_are_independent_and_no_hook_outlives_the_learner(to
 
 def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_thread(request, monkeypatch):
     assert not inspection.allows_threads(torch.device("mps"))
-    for module in (thread, inspection, model_watch):
+    for module in (flat, inspection, model_watch):
         monkeypatch.setattr(module, "allows_threads", lambda _: False)
     readers = set()
 

@@ -345,6 +345,7 @@ def test_other_settings_are_taken_over_without_a_restart_and_older_versions_reco
     merge_one(world, learners[0], 2)
     assert recoveries(logger) == [(0, 0), (0, 1)]
     assert before.bytes_in_memory == before.bytes_on_disk == 0
+    world.until(lambda: checkpoints(logger) == [1])
     leave_out(world, first)
     _, second, _ = world.outer("second")
     merge_one(world, learners[0], 3)

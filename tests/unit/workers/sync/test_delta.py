@@ -167,7 +167,9 @@ def test_an_account_that_goes_on_under_another_rule_keeps_its_work(
 
 def test_a_snapshot_has_everything_and_does_not_follow() -> None:
     open_one = ContributionId("us-0", 0, "0" * 16, 1)
-    account = PendingDelta(Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one)
+    account = PendingDelta(
+        Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one, Exact(Fraction(1))
+    )
     assert all(getattr(account, one.name) != one.default for one in fields(account))
     snapshot = account.snapshot()
     assert snapshot == account
