@@ -1,7 +1,7 @@
 """The outer process: a network thread, worker threads and one driver per fragment.
 
-All durable state is in the store, so another outer can take over at any time. The network thread renews leases and
-handles notifications while a merge is being computed.
+All durable state is in the store, so outers can divide the fragments and take over from each other at any time. The
+network thread renews leases and handles notifications while a merge is being computed.
 """
 
 from __future__ import annotations
@@ -97,6 +97,8 @@ class Outer:
         self._joined = ("", "")
         """The run and the broker's incarnation that were logged last."""
         self._is_standing_by = False
+        self._surplus: int | None = None
+        """The fragment that is finishing its merge and checkpoint before it moves to another outer."""
         self._is_stopping = False
 
     # -------------------------------------------------------------------------------------------------------- lifecycle
@@ -212,7 +214,7 @@ class Outer:
             )
         for driver in self._drivers:
             driver.close()
-        self._record = record
+        self._record, self._surplus = record, None
         self._resources = SharedResources(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
         self._drivers = [
             FragmentDriver(
@@ -272,11 +274,31 @@ class Outer:
     # ----------------------------------------------------------------------------------------------------------- leases
 
     def _keep_leases(self) -> None:
-        if not self._drivers or self._clock.now() < self._lease_at or self._connection.client.is_asking(Lease):
+        if not self._drivers or self._connection.client.is_asking(Lease):
+            return
+        released = self._release_surplus()
+        if released is None and self._clock.now() < self._lease_at:
             return
         self._lease_at = self._clock.now() + LEASE_RENEWAL_FRACTION * self._lease_seconds
-        fragments, num_required = tuple(range(len(self._drivers))), self._settings.require_learners
-        self.ask(Lease(fragments=fragments, num_required=num_required), self._handle_lease)
+        fragments = tuple(
+            fragment
+            for fragment, driver in enumerate(self._drivers)
+            if fragment != released and (driver.is_busy or not self._is_stopping)
+        )
+        lease = Lease(
+            fragments=fragments, num_required=self._settings.require_learners, can_share=not self._is_stopping
+        )
+        self.ask(lease, self._handle_lease)
+
+    def _release_surplus(self) -> int | None:
+        """Free the state of the surplus fragment once its work is stored, and return the fragment."""
+        fragment = self._surplus
+        if fragment is None or self._is_stopping or self._drivers[fragment].is_busy:
+            return None
+        self._surplus = None
+        self._drivers[fragment].close()
+        self._logger.info("outer.released", fragment=fragment)
+        return fragment
 
     def _handle_lease(self, reply: Message) -> None:
         if not isinstance(reply, Leased):
@@ -296,7 +318,10 @@ class Outer:
         if won:
             epoch = max(reply.epochs[fragment] for fragment in won)
             self._logger.info("outer.leased", outer=self._connection.client.hello.id, fragments=won, epoch=epoch)
-        if lost and not self._is_standing_by:
+        if self._surplus is None and reply.surplus is not None:
+            self._surplus = reply.surplus
+            self._drivers[reply.surplus].stop()
+        if lost and not self._is_standing_by and not self._is_stopping:
             self._logger.info("outer.standing_by", fragments=lost)
         self._is_standing_by = bool(lost)
 

@@ -734,6 +734,8 @@ class Lease(Message):
     fragments: Annotated[tuple[FragmentId, ...], Field(max_length=4096, fail_fast=True)]
     num_required: Annotated[int, Field(ge=0, le=LEARNERS_MAX)] = 0
     """Live learners that the outer requires before merging. Reported in STATUS."""
+    can_share: bool = False
+    """The sender divides the fragments with other outers: it gets only its share, and releases those that it omits."""
 
 
 class Leased(Message):
@@ -742,6 +744,8 @@ class Leased(Message):
     tag = 41
     epochs: dict[FragmentId, Count]
     lease_seconds: Annotated[float, Field(gt=0)]
+    surplus: FragmentId | None = None
+    """A granted fragment that the outer should checkpoint and release, because another outer has less work."""
 
 
 class List(Message):

@@ -6,6 +6,9 @@ one more lease period. A holder is one incarnation, and the epoch increases exac
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from isles.brokers.core.lease_balance import Holder, share_of
 from isles.brokers.store.index import Index, StoredLease
 from isles.proto.messages import LeaseInfo
 
@@ -17,6 +20,25 @@ class Leases:
         self._index = index
         self._lease_seconds = lease_seconds
         self._expires_at = dict.fromkeys(index.leases(), now + lease_seconds)
+        self._sharing: dict[Holder, float] = {}
+        """The outers that divide the fragments, with the time until which each counts as live."""
+
+    def share(
+        self, fragments: tuple[int, ...], outer: Holder, sizes: Mapping[int, int], now: float
+    ) -> tuple[tuple[int, ...], int | None]:
+        """Release the outer's leases that are not in `fragments`. Return those to grant, and one to hand over."""
+        self._sharing = {one: until for one, until in self._sharing.items() if now < until}
+        self._sharing[outer] = now + self._lease_seconds
+        wanted, held = set(fragments), {}
+        for fragment, lease in self._index.leases().items():
+            holder = lease.holder, lease.incarnation
+            is_mine = holder == outer and not lease.is_released
+            if is_mine and fragment not in wanted:
+                self._index.put_lease(fragment, StoredLease(*outer, lease.epoch, is_released=True))
+            elif is_mine or not self._is_free(fragment, lease, now):
+                held[fragment] = holder
+        gained, surplus = share_of(outer, self._sharing, held, sizes)
+        return tuple(one for one in fragments if one in gained or held.get(one) == outer), surplus
 
     def grant(
         self, fragments: tuple[int, ...], holder: str, incarnation: str, now: float
@@ -24,8 +46,9 @@ class Leases:
         """Renew the holder's leases and grant free ones. Return the epochs by fragment and whether any is new."""
         epochs: dict[int, int] = {}
         is_new = False
-        for fragment in fragments:
-            lease = self._index.lease(fragment)
+        leases = self._index.leases()
+        for fragment in dict.fromkeys(fragments):
+            lease = leases.get(fragment)
             is_mine = lease is not None and (lease.holder, lease.incarnation) == (holder, incarnation)
             if lease is not None and not is_mine and not self._is_free(fragment, lease, now):
                 continue
@@ -48,12 +71,15 @@ class Leases:
 
     def release(self, holder: str, incarnation: str) -> None:
         """Release all leases of a departing outer immediately."""
+        self._sharing.pop((holder, incarnation), None)
         for fragment, lease in self._index.leases().items():
             if (lease.holder, lease.incarnation) == (holder, incarnation) and not lease.is_released:
                 self._index.put_lease(fragment, StoredLease(holder, incarnation, lease.epoch, is_released=True))
 
     def release_older(self, holder: str, incarnation: str) -> None:
         """Release the leases of an outer's earlier incarnations, which are fenced."""
+        for older in [one for one in self._sharing if one[0] == holder and one[1] != incarnation]:
+            del self._sharing[older]
         for lease in list(self._index.leases().values()):
             if lease.holder == holder and lease.incarnation != incarnation:
                 self.release(holder, lease.incarnation)

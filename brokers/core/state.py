@@ -116,12 +116,17 @@ class State:
                 ) from error
         return self._record
 
-    def num_values(self, fragment: int) -> int:
-        """Return the number of values in a fragment, or 0 for an unknown fragment."""
+    @property
+    def fragment_sizes(self) -> list[int]:
+        """The number of values in each fragment of the run."""
         if self._num_values is None:
             assert self.record is not None
             self._num_values = [one.num_values for one in Manifest.from_text(self.record.manifest).fragments]
-        return self._num_values[fragment] if fragment < len(self._num_values) else 0
+        return self._num_values
+
+    def num_values(self, fragment: int) -> int:
+        """Return the number of values in a fragment, or 0 for an unknown fragment."""
+        return self.fragment_sizes[fragment] if fragment < len(self.fragment_sizes) else 0
 
     def contribution_bytes_max(self, fragment: int) -> int:
         """Return an upper bound in bytes on a contribution to this fragment, under any codec."""

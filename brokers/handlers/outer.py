@@ -33,10 +33,14 @@ def handle_lease(state: State, session: Session, arrival: MessageArrived, messag
         return reply(arrival, Leased(epochs={}, lease_seconds=state.settings.outer_lease_seconds))
     assert state.record is not None
     wanted = tuple(fragment for fragment in message.fragments if state.num_values(fragment))
+    surplus = None
+    if message.can_share:
+        sizes = {fragment: size for fragment, size in enumerate(state.fragment_sizes) if size}
+        wanted, surplus = state.leases.share(wanted, (session.id, session.incarnation), sizes, state.now)
     epochs, is_new = state.leases.grant(wanted, session.id, session.incarnation, state.now)
     if epochs:
         state.num_required = message.num_required
-    leased = Leased(epochs=epochs, lease_seconds=state.settings.outer_lease_seconds)
+    leased = Leased(epochs=epochs, lease_seconds=state.settings.outer_lease_seconds, surplus=surplus)
     if not is_new:
         return reply(arrival, leased)
     logged = log("info", "outer.leased", outer=session.id, fragments=sorted(epochs), epoch=max(epochs.values()))

@@ -322,18 +322,24 @@ def _restart(
 
 
 def _fail_overs(faults: Sequence[FaultRecord], broker: Sequence[Line]) -> Iterable[FailOver]:
-    leases = [(float(line["unix"]), str(line["outer"])) for line in broker if line["event"] == "outer.leased"]
-    commits = [float(line["unix"]) for line in broker if line["event"] == "round.committed"]
+    leases = [
+        (float(line["unix"]), str(line["outer"]), fragment)
+        for line in broker
+        if line["event"] == "outer.leased"
+        for fragment in line.get("fragments", [0])
+    ]
+    commits = [(float(line["unix"]), line["fragment"]) for line in broker if line["event"] == "round.committed"]
     for fault in faults:
-        holder = next((outer for unix, outer in reversed(leases) if unix <= fault.began_unix), "")
-        if fault.kind not in ("kill", "kill-all", "freeze") or holder not in fault.targets:
+        holders = {fragment: outer for unix, outer, fragment in leases if unix <= fault.began_unix}
+        lost = {fragment: outer for fragment, outer in holders.items() if outer in fault.targets}
+        if fault.kind not in ("kill", "kill-all", "freeze") or not lost:
             continue
-        leased = next(((unix, outer) for unix, outer in leases if unix > fault.began_unix), None)
-        after = None if leased is None else next((unix for unix in commits if unix >= leased[0]), None)
+        leased = next(((unix, outer) for unix, outer, one in leases if unix > fault.began_unix and one in lost), None)
+        after = next((unix for unix, one in commits if leased and unix >= leased[0] and one in lost), None)
         yield FailOver(
             fault=fault.number,
             kind=fault.kind,
-            outer=holder,
+            outer=min(lost.values()),
             heir="" if leased is None else leased[1],
             leased_seconds=None if leased is None else round(leased[0] - fault.began_unix, 3),
             committed_seconds=None if after is None else round(after - fault.began_unix, 3),

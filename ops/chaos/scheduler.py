@@ -29,7 +29,7 @@ class Process:
     birth: int = 0
     """Process start time, used to detect PID reuse."""
     is_merging: bool = False
-    """True for the outer that holds the lease; the others are on standby."""
+    """True for an outer that holds a lease."""
     has_relay: bool = False
     """True for a worker with two links: one to its region's relay and one to the broker."""
 

@@ -48,7 +48,7 @@ class FolderTargets:
         check_machine()
         self._log = LogReader(folder.log("up"))
         self._broker_log = LogReader(folder.log("broker"))
-        self._merging = ""
+        self._holders: dict[int, str] = {}
         self._regions = regions
         self._relays = relays or {}
         self._pids: dict[str, int] = {}
@@ -62,7 +62,7 @@ class FolderTargets:
                 self._pids[child] = pid
         for line in self._broker_log.read():
             if line.get("event") == "outer.leased":
-                self._merging = str(line.get("outer"))
+                self._holders |= dict.fromkeys(line.get("fragments", [0]), str(line.get("outer")))
         found = (self._process(name, pid) for name, pid in self._pids.items())
         return tuple(process for process in found if process is not None)
 
@@ -76,7 +76,7 @@ class FolderTargets:
             return None
         region = self._regions.get(name, "")
         has_relay = role == "worker" and region in self._relays
-        return Process(name, role, region, pid, birth, is_merging=name == self._merging, has_relay=has_relay)
+        return Process(name, role, region, pid, birth, is_merging=name in self._holders.values(), has_relay=has_relay)
 
 
 def send_signal(process: Process, number: signal.Signals) -> None:

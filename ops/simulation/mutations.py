@@ -40,6 +40,7 @@ Patch = Callable[[object, str, Any], None]
 def without_leases(patch: Patch) -> None:
     """Let any outer merge any fragment at any time. Not in `MUTATIONS`, because commits must remain safe."""
     patch(Leases, "grant", lambda self, fragments, *args: (dict.fromkeys(fragments, 1), False))
+    patch(Leases, "share", lambda self, fragments, *args: (fragments, None))
     patch(Leases, "epoch", lambda *args: 1)
 
 

@@ -1,6 +1,6 @@
 """Registry of log event names and their required fields.
 
-Each log line is one event: `event` is a name from this table, and `process` and `id` identify the source. Searches and
+Each log line is one event: `event` is a name from this table, and `source` identifies the writer. Searches and
 dashboards depend on these names, so they are a stable interface.
 """
 
@@ -75,6 +75,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "cache.evicted": ("num_blobs", "bytes"),
     # outer
     "outer.standing_by": ("fragments",),
+    "outer.released": ("fragment",),
     "state.recovered": ("fragment", "version", "checkpoint", "num_versions", "seconds"),
     "recovery.failed": ("fragment", "reason"),
     "checkpoint.stored": ("fragment", "version", "bytes", "seconds"),

@@ -1,4 +1,4 @@
-"""Two outers on one run: one works, the other stands by, takes over, and the first one finds out."""
+"""An outer takes over from one that fails, and the failed one finds out."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.proto.codec import decode, encode
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, BlobRef, Commit, Committed, List, Listing, Status
+from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 
 
@@ -23,7 +24,8 @@ def leave_out(world: Any, outer: Any) -> None:
     world.outers.remove(outer)
 
 
-def test_one_works_and_the_other_says_once_that_it_stands_by(world: Any, learners: Any) -> None:
+@pytest.mark.parametrize("sync", [SyncSettings(num_fragments=1, grace_max_seconds=0.1)])
+def test_with_one_fragment_one_works_and_the_other_says_once_that_it_stands_by(world: Any, learners: Any) -> None:
     _, first, _ = world.outer("first")
     world.run(0.5)
     _, second, _ = world.outer("second")
@@ -36,6 +38,7 @@ def test_one_works_and_the_other_says_once_that_it_stands_by(world: Any, learner
     assert "round.merged" not in second.events()
 
 
+@pytest.mark.parametrize("sync", [SyncSettings(num_fragments=1, grace_max_seconds=0.1)])
 def test_the_second_takes_over_within_the_lease(world: Any, learners: Any) -> None:
     outer, _, _ = world.outer("first")
     world.run(0.5)

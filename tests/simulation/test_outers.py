@@ -1,0 +1,27 @@
+"""In simulated runs with faults, the outers divide the fragments and take over from each other."""
+
+from isles.brokers.core.leases import Leases
+from isles.ops.simulation.simulator import Simulator
+
+
+def test_outers_hand_fragments_over_and_take_them_from_a_failed_one(monkeypatch):
+    grant, seen = Leases.grant, set()
+
+    def watch(self, fragments, holder, incarnation, now):
+        before = self._index.leases()
+        epochs, is_new = grant(self, fragments, holder, incarnation, now)
+        moved = [before[one] for one in epochs if one in before and before[one].holder != holder]
+        seen.update("handed over" if lease.is_released else "taken over" for lease in moved)
+        if len({info.holder for info in self.infos(now) if info.expires_seconds > 0}) == 2:
+            seen.add("divided")
+        return epochs, is_new
+
+    monkeypatch.setattr(Leases, "grant", watch)
+    for simulator in map(Simulator, range(40)):
+        if simulator.scenario.record.sync.num_fragments > 1:
+            seen.clear()
+            assert not simulator.run().fault
+            assert "divided" in seen
+            if len(seen) == 3:
+                break
+    assert seen == {"divided", "handed over", "taken over"}
