@@ -29,7 +29,7 @@ from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.manifest import summarize_roles
 from isles.proto.messages import Hello, Progress, Workload
-from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
@@ -810,6 +810,7 @@ class Learner:
         if not name:
             self._hello = self._hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
         self._log = self._custom_log or make_logger("worker", self._name, level="warning")
+        identify(self._log, region=self._region)
         if identity.folder is not None:
             check_folder(identity.folder)
             if self._group is not None:
@@ -852,6 +853,7 @@ class Learner:
         self._stepped_at = self._clock.now()
         self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
         fields = {"versions": self.versions, "progress": round(self.progress, 4)}
+        identify(self._log, run=joined.record.run)
         self._log.info("learner.joined", learner=self._name, region=self._region, **fields)
         self._log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
         if self._num_shards:

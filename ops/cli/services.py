@@ -30,7 +30,7 @@ from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, IslesError
-from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.workers.tasks.discovery import check_task
 
 PARENT_GRACE_SECONDS: Final = 5.0
@@ -104,7 +104,7 @@ PROCESSES: Final[dict[str, _Process]] = {
         "outer",
         (),
         "Run the outer optimizer, which merges contributions into new global versions.\n\nIts durable "
-        "state is on the broker. A second outer stands by and takes over if the first fails.",
+        "state is on the broker. Several outers divide the fragments, and take over from one that fails.",
         _serve_outer,
     ),
     "worker": _Process(
@@ -158,6 +158,7 @@ def _run(process: _Process, config: Config) -> int:
     if is_follower:  # rank 0 logs for the whole worker
         name += f".rank{os.environ['RANK']}"
     logger = make_logger(role, name, file=log.file, level="error" if is_follower else log.level)
+    identify(logger, region=getattr(settings, "region", ""))
     should_stop = _stop_on_signals()
     logger.info("process.started", version=version("isles"), settings=settings.model_dump(mode="json"))
     try:

@@ -90,7 +90,7 @@ READ_BYTES_MAX: Final = 1 << 20
 LEVELS: Final = frozenset({"warning", "error", "critical"})
 SHOWN_FIRST: Final = ("text", "reason", "error")
 """Fields that describe a problem, most informative first."""
-OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "event", "traceback", "exception"})
+OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "source", "event", "traceback", "exception"})
 CHARACTERS_MAX: Final = 200
 
 

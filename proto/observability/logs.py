@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import sys
 from collections.abc import Callable, MutableMapping
 from pathlib import Path
-from typing import Any, Protocol, TextIO
+from typing import Any, Final, Protocol, TextIO
 
 from isles.proto.errors import ConfigError
+from isles.proto.ids import is_name
+
+RUN_EVENTS: Final = frozenset({"broker.started", "broker.joined", "link.joined", "run.initialised"})
+"""Events whose `run` field is the run of the process that logs them."""
 
 
 class Logger(Protocol):
@@ -135,17 +140,44 @@ def make_logger(process: str, name: str, *, file: Path | None = None, level: str
             structlog.processors.add_log_level,
             stamp,
             structlog.processors.format_exc_info,
-            _put_first_things_first,
+            _adopt_run,
+            _shorten_source if is_terminal else _put_first_things_first,
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         process=process,
         id=name,
-        **bound,
+        **{"source": _Source(name=name, region=None, run=None, host=os.uname().nodename), **bound},
     )
     return logger
 
 
+def identify(logger: Logger, *, name: str = "", region: str = "", run: str = "") -> Logger:
+    """Set the non-empty values in the `source` of later lines, and return the logger. Ignores users' own loggers."""
+    source = getattr(logger, "_context", None)  # what `structlog.get_context` returns
+    if isinstance(source, dict) and isinstance(source := source.get("source"), _Source):
+        source.update({key: value for key, value in (("name", name), ("region", region), ("run", run)) if value})
+    return logger
+
+
+class _Source(dict[str, str | None]):
+    """The process that writes a log. A value is None until the process knows it."""
+
+
+def _adopt_run(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    source = event["source"]
+    if isinstance(source, _Source) and event["event"] in RUN_EVENTS and is_name(str(event.get("run") or "")):
+        source["run"] = event["run"]
+    return event
+
+
+def _shorten_source(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    if isinstance(source := event["source"], _Source):
+        event["source"] = "/".join(filter(None, (source["run"], source["region"], source["name"])))
+    return event
+
+
 def _put_first_things_first(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     first = ("timestamp", "level", "process", "id", "event")
+    event["source"] = event.pop("source")  # last, because it is the same on every line
     return {key: event[key] for key in first if key in event} | {k: v for k, v in event.items() if k not in first}

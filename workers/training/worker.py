@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
-from isles.proto.observability.logs import Logger
+from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.run_record import (
@@ -72,6 +72,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     try:
         with join_ranks(num_ranks, device) as ranks, explain_out_of_memory(device), ExitStack() as locks:
             identity = _share_identity(settings, should_stop, ranks, locks)
+            identify(logger, name=identity.name + (f".rank{ranks.rank}" if ranks.rank else ""), region=settings.region)
             _Worker(config, settings, logger, should_stop, identity, device, ranks).work()
     except UnreachableError:
         if not should_stop.is_set():
