@@ -86,25 +86,26 @@ def quarantine_error(state: State, learner: str) -> Error | None:
     """Return the error to send to a learner, or None if it is not quarantined."""
     if not is_quarantined(state, learner):
         return None
-    return Error(code="quarantined", text=_reason_text(state, learner))
+    return Error(code="quarantined", text=_reason_text(state, learner, state.index.quarantine_state(learner)))
 
 
 def quarantine_infos(state: State) -> tuple[WarningInfo, ...]:
     """Return the active quarantines as status warnings."""
     lasting = {learner: until for learner, until in state.quarantined.items() if state.unix < until}
+    streaks = state.index.quarantine_states(lasting) if lasting else {}
     return tuple(
         WarningInfo(
             name="learner.quarantined",
             subject=learner,
-            text=_reason_text(state, learner),
+            text=_reason_text(state, learner, streaks.get(learner)),
             since_unix=max(0.0, until - state.settings.quarantine_seconds),
         )
         for learner, until in sorted(lasting.items(), key=lambda one: one[1])
     )
 
 
-def _reason_text(state: State, learner: str) -> str:
-    streak = state.index.quarantine_state(learner) or QuarantineState()
+def _reason_text(state: State, learner: str, streak: QuarantineState | None) -> str:
+    streak = streak or QuarantineState()
     minutes = (state.quarantined[learner] - state.unix) / 60
     return (
         f"Too many consecutive contributions of learner {learner} were rejected (last reason: "

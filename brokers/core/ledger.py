@@ -6,6 +6,7 @@ cannot undo anything that was acknowledged.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
@@ -271,22 +272,23 @@ def _that_fit(pending: list[Contribution]) -> list[Contribution]:
 
 def settle(index: Index, message: Settle) -> list[StoredRow]:
     """Reject the pending contributions with exactly these IDs and return their new rows. Idempotent."""
+    rows = index.rows([rejection.id.learner for rejection in message.rejections], message.fragment)
+    pending = {row.id: row for row in rows.values() if row.state == "pending"}
     rejected = []
     for rejection in message.rejections:
-        row = index.row(rejection.id.learner, message.fragment)
-        if row is None or row.id != rejection.id or row.state != "pending":
-            continue
-        rejected.append(StoredRow(row.contribution, "rejected", None, rejection.reason))
-        index.put_row(rejected[-1])
-        index.drop_references(_row_owner(row.id.learner, row.id.fragment))
-        index.add_to_counter(REJECTED_COUNTER, 1)
+        if (row := pending.pop(rejection.id, None)) is not None:
+            rejected.append(StoredRow(row.contribution, "rejected", None, rejection.reason))
+            index.drop_references(_row_owner(row.id.learner, row.id.fragment))
+    if rejected:
+        index.put_row(*rejected)
+        index.add_to_counter(REJECTED_COUNTER, len(rejected))
     return rejected
 
 
-def row_fault(index: Index, recipe: Recipe) -> str | None:
+def row_fault(rows: Mapping[str, StoredRow], recipe: Recipe) -> str | None:
     """Return why a COMMIT's inputs cannot be merged, or None if all are pending with matching digests."""
     for ingredient in recipe.ingredients:
-        row = index.row(ingredient.id.learner, ingredient.id.fragment)
+        row = rows.get(ingredient.id.learner)
         if row is None or row.id != ingredient.id:
             return f"contribution {ingredient.id} is not in the store"
         if row.state != "pending":
@@ -318,11 +320,12 @@ def commit(
         return Stale(fragment=message.fragment, head=head.version, reason=f"the head is {head.version}")
     if error := _commit_error(message, num_since_checkpoint(index, message.fragment, head.version)):
         return error
-    if fault := row_fault(index, message.recipe):
+    rows = index.rows([ingredient.id.learner for ingredient in message.recipe.ingredients], message.fragment)
+    if fault := row_fault(rows, message.recipe):
         return Stale(fragment=message.fragment, head=head.version, reason=fault)
     if fault := blob_fault(index, message.update):
         return Error(code="not-found", text=f"COMMIT: {fault}")
-    _write_version(index, message, head, unix)
+    _write_version(index, message, head, rows, unix)
     prune(index, message.fragment, head.version + 1, versions_kept=versions_kept, damaged=damaged)
     return Committed(fragment=message.fragment, version=head.version + 1)
 
@@ -341,16 +344,15 @@ def _commit_error(message: Commit, num_since: int) -> Error | None:
     return None
 
 
-def _write_version(index: Index, message: Commit, head: VersionInfo, unix: float) -> None:
+def _write_version(
+    index: Index, message: Commit, head: VersionInfo, rows: Mapping[str, StoredRow], unix: float
+) -> None:
     version, ingredients = head.version + 1, message.recipe.ingredients
-    tokens = 0
-    for ingredient in ingredients:
-        row = index.row(ingredient.id.learner, ingredient.id.fragment)
-        assert row is not None
-        tokens += row.contribution.tokens
-        index.put_row(StoredRow(row.contribution, "merged", version))
-        index.reset_rejections(row.id.learner)
-        index.move_references(_row_owner(row.id.learner, row.id.fragment), version_owner(message.fragment, version))
+    tokens = sum(row.contribution.tokens for row in rows.values())
+    index.put_merged(rows, message.fragment, version)
+    index.reset_rejections(*rows)
+    owners = [_row_owner(learner, message.fragment) for learner in rows]
+    index.move_references(owners, version_owner(message.fragment, version))
     info = VersionInfo(
         fragment=message.fragment,
         version=version,

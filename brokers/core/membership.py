@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -103,7 +103,10 @@ class Membership:
         self._lease_seconds = lease_seconds
         self._num_shards = self._num_shards_created = num_shards
         index.create_shards(num_shards)
-        self._learners = {stored.learner: _restore(index, stored, now) for stored in index.active_learners()}
+        work = index.active_work()
+        self._learners = {
+            one.learner: _restore(one, work.get(one.learner, (0, 0)), now) for one in index.active_learners()
+        }
 
     # -------------------------------------------------------------------------------------------------------- learners
 
@@ -128,7 +131,7 @@ class Membership:
         holder = self.holder(learner) or Holder("", "")
         if known is None or known.incarnation != incarnation:
             if known is not None:
-                self._put(learner, known)
+                self._put({learner: known})
             self.work.forget(learner)
             known = _Learner(region, incarnation, True, now, unix, is_starting=bool(rejoin_digest))
             known.tokens_before, known.steps_before = self._index.work_before(learner, incarnation)
@@ -138,7 +141,7 @@ class Membership:
         known.has_rejoin = has_rejoin
         known.region, known.is_live, known.heard_at, known.last_seen_unix = region, True, now, unix
         known.has_lost_shards = False  # WELCOME lists its shards
-        self._put(learner, known)
+        self._put({learner: known})
 
     def hear(self, learner: str, now: float, unix: float) -> bool:
         """Renew a learner's lease and return whether it had expired."""
@@ -205,7 +208,7 @@ class Membership:
     def keep(self, learner: str) -> None:
         """Store a learner's counters. Call in the transaction that accepts its work, so all merged work is counted."""
         if self.holder(learner) is not None:
-            self._put(learner, self._wake(learner))
+            self._put({learner: self._wake(learner)})
 
     @property
     def typical_step_seconds(self) -> float:
@@ -242,7 +245,7 @@ class Membership:
         """Record durably that a learner received its assigned ID. From now on, rejoining requires the token."""
         known = self._wake(learner)
         known.has_rejoin = True
-        self._put(learner, known)
+        self._put({learner: known})
 
     def is_current(self, learner: str, incarnation: str) -> bool:
         """Return whether this is the learner's newest incarnation."""
@@ -287,18 +290,19 @@ class Membership:
             for name, known in self._learners.items()
             if known.is_live and now - known.heard_at > self._lease_seconds
         ]
-        for expiry in expired:
-            self._end(expiry.learner)
+        if expired:
+            self._end(*(expiry.learner for expiry in expired))
         return expired
 
-    def _end(self, learner: str) -> None:
-        known = self._wake(learner)
-        known.is_live = False
-        known.measured_at = None
-        known.stepped_at, known.stepless_seconds, known.is_stalled = None, 0.0, False
-        self._put(learner, known)
-        self._free_shards([learner])
-        self.work.forget(learner)
+    def _end(self, *learners: str) -> None:
+        ended = {name: self._wake(name) for name in learners}
+        for name, known in ended.items():
+            known.is_live = False
+            known.measured_at = None
+            known.stepped_at, known.stepless_seconds, known.is_stalled = None, 0.0, False
+            self.work.forget(name)
+        self._put(ended)
+        self._free_shards(learners)
 
     def infos(self) -> tuple[LearnerInfo, ...]:
         """Return the active learners for the status report, sorted by name."""
@@ -335,33 +339,40 @@ class Membership:
         Each learner counts with the larger of its PROGRESS counter and its accepted tokens, because an incarnation that
         crashes has often submitted work that it never reported.
         """
-        active = sum(self._tokens_of(name, known) for name, known in self._learners.items())
+        active = sum(self._tokens_of(self._learners).values())
         return min(COUNT_MAX, self._index.dormant_tokens() + active)
 
-    def _tokens_of(self, learner: str, known: _Learner) -> int:
-        return min(COUNT_MAX, max(known.tokens_before + known.tokens, self._index.tokens_accepted(learner)))
+    def _tokens_of(self, learners: Mapping[str, _Learner]) -> dict[str, int]:
+        accepted = self._index.tokens_accepted(learners)
+        return {
+            name: min(COUNT_MAX, max(one.tokens_before + one.tokens, accepted.get(name, 0)))
+            for name, one in learners.items()
+        }
 
     def flush(self) -> None:
         """Write changed learners to the index. A crash loses at most the changes since the last flush."""
-        for name, known in self._learners.items():
-            if known.is_changed:
-                self._put(name, known)
+        self._put({name: known for name, known in self._learners.items() if known.is_changed})
 
     def archive_idle(self, unix: float) -> None:
         """Evict long-absent learners without pending work from memory.
 
         A wall clock jump in either direction only makes this happen earlier.
         """
-        for name, known in list(self._learners.items()):
-            is_old = not known.is_live and abs(unix - known.last_seen_unix) > ARCHIVE_SECONDS
-            if is_old and not self._index.has_pending(name):
-                self._put(name, known, dormant_tokens=self._tokens_of(name, known))
-                del self._learners[name]
+        old = [
+            name
+            for name, known in self._learners.items()
+            if not known.is_live and abs(unix - known.last_seen_unix) > ARCHIVE_SECONDS
+        ]
+        pending = self._index.pending_learners() if old else set()
+        idle = {name: self._learners[name] for name in old if name not in pending}
+        self._put(idle, is_archived=True)
+        for name in idle:
+            del self._learners[name]
 
     def _find(self, learner: str) -> _Learner | None:
         """Look up an active or archived learner without activating it."""
         if (known := self._learners.get(learner)) is None and (stored := self._index.learner(learner)) is not None:
-            known = _restore(self._index, stored, now=0.0)
+            known = _restore(stored, self._index.work(learner, stored.incarnation), now=0.0)
             known.has_lost_shards = True
         return known
 
@@ -371,13 +382,14 @@ class Membership:
             known = self._find(learner)
             assert known is not None
             self._learners[learner] = known
-            self._put(learner, known)
+            self._put({learner: known})
         return known
 
-    def _put(self, learner: str, known: _Learner, *, dormant_tokens: int | None = None) -> None:
-        known.is_changed = False
-        self._index.put_work(learner, known.incarnation, known.tokens, known.steps)
-        self._index.put_learner(
+    def _put(self, learners: Mapping[str, _Learner], *, is_archived: bool = False) -> None:
+        if not learners:
+            return
+        dormant_tokens = self._tokens_of(learners) if is_archived else {}
+        stored = [
             StoredLearner(
                 learner=learner,
                 region=known.region,
@@ -389,9 +401,14 @@ class Membership:
                 key_name=known.key_name,
                 rejoin_digest=known.rejoin_digest,
                 has_rejoin=known.has_rejoin,
-                dormant_tokens=dormant_tokens,
+                dormant_tokens=dormant_tokens.get(learner),
             )
-        )
+            for learner, known in learners.items()
+        ]
+        self._index.put_learner(*stored)
+        self._index.put_work([(name, one.incarnation, one.tokens, one.steps) for name, one in learners.items()])
+        for known in learners.values():
+            known.is_changed = False
 
     # ---------------------------------------------------------------------------------------------------------- shards
 
@@ -454,8 +471,8 @@ def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
     return known.info
 
 
-def _restore(index: Index, stored: StoredLearner, now: float) -> _Learner:
-    tokens, steps = index.work(stored.learner, stored.incarnation)
+def _restore(stored: StoredLearner, work: tuple[int, int], now: float) -> _Learner:
+    tokens, steps = work
     return _Learner(
         region=stored.region,
         incarnation=stored.incarnation,

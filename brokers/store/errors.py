@@ -1,4 +1,4 @@
-"""Distinguish a full disk from other store failures."""
+"""Store failures that callers treat differently, whatever the back end."""
 
 from __future__ import annotations
 
@@ -8,11 +8,27 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
-from isles.proto.errors import StoreError, StoreFullError
+from isles.proto.errors import StoreError, StoreFullError, UsageError
 
 FULL_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 SQLITE_FREE_BYTES_MIN: Final = 1 << 20
 """Below this much free space SQLite fails with other error codes, for example when creating its shared memory."""
+
+
+class StoreUnavailableError(StoreError):
+    """PostgreSQL or S3 does not answer. A transaction in progress may or may not have been committed."""
+
+
+class StoreFencedError(StoreError):
+    """Another process has taken the broker lease, so this one can no longer use the store."""
+
+
+class StoreIntegrityError(StoreError):
+    """The index refused a statement. Only the innermost transaction is rolled back."""
+
+
+def incomplete_copy(place: object) -> UsageError:
+    return UsageError(f"{place} is an incomplete copy. Wait for `isles store copy` to finish, or run it again.")
 
 
 def store_error(text: str, cause: OSError | sqlite3.Error, folder: Path) -> StoreError:

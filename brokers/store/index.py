@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 from isles.proto.errors import StoreError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
+
+ALLOW_LIST: Final = "allow_list"
+"""Key of the value that holds the allow-list of a shared store."""
 
 
 class DamagedEntryError(StoreError):
@@ -115,7 +118,10 @@ class RunTotals:
 
 
 class Index(Protocol):
-    """The broker's metadata tables. Writes are durable once the outermost `transaction` ends."""
+    """The broker's metadata tables. Writes are durable once the outermost `transaction` ends.
+
+    Each read may cost a network round trip, so never read in a loop over learners.
+    """
 
     def transaction(self) -> AbstractContextManager[None]:
         """Open an atomic transaction. Nested transactions roll back independently."""
@@ -130,6 +136,7 @@ class Index(Protocol):
 
     def value(self, key: str) -> bytes | None: ...
     def put_value(self, key: str, value: bytes) -> None: ...
+    def delete_value(self, key: str) -> None: ...
     def counter(self, name: str) -> int: ...
     def add_to_counter(self, name: str, amount: int) -> None: ...
 
@@ -145,16 +152,19 @@ class Index(Protocol):
     def row(self, learner: str, fragment: int) -> StoredRow | None: ...
     def rows_of(self, learner: str) -> list[StoredRow]: ...
     def pending(self, fragment: int) -> list[StoredRow]: ...
-    def put_row(self, row: StoredRow) -> None: ...
+    def rows(self, learners: Collection[str], fragment: int) -> dict[str, StoredRow]: ...
+    def rejected_rows(self, learners: Collection[str]) -> list[StoredRow]: ...
+    def put_row(self, *rows: StoredRow) -> None: ...
+    def put_merged(self, learners: Collection[str], fragment: int, version: int) -> None: ...
     def num_pending(self) -> dict[int, int]: ...
-    def has_pending(self, learner: str) -> bool:
-        """Return whether the learner has a pending contribution to any fragment."""
+    def pending_learners(self) -> set[str]:
+        """Return the learners with a pending contribution to any fragment."""
 
     def add_accepted(self, learner: str, fragment: int, tokens: int) -> None:
         """Count the tokens of an accepted contribution."""
 
-    def tokens_accepted(self, learner: str) -> int:
-        """Return the learner's accepted tokens, as the maximum over fragments."""
+    def tokens_accepted(self, learners: Collection[str]) -> dict[str, int]:
+        """Return the accepted tokens of the learners that have any, as the maximum over fragments."""
 
     def answered(self, learner: str, fragment: int) -> tuple[str, int] | None:
         """Return the incarnation and number of the last answered contribution."""
@@ -203,12 +213,12 @@ class Index(Protocol):
         """Register a blob. A time of 0 marks it as previously used, so it is deleted without a grace period."""
 
     def add_reference(self, digest: str, owner: str) -> None: ...
-    def move_references(self, owner: str, new_owner: str) -> None: ...
+    def move_references(self, owners: list[str], new_owner: str) -> None: ...
     def drop_references(self, owner: str) -> None: ...
     def unused_blobs(self) -> list[tuple[BlobRef, bool]]:
         """Return the unreferenced blobs, each with whether it was referenced since it was last put."""
 
-    def delete_blob(self, digest: str) -> None: ...
+    def delete_blob(self, *digests: str) -> None: ...
     def digests(self) -> set[str]: ...
     def stored_bytes(self) -> int: ...
 
@@ -227,27 +237,33 @@ class Index(Protocol):
         """Return the learners whose newest incarnation this is: at most one, unless it was copied."""
 
     def learner(self, learner: str) -> StoredLearner | None: ...
-    def put_learner(self, learner: StoredLearner) -> None: ...
+    def put_learner(self, *learners: StoredLearner) -> None: ...
     def dormant_tokens(self) -> int:
         """Return the total tokens of archived learners."""
 
     def quarantine_state(self, learner: str) -> QuarantineState | None:
         """Return a learner's quarantine state, or None for an unknown learner."""
 
+    def quarantine_states(self, learners: Collection[str]) -> dict[str, QuarantineState]: ...
     def put_quarantine_state(self, learner: str, quarantine_state: QuarantineState) -> None:
         """Update the quarantine state of an existing learner."""
 
     def quarantined(self) -> dict[str, float]:
         """Return the quarantine deadlines, past or future, by learner in Unix seconds."""
 
-    def reset_rejections(self, learner: str) -> None:
-        """Reset a learner's rejection streak after a merge."""
+    def reset_rejections(self, *learners: str) -> None:
+        """Reset the learners' rejection streaks after a merge."""
 
     def work_before(self, learner: str, incarnation: str) -> tuple[int, int]:
         """Return the tokens and steps of all other incarnations."""
 
     def work(self, learner: str, incarnation: str) -> tuple[int, int]: ...
-    def put_work(self, learner: str, incarnation: str, tokens: int, steps: int) -> None: ...
+    def active_work(self) -> dict[str, tuple[int, int]]:
+        """Return the tokens and steps of each active learner's newest incarnation."""
+
+    def put_work(self, work: Sequence[tuple[str, str, int, int]]) -> None:
+        """Store rows of learner, incarnation, tokens and steps."""
+
     def create_shards(self, num_shards: int) -> None: ...
     def shards_of(self, learner: str) -> dict[int, int]: ...
     def free_shards(self, num_max: int, num_shards: int) -> list[int]:
@@ -270,3 +286,11 @@ class Index(Protocol):
 
     def reports(self, after: int, num_max: int, bytes_max: int, *, are_newest: bool = False) -> list[ReportInfo]:
         """Return the first or newest reports after `after` in order, up to `bytes_max` but at least one."""
+
+    # telemetry: opaque rows of kind, sequence number and body
+
+    def telemetry(self) -> list[tuple[str, int, bytes]]:
+        """Return all rows, ordered by kind and sequence number."""
+
+    def put_telemetry(self, rows: Sequence[tuple[str, int, bytes]]) -> None: ...
+    def delete_telemetry(self, keys: Sequence[tuple[str, int]]) -> None: ...

@@ -182,6 +182,8 @@ class IoThreadPool(Generic[_Instruction, _Done]):
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(STOP_SECONDS)
+            if thread.is_alive():
+                break  # the others have had as long
 
 
 class DiskThreads(IoThreadPool[DiskInstruction, DiskEvent]):

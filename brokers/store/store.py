@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 from isles.brokers.store.blobs import BlobStore, FolderBlobs, MemoryBlobs
-from isles.brokers.store.errors import store_error
+from isles.brokers.store.errors import incomplete_copy, store_error
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
@@ -19,8 +19,18 @@ from isles.proto.errors import StoreError, UsageError
 
 INDEX_NAME = "index.sqlite"
 BLOBS_NAME = "blobs"
+INCOMPLETE: Final = "incomplete-copy"
+"""The subfolder or index value that marks the target of an unfinished `isles store copy`."""
 LEFTOVERS: Final = frozenset({"lock", "lost+found", f"{INDEX_NAME}-journal", f"{INDEX_NAME}-wal", f"{INDEX_NAME}-shm"})
 """Entries that an empty store may have, from an interrupted first start or because it is a mount point."""
+
+
+class Remote(Protocol):
+    """Blob storage whose calls wait during an outage."""
+
+    @property
+    def outage(self) -> str: ...
+    def interrupt(self) -> None: ...
 
 
 @dataclass
@@ -30,6 +40,7 @@ class Store:
     lock: StoreLock | None = None
     path: Path | None = None
     """Path of the index, if it is a file."""
+    remote: Remote | None = None
 
     @classmethod
     def open(cls, folder: Path) -> Self:
@@ -60,6 +71,16 @@ class Store:
         """Create an in-memory store for tests and simulations."""
         return cls(SqliteIndex(IN_MEMORY), MemoryBlobs())
 
+    @property
+    def outage(self) -> str:
+        """The S3 failure that calls are waiting out, or an empty string."""
+        return "" if self.remote is None else self.remote.outage
+
+    def interrupt(self) -> None:
+        """Make waiting and later S3 calls fail. Call before stopping the disk threads."""
+        if self.remote is not None:
+            self.remote.interrupt()
+
     def sweep(self) -> tuple[int, int]:
         """Delete blobs that have no index entry, and return their count and bytes."""
         return self.blobs.sweep(self.index.digests())
@@ -87,6 +108,8 @@ def _refuse_foreign(folder: Path) -> None:
         return  # missing or unreadable; creating and locking it gives a better error
     foreign = sorted(names - LEFTOVERS - ({BLOBS_NAME} if _is_empty(folder / BLOBS_NAME) else set()))
     if foreign and INDEX_NAME not in names:
+        if INCOMPLETE in names:
+            raise incomplete_copy(folder)
         raise UsageError(
             f"{folder} is not a store and is not empty (it contains {foreign[0]!r}, and {INDEX_NAME} "
             f"{'is empty' if index.is_file() else 'is missing'}). Choose an empty or new folder. If it was a store, "

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.sqlite.schema import decode, decode_version
+from isles.brokers.store.sql.encoding import decode, decode_version
 from isles.proto import codec
 from isles.proto.codec import torch_codec
 from isles.proto.errors import MessageError, PayloadError

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from safetensors.torch import load_file, save
 
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.sqlite.schema import decode, decode_version, encode, encode_version
+from isles.brokers.store.sql.encoding import decode, decode_version, encode, encode_version
 from isles.ops.cli.chaos_options import read_file as read_plan_file
 from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,

@@ -13,7 +13,7 @@ import pytest
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.local import lock
 from isles.brokers.store.local.files import DiskFiles
-from isles.brokers.store.sqlite.schema import connect
+from isles.brokers.store.sqlite.index import connect
 from isles.brokers.store.store import Store
 from isles.ops.cli.main import COMMANDS
 from isles.ops.monitor.history_reader import check_index, index_snapshot

@@ -18,7 +18,7 @@ from isles.brokers.core.events import (
     ReadFailed,
 )
 from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MemoryBlobs, MissingBlobError
-from isles.brokers.store.errors import is_full
+from isles.brokers.store.errors import StoreIntegrityError, is_full
 from isles.brokers.store.index import CommitStats, StoredLease
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
@@ -367,9 +367,9 @@ def test_what_was_committed_is_there_after_opening_again(tmp_path: Path) -> None
 def test_one_version_of_a_fragment_cannot_be_written_twice(index: SqliteIndex) -> None:
     info = VersionInfo(fragment=0, version=1, parameters_digest="0" * 64)
     index.put_version(info, CommitStats("c0" * 8, 1, 1, 1.0, 0))
-    with pytest.raises(sqlite3.IntegrityError):
+    with pytest.raises(StoreIntegrityError):
         index.put_version(info, CommitStats("c1" * 8, 1, 1, 1.0, 0))
-    with pytest.raises(sqlite3.IntegrityError):
+    with pytest.raises(StoreIntegrityError):
         index.put_version(info.model_copy(update={"version": 2}), CommitStats("c0" * 8, 1, 1, 1.0, 0))
 
 
@@ -379,7 +379,7 @@ def test_a_blob_is_unused_when_its_last_reference_is_dropped(index: SqliteIndex)
     assert index.unused_blobs() == [(blob, False)], "a message may still refer to it"
     index.add_reference(blob.digest, "row/a/0")
     index.add_reference(blob.digest, "version/0/1")
-    index.move_references("row/a/0", "version/0/2")
+    index.move_references(["row/a/0"], "version/0/2")
     index.drop_references("version/0/1")
     assert index.unused_blobs() == []
     index.drop_references("version/0/2")

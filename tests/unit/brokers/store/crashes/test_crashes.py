@@ -222,10 +222,10 @@ def without_syncing_folders(monkeypatch: pytest.MonkeyPatch) -> None:
 def deleting_before_the_index_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     original = RecordingIndex.delete_blob
 
-    def delete_blob(self: RecordingIndex, digest: str) -> None:
+    def delete_blob(self: RecordingIndex, *digests: str) -> None:
         assert self._notes is not None
-        self._notes.append(Deleted(digest))
-        original(self, digest)
+        self._notes.extend(map(Deleted, digests))
+        original(self, *digests)
 
     monkeypatch.setattr(RecordingIndex, "delete_blob", delete_blob)
 

@@ -1,18 +1,13 @@
-"""SQLite schema of the index, and the encoding of column values."""
+"""The tables of the index, in SQLite's dialect. PostgreSQL's definitions are derived from them."""
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import lru_cache
-from pathlib import Path
-from typing import Any, Final, TypeVar
+from contextlib import closing
+from functools import cache
+from typing import Final, NamedTuple
 
-import msgpack
-
-from isles.brokers.store.index import DamagedEntryError
-from isles.proto.messages import BlobRef, Part, VersionInfo
+from isles.proto.errors import StoreError
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
@@ -20,9 +15,7 @@ FORMAT_WITH_FEATURES: Final = 6
 """The same schema, for a run with features. Releases that would ignore them refuse this format."""
 FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES)
 
-BLOBS: Final = ("update", "parameters", "momentum", "remainder")
-"""A version's blob fields, which are cleared once it is pruned."""
-
+META: Final = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;"
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS counters (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS incarnations (
@@ -70,75 +63,50 @@ CREATE TABLE IF NOT EXISTS work (
 CREATE TABLE IF NOT EXISTS shards (shard INTEGER PRIMARY KEY, cursor INTEGER NOT NULL, holder TEXT NOT NULL);
 CREATE INDEX IF NOT EXISTS shards_by_holder ON shards (holder, cursor);
 CREATE TABLE IF NOT EXISTS reports (seq INTEGER PRIMARY KEY, info BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS telemetry (
+    kind TEXT NOT NULL, seq INTEGER NOT NULL, body BLOB NOT NULL, PRIMARY KEY (kind, seq));
 """
 
-REFS_KEPT: Final = 4096
-"""Size of the cache of validated BlobRefs, about 2 MB. All clients request the newest versions, and validation costs
-half as much as the lookup.
-"""
-
-UNREADABLE: Final = (msgpack.UnpackException, LookupError, RecursionError, TypeError, ValueError)
-"""Exceptions that decoding corrupt bytes can raise."""
-
-_P = TypeVar("_P", bound=Part)
+SCAN_ROWS: Final = 128
+"""Rows per batch when copying a table. A version of a large run takes about 100 kB."""
 
 
-def connect(path: Path | str) -> sqlite3.Connection:
-    """Open the database in autocommit mode, with durable commits."""
-    database = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=256)
-    database.execute("PRAGMA fullfsync=ON")  # macOS; also applies to WAL checkpoints
-    database.execute("PRAGMA journal_mode=WAL")
-    database.execute("PRAGMA synchronous=FULL")
-    database.execute("PRAGMA temp_store=MEMORY")
-    return database
+class Table(NamedTuple):
+    """The columns of a table, which start with its primary key."""
+
+    columns: tuple[str, ...]
+    num_keys: int
 
 
-@lru_cache(REFS_KEPT)
-def blob_ref(digest: str, size_bytes: int) -> BlobRef:
-    return BlobRef(digest=digest, size_bytes=size_bytes)
+@cache
+def tables() -> dict[str, Table]:
+    """Describe every table of the schema."""
+    found = {}
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.executescript(META + SCHEMA)
+        for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
+            columns = dict(database.execute("SELECT name, pk > 0 FROM pragma_table_info(?)", (name,)))
+            found[name] = Table(tuple(columns), sum(columns.values()))
+    return found
 
 
-def encode(part: Part) -> bytes:
-    packed: bytes = msgpack.packb(part.model_dump(mode="python", exclude_defaults=True))
-    return packed
+@cache
+def upsert(table: str, columns: tuple[str, ...] = ()) -> str:
+    """Return the statement that inserts or replaces these columns of a row, or else all of them."""
+    columns, num_keys = columns or tables()[table].columns, tables()[table].num_keys
+    updates = ", ".join(f"{name} = excluded.{name}" for name in columns[num_keys:])
+    return (
+        f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))}) "  # noqa: S608
+        f"ON CONFLICT ({', '.join(columns[:num_keys])}) DO {f'UPDATE SET {updates}' if updates else 'NOTHING'}"
+    )
 
 
-def unpack(data: bytes) -> Any:
-    """Unpack msgpack data without validating it."""
-    return msgpack.unpackb(data, use_list=False, strict_map_key=False)
-
-
-def decode(cls: type[_P], data: bytes, what: str) -> _P:
-    """Decode and validate a stored value. Raises DamagedEntryError, naming the entry as `what`."""
-    with _entry(what):
-        return cls.model_validate(unpack(data), strict=True)
-
-
-def encode_version(info: VersionInfo) -> tuple[bytes, bytes]:
-    """Encode a version and its merge inputs separately, since most readers need only the version."""
-    fields = info.model_dump(mode="python", exclude_defaults=True)
-    ingredients = fields["recipe"].pop("ingredients") if info.recipe is not None else ()
-    return msgpack.packb(fields), msgpack.packb(ingredients)
-
-
-def decode_version(info: bytes, fragment: int, version: int, ingredients: bytes) -> VersionInfo:
-    """Decode a version with its merge inputs. Raises DamagedEntryError if it is corrupt or in the wrong row."""
-    with _entry(f"version {version} of fragment {fragment}"):
-        fields = unpack(info)
-        if "recipe" in fields:
-            fields["recipe"]["ingredients"] = unpack(ingredients)
-        found = VersionInfo.model_validate(fields, strict=True)
-        if (found.fragment, found.version) != (fragment, version):
-            raise ValueError("the entry holds a different version")
-        return found
-
-
-@contextmanager
-def _entry(what: str) -> Iterator[None]:
-    try:
-        yield
-    except UNREADABLE as error:
-        raise DamagedEntryError(
-            f"the entry of {what} in the index of the store is damaged ({type(error).__name__}): stop the broker and "
-            "restore the store folder from a copy"
-        ) from error
+def check_format(value: bytes, place: object) -> None:
+    """Raise StoreError unless this build can read an index with this `format` value."""
+    found = int(value) if value.isdigit() else -1
+    if found not in FORMATS:
+        raise StoreError(
+            f"The index {place} has format {found}, but this build of isles supports only {FORMAT} and "
+            f"{FORMAT_WITH_FEATURES}. Use the build that started the run, or start a new run in an empty folder. "
+            "The index was not changed."
+        )

@@ -1,0 +1,1 @@
+"""PostgreSQL and S3 back ends. They need the `cluster` extra."""

@@ -1,0 +1,116 @@
+"""The S3 objects of one store, below `PREFIX/STORE_ID/`. The random ID keeps runs with the same prefix apart."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+from obstore.exceptions import BaseError
+from obstore.store import S3Store
+
+from isles.brokers.store.errors import StoreUnavailableError
+from isles.brokers.store.urls import BlobsUrl, is_endpoint
+from isles.proto.errors import ConfigError
+
+MARKER: Final = "isles-store"
+"""An object that every store has. Without it, "not found" means a wrong server or bucket, not a lost blob."""
+PART_BYTES: Final = 8 << 20
+"""Bytes per request, so that a request fits in obstore's 30 s timeout at 300 kB/s."""
+PARTS_MAX: Final = 9000
+"""Parts per object. S3 allows 10,000."""
+PARTS_AT_ONCE: Final = 4
+"""Concurrent requests per upload, each of which holds a part in memory."""
+ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
+CAUSES: Final = re.compile(
+    r"(?<=<Code>)\w+(?=</Code>)|(?<=status code: )\d{3}[A-Za-z ]*|Connection re(?:fused|set)|TimedOut|dns error"
+    r"|InvalidCertificate|incorrectly configured region"
+)
+"""The parts of an error that are shown. The server's reply may repeat the access key and the session token."""
+REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region")
+
+
+class Bucket:
+    """Thread-safe S3 requests. They raise StoreUnavailableError, or ConfigError if the server refuses them."""
+
+    def __init__(self, url: BlobsUrl, store_id: str) -> None:
+        self.url = url
+        config = client_config(url)
+        with self._errors():
+            self._store = S3Store(
+                url.bucket,
+                prefix=f"{url.prefix}/{store_id}".lstrip("/"),
+                client_options={"allow_http": config.get("endpoint", "").startswith("http:")},
+                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=5)},
+                **config,
+            )
+
+    def mark(self) -> None:
+        with self._errors():
+            self._store.put(MARKER, b"The objects in this folder belong to one isles run.\n")
+
+    def check(self) -> None:
+        """Raise ConfigError unless this is the store's bucket."""
+        with self._errors(), suppress(FileNotFoundError):
+            self._store.get(MARKER).bytes()
+            return
+        raise ConfigError(f"{self.url} does not hold the blobs of this run. Check the bucket and the endpoint.")
+
+    def put(self, name: str, path: Path, size_bytes: int) -> None:
+        part_bytes = max(PART_BYTES, size_bytes // PARTS_MAX)
+        with self._errors():
+            self._store.put(name, path, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+
+    def read(self, name: str, offset: int, num_bytes: int) -> bytes | None:
+        """Read part of an object. Return fewer bytes if it ends early, and None if it does not exist."""
+        with self._errors(), suppress(FileNotFoundError):
+            try:
+                return bytes(self._store.get_range(name, start=offset, length=max(1, num_bytes)))[:num_bytes]
+            except BaseError:
+                if self._store.head(name)["size"] > offset:
+                    raise
+                return b""
+        self.check()
+        return None
+
+    def delete(self, names: Sequence[str]) -> None:
+        with self._errors(), suppress(FileNotFoundError):
+            self._store.delete(names)
+
+    def names(self) -> list[str]:
+        with self._errors():
+            return [found["path"] for page in self._store.list(chunk_size=1000) for found in page]
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            cause = ", ".join(dict.fromkeys(CAUSES.findall(str(error)))) or "request failed"
+            if REFUSED.search(cause):
+                raise ConfigError(
+                    f"S3 refused a request for {self.url} ({cause}). Check that the bucket exists, its region, "
+                    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+                ) from None
+            text = f"The blob store {self.url} is unavailable ({cause}). Check the server and the network."
+            raise StoreUnavailableError(text) from None
+
+
+def client_config(url: BlobsUrl) -> dict[str, Any]:
+    """Return obstore's settings from the URL and the environment. Raises ConfigError if they cannot work."""
+    endpoint = url.endpoint or next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "").strip()
+    if endpoint and not is_endpoint(endpoint):
+        raise ConfigError("AWS_ENDPOINT_URL is not of the form https://HOST:PORT. Correct it or unset it.")
+    config = {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint, "region": url.region}
+    for name in ("access_key_id", "secret_access_key", "session_token"):
+        config[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # a secret made from a file ends in a newline
+    keys = config["access_key_id"], config["secret_access_key"]
+    may_have_role = not endpoint or ".amazonaws.com" in endpoint or any(map(os.environ.get, ROLE_VARIABLES))
+    if not all(keys) and (any(keys) or not may_have_role):
+        raise ConfigError(f"There are no credentials for {url}. Set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
+    return {name: value for name, value in config.items() if value}

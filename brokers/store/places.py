@@ -1,0 +1,68 @@
+"""Open the store at a folder or an index URL, for commands that work on both."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeAlias
+
+from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
+from isles.brokers.store.errors import incomplete_copy
+from isles.brokers.store.sqlite.index import SqliteIndex
+from isles.brokers.store.sqlite.snapshot import copy_index
+from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
+from isles.brokers.store.urls import IndexUrl, is_url
+from isles.proto.errors import UsageError
+
+Place: TypeAlias = Path | IndexUrl
+"""A run folder, a store folder or the index of a shared store."""
+
+
+def parse_place(text: str) -> Place:
+    """Parse a folder or an index URL. Raises ConfigError for any other URL."""
+    return IndexUrl.parse(text) if is_url(text) else Path(text)
+
+
+def store_of(run: Path) -> Path:
+    """Return the store of a run folder, or `run` itself if it is a store. Raises UsageError if it is neither."""
+    for folder in (run / "store", run):
+        if (folder / INDEX_NAME).is_file():
+            return folder
+        if (folder / INCOMPLETE).exists():
+            raise incomplete_copy(folder)
+    raise UsageError(
+        f"{run} is not a run folder: it has no store. Pass the --run-dir of `isles up`, or a broker's --store or "
+        "--index."
+    )
+
+
+@contextmanager
+def read_store(place: Place) -> Iterator[Store]:
+    """Open a snapshot of the index, with the blobs for reading. A live broker may delete blobs meanwhile."""
+    if isinstance(place, IndexUrl):
+        from isles.brokers.store.shared import SharedStore
+
+        with closing(SharedStore(place)) as shared, closing(shared.open(None)) as store:
+            yield store
+        return
+    folder = store_of(place)
+    blobs = FolderBlobs(folder / BLOBS_NAME) if (folder / BLOBS_NAME).is_dir() else MemoryBlobs()
+    with TemporaryDirectory(prefix="isles-") as temporary:
+        copy_index(folder / INDEX_NAME, copy := Path(temporary, INDEX_NAME))
+        with closing(Store(SqliteIndex(copy, shown=folder / INDEX_NAME), blobs)) as store:
+            yield store
+
+
+@contextmanager
+def lock_store(place: Place) -> Iterator[Store]:
+    """Open a stopped run's store for writing. Raises StoreLockedError if a broker is using it."""
+    if isinstance(place, IndexUrl):
+        from isles.brokers.store.shared import SharedStore
+
+        with closing(SharedStore(place)) as shared, shared.hold() as store:
+            yield store
+    else:
+        with closing(Store.open(place)) as store:
+            yield store

@@ -1,0 +1,1 @@
+"""The index in SQL that both SQLite and PostgreSQL run."""
