@@ -230,6 +230,7 @@ class Relay:
     def _adopt_session(self, proxied: ProxiedRequest, hello: Hello, welcome: Welcome) -> list[Instruction]:
         """Register a session that the home broker has opened."""
         state = self.state
+        state.follow_model(welcome.run_record)
         hello = hello.changed(id=hello.id or welcome.learner)
         earlier = state.sessions.find(hello.role, hello.id, hello.incarnation)
         if earlier is not None:

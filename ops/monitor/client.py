@@ -19,7 +19,7 @@ from isles.proto.transport.address import DEFAULT_BROKER
 if TYPE_CHECKING:
     from isles.proto.client.connection import Connection
     from isles.proto.messages import Hello
-    from isles.proto.transport.zmq_transport import ZmqClient
+    from isles.proto.transport.interface import ClientTransport
 
 OPERATOR_NAME: Final = "operator"
 """Name of the key in a run folder that commands use."""
@@ -41,7 +41,7 @@ class BrokerEndpoint:
     address: str
     key: Path | None = None
 
-    def dial(self) -> ZmqClient:
+    def dial(self) -> ClientTransport:
         """Open a ZeroMQ transport. Raises ConfigError for an invalid address or key file."""
         from isles.proto.transport.dial import dial
 

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Final, TypeVar
 
+from isles.proto.client.blob_cache import BlobCache
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import (
     Answered,
     Client,
@@ -57,6 +59,8 @@ class Connection:
     ) -> None:
         """Create the connection without sending anything. See `Client.prove` for `prove`."""
         self.client = Client(hello, prove)
+        self.cache: BlobCache | None = None
+        """Keeps downloads across restarts of the process."""
         self._transport = transport
         self._clock = clock
         self._events: list[ClientEvent] = []
@@ -88,6 +92,9 @@ class Connection:
 
     def fetch(self, blob: BlobRef, *, bytes_max: int) -> None:
         """Start downloading a blob of at most `bytes_max` bytes. `poll` later returns Fetched or FetchFailed."""
+        if self.cache is not None and blob.size_bytes <= bytes_max and (data := self.cache.get(blob)) is not None:
+            self._events.append(Fetched(blob, data))
+            return
         self._execute(self.client.fetch(blob, self._clock.now(), bytes_max=bytes_max))
 
     def poll(self, timeout_seconds: float) -> list[ClientEvent]:
@@ -137,13 +144,13 @@ class Connection:
         return self._wait(Answered, message, timeout_seconds, address).reply
 
     def fetch_and_wait(self, blob: BlobRef, timeout_seconds: float, *, bytes_max: int, address: str) -> bytearray:
-        """Download a blob of at most `bytes_max` bytes, blocking until it is complete.
+        """Download a blob of at most `bytes_max` bytes, blocking until it is complete or stalls for the timeout.
 
         Raises PayloadError if the blob is unavailable. Discards events and raises like `wait_for_welcome`.
         """
         self.fetch(blob, bytes_max=bytes_max)
-        deadline = self._clock.now() + timeout_seconds
-        while (left := deadline - self._clock.now()) > 0:
+        timer = StallTimer(timeout_seconds, self._clock.now, self.client.traffic.moved)
+        while (left := timer.left()) > 0:
             for event in self.poll(left):
                 raise_if_refused(event, address)
                 if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
@@ -152,12 +159,12 @@ class Connection:
                     return event.data
         raise UnreachableError(
             f"Download of blob {blob.digest[:12]} ({blob.size_bytes} bytes) from {address} timed out after "
-            f"{timeout_seconds:g} s. Check that the broker is running and the link is fast enough."
+            f"{timeout_seconds:g} s without progress. {self.client.traffic.advice}"
         )
 
     def _wait(self, kind: type[_Event], ask: Message | None, timeout: float, address: str) -> _Event:
-        deadline = self._clock.now() + timeout
-        while (left := deadline - self._clock.now()) > 0:
+        timer = StallTimer(timeout, self._clock.now, self.client.traffic.moved)
+        while (left := timer.left()) > 0:
             for event in self.poll(left):
                 raise_if_refused(event, address)
                 if isinstance(event, kind) and (ask is None or getattr(event, "ask", None) is ask):
@@ -190,6 +197,8 @@ class Connection:
             if not isinstance(instruction, Send):
                 self._count_gap(instruction)
                 self._events.append(instruction)
+                if self.cache is not None and isinstance(instruction, Fetched):
+                    self.cache.put(instruction.blob, instruction.data)
                 if isinstance(instruction, Refused):
                     self._refusal = instruction
                 continue

@@ -26,7 +26,7 @@ class Route:
     """Addresses and credentials for connecting to a run."""
 
     broker: str | None
-    """Address of the home broker, or None to use only the relay."""
+    """Address of the home broker and any standbys, separated by commas, or None to use only the relay."""
     key: Path | None = None
     """Path of the client key file, or None if the broker does not use keys."""
     relay: str | None = None

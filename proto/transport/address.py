@@ -1,7 +1,7 @@
 """Broker addresses: one host and three ports.
 
 `tcp://HOST:PORT` means control on PORT, bulk on PORT + 1, events on PORT + 2; `tcp://HOST:A,B,C` names all three.
-The scheme is optional.
+The scheme is optional. The addresses of an active broker and its standbys are separated by commas.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from isles.proto.messages import Channel
 
 _PATTERN: Final = re.compile(r"^(?i:tcp://)?(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<ports>\d+(?:,\d+,\d+)?)$")
+_SEPARATOR: Final = re.compile(r",(?!\d+\s*(?:,|$))")
+"""A comma between two addresses, as opposed to one before a port."""
 PORT_MAX: Final = 65_535
 DEFAULT_BROKER: Final = "tcp://127.0.0.1:7700"
 """Default address for brokers and their clients."""
@@ -51,6 +53,12 @@ class Address:
                 f"{text!r}: ports must be 1 to {PORT_MAX}, and a single PORT also uses PORT + 1 and PORT + 2"
             )
         return cls(match["host"], *ports)
+
+    @classmethod
+    def parse_all(cls, text: str) -> tuple[Self, ...]:
+        """Parse comma-separated addresses, dropping repeats. Raises ConfigError if one is invalid."""
+        parts = [part for part in _SEPARATOR.split(text) if part.strip()] or [text]
+        return tuple(dict.fromkeys(cls.parse(part) for part in parts))
 
     def __str__(self) -> str:
         return f"tcp://{self.host}:{self.control_port},{self.bulk_port},{self.events_port}"
@@ -88,14 +96,14 @@ class Address:
 
 def _check_address(text: str) -> str:
     try:
-        Address.parse(text)
+        Address.parse_all(text)
     except ConfigError as error:
         raise ValueError(str(error)) from error
     return text
 
 
-BrokerAddress = Annotated[str, Field(max_length=512), AfterValidator(_check_address)]
-"""Setting type for a string that `Address.parse` accepts."""
+BrokerAddress = Annotated[str, Field(max_length=2048), AfterValidator(_check_address)]
+"""Setting type for a string that `Address.parse_all` accepts."""
 
 
 def is_loopback(host: str) -> bool:

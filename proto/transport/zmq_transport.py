@@ -49,7 +49,12 @@ KEY_CHECK_SECONDS: Final = 2.0
 class ZmqClient(Sockets):
     """A client's three sockets: DEALER, DEALER, SUB."""
 
-    def __init__(self, address: Address, key: ClientKey | None = None) -> None:
+    def __init__(
+        self,
+        address: Address,
+        key: ClientKey | None = None,
+        reconnect_milliseconds_max: int = RECONNECT_MILLISECONDS_MAX,
+    ) -> None:
         """Start connecting. With `key`, the broker must have one of the public keys that it lists.
 
         A key loaded from a file is reloaded when the file changes. Raises ConfigError for an invalid key pair.
@@ -58,6 +63,7 @@ class ZmqClient(Sockets):
             check_pair(key, f"the key of {key.role} {key.name}")
         super().__init__()
         self.address = address
+        self._reconnect_milliseconds_max = reconnect_milliseconds_max
         self._key = key
         self._key_watch = None if key is None else KeyWatch(key)
         self._key_checked_at = time.monotonic()
@@ -90,7 +96,7 @@ class ZmqClient(Sockets):
         socket.setsockopt(zmq.IPV6, self._handshake.uses_ipv6)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MILLISECONDS)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MILLISECONDS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MILLISECONDS_MAX)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, self._reconnect_milliseconds_max)
         if kind == zmq.DEALER:
             # Queue nothing while disconnected. The protocol retries after reconnecting.
             socket.setsockopt(zmq.IMMEDIATE, 1)

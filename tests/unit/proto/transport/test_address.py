@@ -28,3 +28,22 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 def test_a_host_that_no_socket_takes_is_refused_in_a_sentence(mark: str) -> None:
     with pytest.raises(ConfigError, match=f"the host must start with a letter or digit, not '{mark}'"):
         Address.parse(f"tcp://{mark}home:7700")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a:1,10.0.0.2:7,[::1]:4",
+        "tcp://a:1,2,3,10.0.0.2:7,8,9,tcp://[::1]:4,5,6",
+        " a:1,2,3 , 10.0.0.2:7, a:1, [::1]:4,\r\n",
+    ],
+)
+def test_commas_separate_addresses_as_well_as_ports(text):
+    expected = Address("a", 1, 2, 3), Address("10.0.0.2", 7, 8, 9), Address("[::1]", 4, 5, 6)
+    assert Address.parse_all(ADDRESS.validate_python(text)) == expected
+
+
+@pytest.mark.parametrize(("text", "wrong"), [("a:1,b", "b"), ("a,b:1", "a"), ("a:1,2,b:1", "a:1,2"), (",", ",")])
+def test_the_invalid_address_of_a_list_is_named(text, wrong):
+    with pytest.raises(ConfigError, match=f"^'{wrong}' is not a valid broker address"):
+        Address.parse_all(text)
