@@ -1,0 +1,112 @@
+"""`isles tail`: follow the logs of a run, one readable line per event."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Iterator
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+import click
+
+from isles.ops.cli.run_source import open_source, source_parameters
+from isles.ops.tail.inputs import Item, log_files, read_files, read_pipe
+from isles.ops.tail.printer import Printer
+from isles.ops.tail.records import LEVELS, Record, Selection
+from isles.ops.tail.timeline import TIMELINE_ONLY, read_timeline
+from isles.proto.errors import UsageError
+from isles.proto.observability.events import EVENTS
+
+UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+
+
+def build(name: str) -> click.Command:
+    filters = [
+        click.Option([f"--{noun}", f"{noun}s"], multiple=True, metavar="NAME", callback=_split, help=text)
+        for noun, text in (
+            ("region", "Show only these regions."),
+            ("learner", "Show only events from or about these learners."),
+            ("event", "Show only these events, unfolded."),
+        )
+    ]
+    options = [
+        click.Argument(["run"], required=False, type=click.Path(path_type=Path)),
+        *(one for one in source_parameters() if isinstance(one, click.Option)),
+        *filters,
+        click.Option(["--level"], type=click.Choice(LEVELS), default="info", help="Lowest level. [default: info]"),
+        click.Option(["--since"], metavar="AGE", help="Skip older events, for example 90s, 10m, 2h or 1d."),
+        click.Option(["--all", "shows_all"], is_flag=True, help="Print routine events instead of folding them."),
+        click.Option(["-f", "--follow/--no-follow"], default=True, help="Wait for new events. [default: follow]"),
+    ]
+    text = (
+        "Follow the logs of a run, one readable line per event.\n\nReads RUN (a run folder or a log file), a broker's "
+        "event timeline, or standard input. Lines of other programs pass through. Filters take comma-separated names "
+        "or patterns such as 'eu-*'."
+    )
+    return click.Command(name, params=options, callback=_tail, help=text)
+
+
+def _split(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    return [name.strip().lower() for value in values for name in value.split(",") if name.strip()]
+
+
+def _tail(
+    *,
+    run: Path | None,
+    broker: str | None,
+    key: Path | None,
+    regions: list[str],
+    learners: list[str],
+    events: list[str],
+    level: str,
+    since: str | None,
+    shows_all: bool,
+    follow: bool,
+) -> None:
+    _check_events(events, [*EVENTS, *(TIMELINE_ONLY if broker else ())])
+    since_unix = 0.0 if since is None else time.time() - _parse_age(since)
+    selection = Selection(regions, learners, events, level, since_unix)
+    printer = Printer(should_fold=not shows_all and not events)
+    try:
+        for item in _read(run, broker, key, follow, since_unix):
+            if item is None:
+                printer.pass_time(time.time())
+            elif not isinstance(item, Record):
+                click.echo(item)
+            elif selection.accepts(item):
+                printer.add(item)
+    except KeyboardInterrupt:
+        pass  # the usual way to stop following
+    printer.flush()
+
+
+def _read(run: Path | None, broker: str | None, key: Path | None, follow: bool, since_unix: float) -> Iterator[Item]:
+    if broker is not None:
+        return read_timeline(open_source(run, broker, key), should_follow=follow)
+    if run is None and sys.stdin.isatty():
+        raise UsageError("Nothing to follow. Name a run folder, pass --broker, or pipe logs into this command.")
+    if run is None or str(run) == "-":
+        return read_pipe(sys.stdin.fileno())
+    path = run / "logs" if (run / "logs").is_dir() else run
+    if path == run and not log_files(path):
+        raise UsageError(f"There are no logs in {run}. Name a run folder of `isles up` or a log file.")
+    return read_files(path, should_follow=follow, since_unix=since_unix)
+
+
+def _check_events(patterns: list[str], known: list[str]) -> None:
+    for pattern in patterns:
+        if not any(fnmatchcase(event, pattern) for event in known):
+            near = get_close_matches(pattern, known, n=1)
+            remedy = f"Did you mean {near[0]!r}?" if near else "Use a name or a pattern such as 'learner.*'."
+            raise UsageError(f"--event {pattern!r} matches no event. {remedy}")
+
+
+def _parse_age(text: str) -> float:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([a-z]*)", text.strip().lower())
+    if found is None or found[2] not in UNIT_SECONDS:
+        raise UsageError(f"--since {text!r} is not an age. Use a number and a unit, such as 90s, 10m, 2h or 1d.")
+    return float(found[1]) * UNIT_SECONDS[found[2]]

@@ -1,0 +1,1 @@
+"""`isles tail`: read log lines, filter them, fold routine events and print one line per event."""

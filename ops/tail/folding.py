@@ -1,0 +1,82 @@
+"""Fold routine events into a periodic summary."""
+
+from __future__ import annotations
+
+from collections import Counter
+from statistics import fmean
+from typing import Final
+
+from isles.ops.tail.records import Record
+from isles.ops.terminal.format import counted, percent
+
+WINDOW_SECONDS: Final = 10.0
+"""Log time that one summary covers."""
+VALUE_MAX: Final = 1e30
+"""Larger values are left out of a summary, so that sums stay finite."""
+
+ROUTINE: Final = frozenset(
+    {
+        "blob.fetched",
+        "cache.evicted",
+        "checkpoint.stored",
+        "checkpoint.written",
+        "contribution.accepted",
+        "contribution.forwarded",
+        "contribution.kept",
+        "contribution.merged",
+        "contribution.sent",
+        "figure.reported",
+        "learner.progressed",
+        "process.loaded",
+        "round.committed",
+        "round.merged",
+        "round.opened",
+        "shards.leased",
+        "timeouts.checked",
+        "version.applied",
+        "version.checkpointed",
+    }
+)
+COUNTED: Final = {
+    "round": ("round.committed", "round.merged"),
+    "contribution": ("contribution.accepted", "contribution.kept", "contribution.sent"),
+}
+"""Noun -> the events by which different processes log the same thing. The first that occurs is counted."""
+
+
+def is_routine(record: Record) -> bool:
+    return record.event in ROUTINE and record.level in ("debug", "info")
+
+
+class Fold:
+    """The routine events of one window."""
+
+    def __init__(self, unix: float) -> None:
+        self.first_unix = self.last_unix = unix
+        self._counts: Counter[str] = Counter()
+        self._latest: dict[str, Record] = {}
+        """Each learner's latest progress."""
+
+    def add(self, record: Record) -> None:
+        """Count a routine record. Any record extends the window, which keeps the printed times in order."""
+        self.last_unix = max(self.last_unix, record.unix)
+        if is_routine(record):
+            self._counts[record.event] += 1
+        if record.event == "learner.progressed":
+            self._latest[record.subject] = record
+
+    def summary(self) -> Record:
+        parts = []
+        if progress := self._values("progress"):
+            parts.append(f"{percent(max(progress))} done")
+        if losses := self._values("loss"):
+            parts.append(f"training loss {fmean(losses):.4g}")
+        for noun, events in COUNTED.items():
+            if count := next(filter(None, (self._counts[event] for event in events)), 0):
+                parts.append(counted(count, noun))
+        heading = counted(self._counts.total(), "routine event")
+        return Record(self.last_unix, "info", heading, "", {"text": ", ".join(parts or sorted(self._counts))})
+
+    def _values(self, key: str) -> list[float]:
+        found = (record.fields.get(key) for record in self._latest.values())
+        return [value for value in found if isinstance(value, int | float) and abs(value) < VALUE_MAX]

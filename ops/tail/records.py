@@ -1,0 +1,88 @@
+"""Parse log lines into records, and select records by region, learner, event and level."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from isles.ops.monitor.logs import LINE_BEGIN, unix_of
+
+LEVELS: Final = ("debug", "info", "warning", "error")
+HEADER_FIELDS: Final = ("timestamp", "level", "process", "event")
+COLOUR: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
+
+
+@dataclass(frozen=True)
+class Record:
+    """One event, with the name, region and host of the process that logged it."""
+
+    unix: float
+    level: str
+    event: str
+    name: str
+    fields: Mapping[str, Any]
+    region: str = ""
+    host: str = ""
+
+    @property
+    def subject(self) -> str:
+        """The learner or other client that the event is about."""
+        return str(self.fields.get("learner") or self.fields.get("id") or self.name)
+
+
+def parse_record(text: str) -> Record | None:
+    """Parse a line, which may have a prefix from Docker, kubectl or srun. Return None if isles did not write it."""
+    for start in {text.find("{"), text.rfind(LINE_BEGIN.decode())} - {-1}:
+        with suppress(ValueError, RecursionError):
+            line, _ = json.JSONDecoder().raw_decode(text, start)
+            if all(isinstance(line.get(key), str) for key in HEADER_FIELDS) and line["level"] in LEVELS:
+                return _record_of(line, prefix=text[:start])
+    return None
+
+
+def _record_of(line: dict[str, Any], prefix: str) -> Record:
+    source = line["source"] if isinstance(line.get("source"), dict) else {}
+    fields = {key: value for key, value in line.items() if key not in (*HEADER_FIELDS, "source")}
+    own_id = None if "role" in fields else fields.pop("id", None)  # next to `role`, `id` names a client
+    name = str(source.get("name") or own_id or line["process"])
+    service, is_compose, _ = COLOUR.sub("", prefix).partition("|")
+    if name == line["process"] and is_compose:
+        name = service.strip() or name
+    region, host = (str(source.get(key) or "") for key in ("region", "host"))
+    return Record(unix_of(line), line["level"], line["event"], name, fields, region, host)
+
+
+@dataclass
+class Selection:
+    """A filter for records. An empty collection of shell-style patterns matches everything."""
+
+    regions: Collection[str] = ()
+    learners: Collection[str] = ()
+    events: Collection[str] = ()
+    level: str = "info"
+    since_unix: float = 0.0
+    _region_of: dict[str, str] = field(default_factory=dict)
+    """The regions seen so far, by client. Most broker events name only the learner."""
+
+    def accepts(self, record: Record) -> bool:
+        """Return whether to show a record. Call it for every record, in order."""
+        if record.region:
+            self._region_of[record.name] = record.region
+        if region := record.fields.get("region"):
+            self._region_of[record.subject] = str(region)
+        return (
+            record.unix >= self.since_unix
+            and LEVELS.index(record.level) >= LEVELS.index(self.level)
+            and _matches(record.event, self.events)
+            and _matches(record.subject, self.learners)
+            and _matches(self._region_of.get(record.subject, record.region), self.regions)
+        )
+
+
+def _matches(value: str, patterns: Collection[str]) -> bool:
+    return not patterns or any(fnmatchcase(value, pattern) for pattern in patterns)
