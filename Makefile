@@ -16,6 +16,8 @@
 MAKEFLAGS += --no-print-directory
 # The tests start hundreds of processes, which need not compile the same modules each.
 unexport PYTHONDONTWRITEBYTECODE
+# The programs that .ci/install-programs puts there.
+export PATH := $(PATH):$(CURDIR)/.tools/bin
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -39,12 +41,12 @@ setup: $(VENV)/.installed-dev ## make .venv and install everything (TORCH_SOURCE
 	@:
 
 demo: $(VENV)/.installed-train ## train the demo model on this machine in a few minutes
-	@$(BIN)/isles up --run-dir $(RUN_DIR) $(UP_FLAGS)
+	@$(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
 
 test: setup ## the tests, in some minutes
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 $(TEST_FLAGS)
 
-long: setup ## tests that take a minute each or download a model
+long: setup ## tests that take a minute, download, or need the programs of .ci/install-programs
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 -m "long and not soak" $(TEST_FLAGS)
 
 lint: setup types ## ruff on all code, mypy on the source
@@ -74,17 +76,17 @@ bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BE
 	for program; do echo "== $$program"; $(BIN)/python -P "$$program" $(BENCH_FLAGS) || exit; done
 
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
-	rm -rf $(VENV) .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist *.egg-info
+	rm -rf $(VENV) .tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist *.egg-info
 
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what training needs into $(VENV)"
-	@$(PIP_INSTALL) -e '.[relay,train]'
+	@$(PIP_INSTALL) -e '.[dashboard,relay,train]'
 	@touch $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
-	@$(PIP_INSTALL) -e '.[hf,lightning,plot,relay,train,trl,dev]'
+	@$(PIP_INSTALL) -e '.[cluster,dashboard,hf,lightning,plot,relay,tensorboard,train,trl,wandb,dev]'
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/bin/python:

@@ -8,6 +8,8 @@ import json
 import pytest
 from hypothesis import settings
 
+from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures
+
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
 
