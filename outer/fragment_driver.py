@@ -363,7 +363,10 @@ class FragmentDriver:
         Such learners submit nothing, so no commit would ever trigger the next checkpoint.
         """
         now = self._context.now()
-        is_idle = self._checkpointer.is_behind and now - self._idle_since >= IDLE_SECONDS
+        # A large model's cycle may exceed IDLE_SECONDS, and must not cost a checkpoint per version.
+        step_seconds = max((one.step_seconds for one in listing.learners if one.is_live), default=0.0)
+        idle_seconds = max(IDLE_SECONDS, 2 * self._sync.interval_steps * step_seconds)
+        is_idle = self._checkpointer.is_behind and now - self._idle_since >= idle_seconds
         if is_idle or (listing.is_cut_off and self._head_state.has(listing.head)):
             self._idle_since = now
             self._checkpointer.begin(self.rounds.epoch)

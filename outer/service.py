@@ -21,6 +21,7 @@ from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
+from isles.outer.state.preflight import check_resources
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Welcomed, as_error
 from isles.proto.config.timeouts import broker_timeouts, check_times, grace_window_warning, times_of
@@ -234,6 +235,8 @@ class Outer:
         """Create the state cache for all fragments. The simulator overrides this."""
         from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
 
+        assert self._record is not None
+        check_resources(self._record, self._settings, self._logger)
         return StateCache(self._settings.state_cache_bytes, self._settings.scratch_dir)
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:

@@ -58,6 +58,18 @@ LEARNERS_MAX: Final = 4096
 RELAYS_MAX: Final = 256
 """Maximum relays per broker, with one or two per site."""
 
+METRICS_MAX: Final = 34
+"""Maximum metrics per learner: the loss, the learning rate and 32 of its own. Keeps a heartbeat near 2 kB."""
+METRIC_NAME_MAX: Final = 64
+METRIC_VALUE_MAX: Final = 1e38
+"""Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
+LOSS_METRIC: Final = "loss"
+LEARNING_RATE_METRIC: Final = "learning_rate"
+TELEMETRY_PAGE: Final = 256
+"""Maximum samples, and maximum timeline entries, in one STATUS."""
+
+MetricName = Annotated[str, Field(max_length=METRIC_NAME_MAX)]
+MetricValue = Annotated[float, Field(ge=-METRIC_VALUE_MAX, le=METRIC_VALUE_MAX)]
 Role = Literal["worker", "outer", "evaluator", "operator", "relay"]
 RowState = Literal["pending", "merged", "rejected"]
 COUNT_MAX: Final = 2**53 - 1
@@ -424,6 +436,73 @@ class Workload(Part):
     """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
 
 
+class LearnerReport(Part):
+    """What a learner reports for monitoring. Training never depends on it."""
+
+    device: Annotated[str, Field(max_length=128)] = ""
+    blocked_seconds: NotNegative = 0.0
+    """Time that the training thread has spent in isles since this incarnation began."""
+    blocked_fraction: Share = 0.0
+    """The same as a share of recent wall time."""
+    metrics: Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)] = {}
+    """Latest value of each metric. None stands for NaN or infinity."""
+
+
+class LearnerActivity(Part):
+    """What the broker records about a learner for monitoring."""
+
+    learner: Name
+    region: Name = "local"
+    presence: Annotated[str, Field(max_length=16)] = "joined"
+    """`joined` (no step yet), `active`, `silent` (heartbeats are missing) or `left`."""
+    contributed_unix: NotNegative | None = None
+    """Time of its last accepted contribution."""
+    report: LearnerReport | None = None
+
+
+class Sample(Part):
+    """One interval of a run's history: the totals at its end, and means over it."""
+
+    seq: Count
+    weight: Annotated[int, Field(ge=1, le=COUNT_MAX)] = 1
+    """Number of original samples averaged into this one."""
+    unix: NotNegative
+    seconds: NotNegative = 0.0
+    """Time for which the run has had a broker and live learners."""
+    progress: Share = 0.0
+    tokens_merged: NotNegative = 0.0
+    tokens_produced: Count = 0
+    rounds: Count = 0
+    merged: Count = 0
+    bytes_up: Count = 0
+    bytes_down: Count = 0
+    gauges: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
+    """Means of `learners`, `tokens_per_second` and `blocked_fraction`."""
+    metrics: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
+    """Means of the learners' metrics."""
+
+
+class TimelineEntry(Part):
+    """A notable event of a run, such as a join, a fault or a rejection."""
+
+    seq: Count
+    unix: NotNegative
+    level: Annotated[str, Field(max_length=16)]
+    event: Annotated[str, Field(max_length=64)]
+    fields: Annotated[dict[Text, bool | int | float | Text], Field(max_length=32)] = {}
+
+
+class Telemetry(Part):
+    """Monitoring data in STATUS. A full page of samples or events means that more may follow."""
+
+    store: Annotated[str, Field(max_length=64)] = ""
+    started_unix: NotNegative | None = None
+    """When the run was initialised."""
+    learners: Annotated[tuple[LearnerActivity, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    samples: Annotated[tuple[Sample, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()
+    events: Annotated[tuple[TimelineEntry, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()
+
+
 class Limits(Part):
     """Transfer limits and timeouts that the broker sets for its clients."""
 
@@ -433,6 +512,10 @@ class Limits(Part):
     heartbeat_seconds: Annotated[float, Field(gt=0)] = 1.0
     learner_lease_seconds: Annotated[float, Field(gt=0)] = 10.0
     outer_lease_seconds: Annotated[float, Field(gt=0)] = 3.0
+    blob_bytes_max: Count = 0
+    """Configured limit on one payload. 0 if the limit follows the model."""
+    unused_bytes_max: Count = 0
+    """Configured limit on a key's unreferenced payloads, such as version 0 before INIT. 0 if it follows the model."""
 
 
 # ------------------------------------------------------------------------------------------------ joining and leaving
@@ -496,6 +579,8 @@ class Welcome(Message):
     """The worker's ID, assigned by the broker if HELLO had none."""
     rejoin: Annotated[str, Field(max_length=64)] = ""
     """Token that later HELLOs need to reuse a broker-assigned ID. Empty for other IDs."""
+    bytes_starting: Count = 0
+    """Until the run exists: the payload bytes received, which grow while a worker uploads version 0."""
 
 
 class Init(Message):
@@ -531,6 +616,7 @@ class Progress(Message):
     """The learner has stopped training and is submitting its remaining work. It may resume."""
     unmerged: Annotated[tuple[tuple[Version, Count], ...], Field(max_length=4096, fail_fast=True)] = ()
     """For each trained fragment: the version held, and this learner's tokens that are not in it."""
+    telemetry: LearnerReport | None = None
 
 
 class Alive(Message):
@@ -619,6 +705,8 @@ class RetryAfter(Message):
     tag = 17
     seconds: Annotated[float, Field(gt=0, le=3600)]
     reason: Text
+    bytes_relayed: Count = 0
+    """From a relay that is still passing the payload on: its bytes moved so far. A change counts as progress."""
 
 
 class Upload(Message):
@@ -626,6 +714,10 @@ class Upload(Message):
 
     tag = 18
     blob: BlobRef
+    checkpoint_of: FragmentId | None = None
+    """The fragment whose checkpoint needs this blob. The broker raises an alert if it cannot store it."""
+    earlier_parts: Annotated[tuple[Digest, ...], Field(max_length=8)] = ()
+    """Uploaded blobs of the same checkpoint, which the broker keeps while this one arrives."""
 
 
 class Stored(Message):
@@ -895,6 +987,8 @@ class AskStatus(Message):
     """If the reports do not fit in one reply, return the newest. Otherwise the oldest come first, for pagination."""
     wants_record: bool = False
     """Include the run record."""
+    telemetry_after: tuple[Count, Count] | None = None
+    """Include telemetry, with the samples and the events after these two `seq`, and omit the heads' merge records."""
 
 
 class Status(Message):
@@ -930,6 +1024,8 @@ class Status(Message):
     """Relays seen since the broker started, sorted by name."""
     run_record: RunRecord | None = None
     """Set if requested and the run is initialised."""
+    telemetry: Telemetry | None = None
+    """Set if requested, except by a 3.0 broker or through a 3.0 relay."""
 
 
 class Pardon(Message):

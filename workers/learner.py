@@ -15,17 +15,18 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, SupportsInt
+from typing import Any, Final, Self, SupportsFloat, SupportsInt
 
 import msgpack
 from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.route import Route
 from isles.proto.config.loader import DEFAULT_RUN
-from isles.proto.errors import ConfigError, UnreachableError, UsageError
+from isles.proto.errors import ConfigError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.manifest import summarize_roles
 from isles.proto.messages import Hello, Progress, Workload
@@ -34,7 +35,8 @@ from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.checkpoint import CheckpointWriter, check_folder, origin_of, read_checkpoint
-from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, is_current, with_origin
+from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, with_origin
+from isles.workers.comm.join_progress import await_heads, drain_timer
 from isles.workers.comm.queues import ReportProgress, RequestShards
 from isles.workers.comm.run_record import SLICE_SECONDS, requesting_id
 from isles.workers.comm.thread import CommThread
@@ -50,7 +52,7 @@ from isles.workers.environment import (
     default_run,
     default_seed,
     default_sync,
-    resolve_route,
+    resolve_connection,
     worker_settings,
 )
 from isles.workers.sync.counters import Counters, parse_step
@@ -59,6 +61,8 @@ from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
 from isles.workers.sync.saved_state import SavedState, parse_state
 from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.telemetry import MetricWindow, Reading, Reporter
+from isles.workers.tensors.copier import Copier
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import check_optimizer, describe
 from isles.workers.tensors.load_watch import LoadWatch
@@ -120,6 +124,8 @@ class Learner:
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
         process_group: The ranks that form this learner. Defaults to those of the model's DDP wrapper or device meshes,
             or else this process alone. Required for pipeline stages.
+        invite: File from `isles invite`, which provides `broker`, `key` and `region`. Defaults to
+            `ISLES_WORKER__INVITE`.
         broker: The broker's address, or a `Route` with its own key and optional relay. Defaults to
             `ISLES_WORKER__BROKER` and `ISLES_WORKER__RELAY`, or else a broker on this machine.
         key: Key file from `isles keys`. Defaults to `ISLES_WORKER__KEY`, or else none. Ignored if `broker` is a
@@ -141,16 +147,17 @@ class Learner:
         stated: Values that an existing run must match, by dotted key of the run record, such as
             `sync.interval_steps`.
         num_shards: Number of data shards to request on joining. See `shards`.
+        device_copies: `async` copies between a GPU and the host in the background, and `blocking` in the training
+            thread. Both give the same values. Defaults to `ISLES_WORKER__DEVICE_COPIES`, or else `async`.
         checkpoint_dir: Folder for the checkpoint that a restart resumes from. Defaults to
             `ISLES_WORKER__CHECKPOINT_DIR`, or else no checkpoints. If both this argument and `learner` are passed,
             the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
-        join_timeout_seconds: Longest wait to join the run and receive its parameters, and for the other ranks.
-            Restoring a checkpoint does not count.
-        drain_timeout_seconds: Longest wait for the remaining work to be merged when leaving.
+        join_timeout_seconds: Longest wait without progress while joining the run, and for the other ranks.
+        drain_timeout_seconds: Longest wait without progress for the remaining work to be merged when leaving.
         should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait
             and sets `stop_requested`.
-        log: Receives log events. By default, warnings and errors go to standard error.
+        log: Receives log events. By default, warnings, errors and the progress of a long join go to standard error.
         connect: Creates a transport to use instead of ZeroMQ, for example in tests.
         clock: Source of time. Defaults to the system clock.
 
@@ -164,6 +171,7 @@ class Learner:
         optimizer: Optimizer | Sequence[Optimizer],
         *,
         process_group: ProcessGroup | None = None,
+        invite: Path | str | FromEnv | None = FROM_ENV,
         broker: str | Route | FromEnv = FROM_ENV,
         key: Path | FromEnv | None = FROM_ENV,
         learner: str | FromEnv | None = FROM_ENV,
@@ -186,12 +194,12 @@ class Learner:
         log: Logger | None = None,
         connect: Callable[[], ClientTransport] | None = None,
         clock: Clock | None = None,
+        device_copies: str | FromEnv = FROM_ENV,
     ) -> None:
         self._owns_folder = isinstance(learner, str) and not isinstance(checkpoint_dir, FromEnv)
         if isinstance(learner, FromEnv):
             learner = worker_settings("id").id or None
-        if isinstance(region, FromEnv):
-            region = worker_settings("region").region
+        self._route, region = resolve_connection(invite, broker, key, region)
         if isinstance(budget, FromEnv):
             budget = default_budget()
         run = default_run() if isinstance(run, FromEnv) else run
@@ -202,9 +210,13 @@ class Learner:
         for what, name in {"learner": learner, "region": region, "run": run or DEFAULT_RUN}.items():
             if name is not None and not is_name(name):
                 raise ConfigError(f"{what} = {name!r} is not a valid name. Use {NAME_RULE}.")
+        if isinstance(device_copies, FromEnv):
+            device_copies = worker_settings("device_copies").device_copies
+        if device_copies not in ("async", "blocking"):
+            raise ConfigError(f"device_copies = {device_copies!r} is invalid. Use 'async' or 'blocking'.")
+        self._copier = Copier(is_async=device_copies == "async")
         self._model = model
         self._optimizers = as_optimizers(optimizer)
-        self._route = resolve_route(broker, key)
         self._address = self._route.address
         self._requested_name = learner or ""
         self._name = learner or "(unnamed)"
@@ -250,6 +262,8 @@ class Learner:
         self.tokens = 0
         """Tokens that this learner trained on, including those restored from a checkpoint."""
         self._counters = Counters()
+        self._metrics = MetricWindow(self._optimizers[0])
+        self._reporter: Reporter
         self._seconds_in_step = self._stepped_at = self._next_checkpoint = 0.0
         self._is_flushing = False
         self._checkpointed_steps = 0
@@ -282,7 +296,8 @@ class Learner:
             FencedError: If a newer process has the same learner ID.
             ManifestError: If the model or optimizer cannot be synchronised.
             ManifestMismatchError: If the model differs from the run's.
-            ConfigError: If the checkpoint belongs to another learner, run or model.
+            ConfigError: If the checkpoint belongs to another learner, run or model, or the model exceeds a broker's
+                limit, its disk or this machine's memory.
             UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable,
                 or another rank of the model starts no learner.
         """
@@ -298,7 +313,13 @@ class Learner:
             self.close()
             raise
 
-    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None = None) -> None:
+    def step(
+        self,
+        tokens: SupportsInt,
+        cursor: Mapping[int, int] | None = None,
+        *,
+        metrics: Mapping[str, SupportsFloat | None] | None = None,
+    ) -> None:
         """Record one inner step, apply new versions and submit the work that is due.
 
         Call it after each optimizer step. It never waits for another machine, except for a version that is due in a
@@ -308,6 +329,9 @@ class Learner:
             tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
                 rank passes its own; a batch that tensor or pipeline ranks share counts once.
             cursor: Data shard -> items consumed from it since the run began. The leader's counts.
+            metrics: `loss` and up to 32 other numbers or one-element tensors, for `isles status` and the dashboard.
+                Pass tensors as they are, without `.item()`. Values are averaged over about a second and over the
+                ranks. Invalid ones are dropped with a warning.
 
         Raises:
             FencedError: If a newer process has the same learner ID.
@@ -318,18 +342,21 @@ class Learner:
                 model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
         """
+        reading = self._metrics.add(metrics, self._clock.now())
         if (group := self._group) is None:
             if not self._counters.steps:
                 self._check_still_alone()
-            self._step(*parse_step(tokens, cursor))
+            self._step(*parse_step(tokens, cursor), (reading,))
         else:
             self._touch_model(
                 "step",
-                lambda steps: self._step(group.layout.count_tokens([count for count, _ in steps]), steps[0][1]),
-                partial(parse_step, tokens, cursor),
+                lambda steps: self._step(
+                    group.layout.count_tokens([count for count, _, _ in steps]), steps[0][1], [one[2] for one in steps]
+                ),
+                lambda: (*parse_step(tokens, cursor), reading),
             )
 
-    def _step(self, tokens: int, cursor: Mapping[int, int]) -> None:
+    def _step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
         started = self._joined
         started.loads.check()
         begun = self._clock.now()
@@ -341,6 +368,8 @@ class Learner:
             self._running.session.resume()
         self.tokens += tokens
         self._counters.count(tokens, seconds)
+        if any(readings):
+            self._reporter.update(readings, self.seconds_blocked, begun)
         started.executor.take_step(tokens, seconds, cursor)
         if self.tokens >= self._report_at_tokens:
             self._report_now()
@@ -372,6 +401,7 @@ class Learner:
         started.executor.snapshots.finish()
         if not self._is_flushing:
             self._is_flushing = True
+            self._reporter.update([self._metrics.finish()], self.seconds_blocked, self._clock.now())
             self._report_now()
         if self._checkpointed_steps != self._counters.steps:
             self._checkpoint_if_due()
@@ -445,21 +475,23 @@ class Learner:
         Leaving the `with` block without an exception calls this. Raises the same errors as `step`.
 
         Args:
-            timeout_seconds: Longest wait for the merge. Defaults to `drain_timeout_seconds`.
+            timeout_seconds: Longest total wait for the merge. By default, the wait ends only after
+                `drain_timeout_seconds` without progress.
 
         Returns:
             Whether all work was merged in time. Unmerged work stays in the checkpoint.
         """
         limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
         if self._group is None:
-            return self._drain(limit)
+            return self._drain(timeout_seconds)
         if not self._is_left:
-            self._drain_result = self._touch_model("drain", lambda _: self._lead_drain(limit), seconds=limit)
+            self._drain_result = self._touch_model("drain", lambda _: self._lead_drain(timeout_seconds), seconds=limit)
             self._is_left = True
             self._group.rank.close()
         return bool(self._drain_result)
 
-    def _drain(self, limit: float) -> bool:
+    def _drain(self, total_seconds: float | None) -> bool:
+        limit = self._drain_timeout_seconds if total_seconds is None else total_seconds
         started = self._running
         session, executor = started.session, started.executor
         if self._is_left:
@@ -468,14 +500,17 @@ class Learner:
         executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
+        self._reporter.update([self._metrics.finish()], self.seconds_blocked, self._clock.now())
         started.loads.close()
         try:
             # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
             if limit > 0 and not session.is_drained and started.comm_thread.mailbox.failure is None:
                 self._checkpoint_now()
-            deadline = self._clock.now() + limit
+            deadline = self._clock.now() + (math.inf if total_seconds is None else total_seconds)
             executor.process_pending(DrainRequested())
-            while not session.is_drained and started.comm_thread.mailbox.wait(deadline - self._clock.now()):
+            timer = drain_timer(session, started.comm_thread, limit, self._clock)
+            while not session.is_drained and (left := min(timer.left(), deadline - self._clock.now())) > 0:
+                started.comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
                 executor.process_pending()
         finally:  # write the checkpoint even after an interrupt
             unstorable = self._checkpoint_now()
@@ -698,6 +733,7 @@ class Learner:
                 self._model,
                 self._optimizers,
                 learner=self._requested_name,
+                copier=self._copier,
                 timeout_seconds=self._join_timeout_seconds,
                 should_stop=self._should_stop,
             )
@@ -775,7 +811,7 @@ class Learner:
         self._group.flat.initial.clear()
         return self.record.model_dump_json()
 
-    def _lead_drain(self, limit: float) -> bool:
+    def _lead_drain(self, limit: float | None) -> bool:
         try:
             return self._drain(limit)
         finally:  # once another rank exits, the launcher may kill this one
@@ -821,10 +857,12 @@ class Learner:
         self._acquire_identity()
         group = self._group
         tensors = group.describe(self._model) if group else describe(self._model)
-        deadline = self._clock.now() + self._join_timeout_seconds
+        progress_log = self._custom_log or make_logger("worker", self._name)
         resumes = "" if self._checkpoint_dir is None else origin_of(self._checkpoint_dir)[0]
         check_optimizer(self._model, *self._optimizers)
         connection = self._open()
+        if self._checkpoint_dir is not None:
+            connection.cache = BlobCache(self._checkpoint_dir / "joining")
         try:
             joined = Joiner(
                 connection,
@@ -838,10 +876,12 @@ class Learner:
                 resumes=self._loaded.run if self._loaded else resumes,
                 describe=group.describe if group else describe,
                 flatten=group.flatten if group else FlatModel,
+                checkpoint_dir=self._checkpoint_dir,
+                progress_log=progress_log,
             ).join()
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
-            seconds_left = deadline - self._clock.now()  # restoring a large checkpoint does not count
+            self._reporter = Reporter(self._model, self._name, self._log, self._clock.now())
             self._started = started = self._begin(connection, joined)
         except BaseException:
             connection.close()
@@ -849,7 +889,9 @@ class Learner:
         started.comm_thread.start()
         started.executor.start()
         started.loads.start()
-        self._await_heads(started, joined, self._clock.now() + seconds_left)
+        self._await_heads(started, joined, progress_log)
+        if connection.cache is not None:
+            connection.cache.delete()
         self._stepped_at = self._clock.now()
         self._next_checkpoint = self._stepped_at + self._checkpoint_seconds
         fields = {"versions": self.versions, "progress": round(self.progress, 4)}
@@ -891,7 +933,7 @@ class Learner:
             self._name,
             self._hello.incarnation,
             has_buffers=joined.manifest.fragments[-1].is_buffers,
-            restored=None if checkpoint is None else checkpoint.books,
+            restored=joined.first_states if checkpoint is None else checkpoint.books,
             anchor_versions={} if checkpoint is None else checkpoint.anchor_versions,
             cursor=None if counted is None else counted.cursor,
             num_steps=0 if counted is None else counted.num_steps,
@@ -933,28 +975,23 @@ class Learner:
         if (group := self._group) is not None:
             group.flatten(tensors, joined.manifest)
             return group.flat, GroupExecutor(group, session, optimizers, **common), None
-        flat, watch = FlatModel(tensors, joined.manifest), ModelWatch(tensors, optimizers)
+        flat, watch = FlatModel(tensors, joined.manifest, self._copier), ModelWatch(tensors, optimizers)
         executor = SyncExecutor(session, flat, optimizers, tensors.buffers, check_model=watch.check_structure, **common)
         return flat, executor, watch
 
-    def _await_heads(self, started: _Started, joined: Joined, deadline: float) -> None:
+    def _await_heads(self, started: _Started, joined: Joined, log: Logger) -> None:
         """Wait for the versions that were newest when this learner joined."""
-        heads = {head.fragment: head.version for head in joined.welcome.heads}
-        while not is_current(started.session, heads):
-            if self._poll_stop():
-                started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
-                raise UnreachableError(f"stopped before the parameters had arrived from the broker at {self._address}")
-            left = deadline - self._clock.now()
-            if not started.comm_thread.mailbox.wait(min(left, SLICE_SECONDS)) and left <= 0:
-                missing = [
-                    fragment for fragment, head in heads.items() if started.session.versions.get(fragment) != head
-                ]
-                raise UnreachableError(
-                    f"Joined the broker at {self._address}, but the parameters did not arrive within "
-                    f"{self._join_timeout_seconds:g} s (fragments {missing}). Check the link's speed or raise "
-                    "join_timeout_seconds."
-                )
-            started.executor.process_pending()
+        await_heads(
+            started.session,
+            started.comm_thread,
+            {head.fragment: head.version for head in joined.welcome.heads},
+            apply=started.executor.process_pending,
+            should_stop=self._poll_stop,
+            address=self._address,
+            timeout_seconds=self._join_timeout_seconds,
+            clock=self._clock,
+            log=log,
+        )
 
     # ------------------------------------------------------------------------------------------------------- counting
 
@@ -963,7 +1000,8 @@ class Learner:
         if self._started is None:
             return self._counters.progress(is_draining=False)
         session = self._started.session
-        return self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
+        progress = self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
+        return progress.changed(telemetry=self._reporter.report)
 
     def _report_now(self) -> None:
         """Report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""

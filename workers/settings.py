@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, WithJsonSchema, field_validator, model_validator
 
+from isles.proto.auth.invites import apply_invite
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
@@ -87,6 +88,7 @@ class _ClientSettings(BaseModel):
 class WorkerSettings(_ClientSettings):
     """A worker's identity, compute resources, checkpoints and timeouts."""
 
+    invite: Path | None = Field(default=None, description="file from `isles invite`, with addresses, key and region")
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
         default="",
         description="learner ID, stable across restarts; if empty, assigned by the broker (with a key) or derived "
@@ -102,6 +104,11 @@ class WorkerSettings(_ClientSettings):
         default="none",
         description="under torchrun, train one model on all ranks with DDP or FSDP2; none = one learner per process",
     )
+    device_copies: Literal["async", "blocking"] = Field(
+        default="async",
+        description="how parameters move between GPU and host: async overlaps the copies with training and reserves up "
+        "to two fragments of GPU memory; blocking copies in the training thread",
+    )
     gradient_accumulation: Annotated[int, Field(ge=1, le=65_536)] = Field(
         default=1, description="batches per optimizer step"
     )
@@ -116,12 +123,17 @@ class WorkerSettings(_ClientSettings):
     )
     checkpoint_seconds: Positive = Field(default=10.0, description="seconds between checkpoints")
     join_timeout_seconds: Positive = Field(
-        default=120.0, description="seconds to wait for the broker and for data before giving up"
+        default=120.0, description="seconds to wait for the broker or for data without progress before giving up"
     )
     drain_timeout_seconds: Positive = Field(
-        default=30.0, description="seconds to wait at shutdown for the remaining work to be merged"
+        default=30.0, description="seconds without progress before giving up on merging the remaining work"
     )
     log_every_seconds: Positive = Field(default=5.0, description="seconds between progress log lines")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _read_invite(cls, given: Any) -> Any:
+        return apply_invite(given) if isinstance(given, dict) and given.get("invite") is not None else given
 
     @field_validator("id")
     @classmethod
@@ -165,10 +177,10 @@ class EvaluatorSettings(_ClientSettings):
         default=0.0, description="seconds to wait for the first worker to start the run; 0 = no limit"
     )
     fetch_timeout_seconds: Positive = Field(
-        default=600.0, description="seconds allowed for fetching all fragments before a retry"
+        default=600.0, description="seconds without progress in fetching the fragments before a retry"
     )
     final_timeout_seconds: Positive = Field(
-        default=30.0, description="seconds allowed for the final fetch and report after a stop request"
+        default=30.0, description="seconds without progress before giving up on the final fetch and report"
     )
 
     @field_validator("id")

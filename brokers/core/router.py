@@ -174,6 +174,13 @@ class Router:
     def handle(self, event: Event, now: float, unix: float) -> list[Instruction]:
         """Handle one event. Call inside an index transaction."""
         self.state.now, self.state.unix = now, unix
+        instructions = self._dispatch(event)
+        self.state.recorder.observe(instructions, unix)
+        if type(event) is Tick:
+            self.state.recorder.tick(now, unix)
+        return instructions
+
+    def _dispatch(self, event: Event) -> list[Instruction]:
         match event:
             case MessageArrived():
                 return self._handle_message(event)
@@ -284,6 +291,7 @@ class Router:
         if self.state.bytes_down:
             self.state.index.add_to_counter(BYTES_DOWN_COUNTER, self.state.bytes_down)
             self.state.bytes_down = 0
+        self.state.recorder.flush(self.state.now, self.state.unix)
 
     def _check_stalls(self) -> list[Log]:
         """Detect hung learners, except in a deterministic run, whose only learner blocks while it awaits a version."""
@@ -320,6 +328,5 @@ class Router:
             and not state.uploads.is_open(blob.digest)
             and not state.downloads.is_open(blob.digest)
         ]
-        for blob in doomed:
-            state.index.delete_blob(blob.digest)
+        state.index.delete_blob(*(blob.digest for blob in doomed))
         return [DeleteBlob(blob) for blob in doomed]

@@ -15,6 +15,7 @@ from isles.brokers.core.membership import Membership
 from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.sessions import Sessions
 from isles.brokers.monitoring.alerts import Alerts
+from isles.brokers.monitoring.recorder import Recorder
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
@@ -75,6 +76,7 @@ class State:
     quarantined: dict[str, float] = field(init=False)
     """Learner -> end of its quarantine in Unix seconds, possibly in the past."""
     alerts: Alerts = field(init=False)
+    recorder: Recorder = field(init=False)
     store: str = field(init=False)
     """Random name of the store."""
     _record: RunRecord | None = None
@@ -97,6 +99,8 @@ class State:
             self.membership = Membership(
                 self.index, lease_seconds=settings.learner_lease_seconds, num_shards=settings.num_shards, now=now
             )
+            self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
+        self.recorder.start(self.incarnation, self.unix)
 
     def share_memory(self, allowed: AllowList | None) -> None:
         """Divide transfer memory among the key names. In-flight data over a new quota is left to finish."""

@@ -151,6 +151,7 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
         store=state.store,
         learner=session.id if is_worker else "",
         rejoin=session.rejoin,
+        bytes_starting=state.uploads.bytes_received if state.record is None else 0,
     )
 
 
@@ -201,6 +202,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     membership, has_lost_shards, workload = state.membership, False, None
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
+        if not session.has_left:
+            state.recorder.beat(session.id, message, state.now, state.unix)
         has_lost_shards = membership.has_lost_shards(session.id)
         if message.unmerged and state.record is not None and len(message.unmerged) == state.record.sync.num_fragments:
             membership.work.report(session.id, message)

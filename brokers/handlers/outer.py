@@ -121,11 +121,13 @@ def handle_checkpoint(
     )
     if isinstance(answer, Fenced):
         return _fence(session, arrival, message.fragment, epoch)
+    if isinstance(answer, Error) and before is not None and before.update is not None and message.epoch == epoch:
+        return [*respond(arrival, answer), *state.alerts.record_checkpoint(message.fragment, answer.text, state.unix)]
     if not isinstance(answer, Done) or state.index.version(message.fragment, message.version) == before:
         return respond(arrival, answer)
     num_bytes = sum(blob.size_bytes for blob in retention.state_blobs(message))
     logged = log("info", "version.checkpointed", fragment=message.fragment, version=message.version, bytes=num_bytes)
-    return [*reply(arrival, answer), logged]
+    return [*reply(arrival, answer), logged, *state.alerts.record_checkpoint(message.fragment, "", state.unix)]
 
 
 def _fence(session: Session, arrival: MessageArrived, fragment: int, epoch: int) -> list[Instruction]:

@@ -8,6 +8,9 @@ from typing import Final
 from isles.proto.errors import UsageError
 
 EXTRAS: Final = {
+    **dict.fromkeys(("aiohttp", "plotly", "prometheus_client"), "dashboard"),
+    "tensorboard": "tensorboard",
+    "wandb": "wandb",
     **dict.fromkeys(("numpy", "safetensors", "torch", "zstandard"), "train"),
     **dict.fromkeys(("PIL", "datasets", "filelock", "huggingface_hub", "peft", "pyarrow", "transformers"), "hf"),
 }

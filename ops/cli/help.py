@@ -36,7 +36,7 @@ SHORT_HELP: Final = {
     "export": ShortHelp("isles export runs/demo --output model.safetensors"),
     "broker": ShortHelp(
         "isles broker --store store --keys keys --bind 0.0.0.0",
-        "--store --keys --bind --port --versions-kept --upstream --key --region --config --set",
+        "--store --keys --bind --port --index --blobs --versions-kept --upstream --key --region --config --set",
     ),
     "outer": ShortHelp(
         "isles outer --broker broker.example.com:7700 --key keys/outer.key",
@@ -44,12 +44,14 @@ SHORT_HELP: Final = {
     ),
     "worker": ShortHelp(
         "isles worker --broker broker.example.com:7700 --key keys/us-0.key --region us",
-        "--broker --key --id --region --device --checkpoint-dir --model --data --epochs --batch-size --config --set",
+        "--invite --broker --key --id --region --device --checkpoint-dir --model --data --epochs --batch-size "
+        "--config --set",
     ),
     "evaluate": ShortHelp(
         "isles evaluate --broker broker.example.com:7700 --key keys/operator.key",
         "--broker --key --device --every-cycles --save-every --save-dir --eval-data --config --set",
     ),
+    "invite": ShortHelp("isles invite runs/demo --region eu --host 203.0.113.7"),
     "keys": ShortHelp("isles keys new us-0 --role worker"),
     "keys new": ShortHelp("isles keys new us-0 --role worker"),
     "keys list": ShortHelp("isles keys list --keys runs/demo/keys"),
@@ -57,12 +59,16 @@ SHORT_HELP: Final = {
     "keys revoke": ShortHelp("isles keys revoke us-0 --old"),
     "keys deliver": ShortHelp("isles keys deliver outer=outer:secrets/outer us-0=worker:secrets/us-0"),
     "status": ShortHelp("isles status runs/demo"),
+    "tail": ShortHelp("isles tail runs/demo --region eu --level warning"),
+    "dashboard": ShortHelp("isles dashboard runs/demo --port 7780"),
     "doctor": ShortHelp("isles doctor --broker broker.example.com:7700 --key keys/operator.key"),
     "history": ShortHelp("isles history runs/demo --fragment 0 --last 20"),
     "change": ShortHelp(
         "isles change --store store --tokens 10M --sync.interval-steps 96",
         "--store --tokens --rounds --sync.interval-steps --sync.quorum --sync.max-staleness --config --set",
     ),
+    "store": ShortHelp("isles store copy runs/demo backups/demo"),
+    "store copy": ShortHelp("isles store copy runs/demo postgresql://isles@db/runs --blobs s3://runs/demo"),
     "unquarantine": ShortHelp("isles unquarantine us-0 runs/demo"),
     "check": ShortHelp("isles check runs/demo"),
     "replay": ShortHelp("isles replay runs/demo --fragment 0"),
@@ -75,7 +81,8 @@ SHORT_HELP: Final = {
     ),
     "plan": ShortHelp(
         "isles plan --parameters 1B --sites 4 --up-gbit 1",
-        "--parameters --sites --step-seconds --up-gbit --down-gbit --interval-steps --num-fragments --plot --json",
+        "--model --parameters --measure --sites --step-seconds --up-gbit --down-gbit --interval-steps --num-fragments "
+        "--plot --json",
     ),
 }
 """Example and common options of every command."""

@@ -53,6 +53,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "export": _Entry("isles.ops.cli.export", "Write the trained model as a folder or a safetensors file."),
     },
     "Deploy across machines": {
+        "invite": _Entry("isles.ops.cli.invite", "Write a file with which another machine joins a run."),
         "broker": _Entry("isles.ops.cli.services", "Run the broker, which routes and stores updates, or a relay."),
         "outer": _Entry("isles.ops.cli.services", "Run the outer optimizer, which merges contributions."),
         "worker": _Entry("isles.ops.cli.services", "Run one training worker."),
@@ -61,9 +62,12 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
     },
     "Operate": {
         "status": _Entry("isles.ops.cli.status", "Show the progress, learners and alerts of a run."),
-        "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker and suggest fixes."),
+        "tail": _Entry("isles.ops.cli.tail", "Follow the logs of a run, one readable line per event."),
+        "dashboard": _Entry("isles.ops.cli.dashboard", "Serve a web page and Prometheus metrics for a run."),
+        "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
         "change": _Entry("isles.ops.cli.change", "Change the budget or sync settings of a stopped run."),
+        "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
         "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),
     },
     "Verify and plan": {
@@ -71,7 +75,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "replay": _Entry("isles.ops.cli.replay", "Recompute stored versions and compare them bit for bit."),
         "chaos": _Entry("isles.ops.cli.chaos", "Inject faults into a live run and check the result."),
         "simulate": _Entry("isles.ops.cli.simulate", "Simulate protocol faults or the goodput of a fleet."),
-        "plan": _Entry("isles.ops.cli.plan", "Estimate bandwidth, memory, disk space and cost."),
+        "plan": _Entry("isles.ops.cli.plan", "Estimate bandwidth, cores, memory, disk space and cost."),
     },
 }
 COMMANDS: Final = {name: entry for group in GROUPS.values() for name, entry in group.items()}
@@ -168,8 +172,10 @@ def main() -> None:
 
 
 def _report_error(text: str, code: int) -> int:
+    from isles.proto.config.credentials import redact
+
     with suppress(OSError):  # the exit code still reports the failure
-        click.echo(f"isles: {' '.join(text.split())}", err=True)
+        click.echo(f"isles: {redact(' '.join(text.split()))}", err=True)
     return code
 
 

@@ -117,6 +117,8 @@ class LogFollower:
     def __init__(self, logs: Mapping[str, Path]) -> None:
         """Start at the current end of each file. `logs` maps process names to files."""
         self._cursors = {child: _Cursor(path) for child, path in logs.items()}
+        self.joining: dict[str, str] = {}
+        """Process -> the progress of its join, until the reader removes it."""
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
         for cursor in self._cursors.values():
@@ -129,6 +131,8 @@ class LogFollower:
             for line in _read(cursor):
                 if line["event"] == "device.selected":
                     self.devices[child] = _device_text(line)
+                elif line["event"] == "join.progressed":
+                    self.joining[child] = str(line.get("text"))
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings

@@ -130,7 +130,7 @@ def _pruning_payloads_before_checkpoint(patch: Patch) -> None:
 
 
 def _pruning_payloads_on_merge(patch: Patch) -> None:
-    patch(SqliteIndex, "move_references", lambda self, owner, new_owner: self.drop_references(owner))
+    patch(SqliteIndex, "move_references", lambda self, owners, _: [self.drop_references(one) for one in owners])
 
 
 def _pruning_checkpoint_early(patch: Patch) -> None:

@@ -29,10 +29,14 @@ from isles.proto.ids import NAME_PATTERN, Name
 from isles.proto.run_record import BUDGET_MAX, Budget
 
 VARIABLE_PREFIX: Final = "ISLES_"
+DASHBOARD_TOKEN_VARIABLE: Final = "ISLES_DASHBOARD__TOKEN"
+"""Not a setting, because settings are logged and stored in run folders."""
 SERVICE_LINK: Final = re.compile(
     r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?=)"
 )
 """Start of a `NAME=value` that Kubernetes sets for a Service. A typo such as `ISLES_BROKER_PORT=7700` is not one."""
+URL_SETTINGS: Final = frozenset({"broker.index", "broker.blobs"})
+"""Settings whose value may contain a password, which messages must not quote."""
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
 """Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
 RENAMED_SETTINGS: Final[Mapping[str, str]] = {
@@ -184,7 +188,7 @@ def from_assignment(text: str) -> Override:
     key = key.strip()
     if not equals or "." not in key:
         raise ConfigError(f"--set {text}: write it as section.key=value, for example sync.interval_steps=24")
-    return Override(key.replace("-", "_"), value.strip(), f"--set {text}")
+    return Override(key.replace("-", "_"), value.strip(), f"--set {key if key in URL_SETTINGS else text}")
 
 
 def parse_count(text: str) -> int | None:
@@ -300,7 +304,7 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Overri
 def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[BaseModel]]) -> list[Override]:
     stated = []
     for variable in sorted(environment):
-        if not variable.startswith(VARIABLE_PREFIX):
+        if not variable.startswith(VARIABLE_PREFIX) or variable == DASHBOARD_TOKEN_VARIABLE:
             continue
         section, separator, name = variable.removeprefix(VARIABLE_PREFIX).lower().partition("__")
         model = models.get(section)

@@ -48,6 +48,7 @@ NOBODY = "tcp://127.0.0.1:1"
 HINT = "Check that it is running and that its three ports"
 
 LISTENERS = {
+    "ops/dashboard/service.py": "the dashboard's HTTP port, which no training process needs",
     "ops/chaos/proxy.py": "the links that stand in for a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
     "workers/integrations/session.py": "binds arguments to a signature, not a socket",

@@ -107,6 +107,8 @@ class CommThread:
         runs the CPU-heavy work and defaults to one thread.
         """
         self.mailbox = Mailbox()
+        self.traffic = connection.client.traffic
+        self.num_values = sum(flat.num_values)
         self.shards: Mapping[int, int] = dict(shards)
         """The leased data shards with their cursors; replaced as a whole."""
         self.payloads: dict[ContributionId, bytes] = dict(payloads)

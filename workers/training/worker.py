@@ -6,6 +6,7 @@ import os
 import socket
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
+from functools import partial
 from threading import Event
 from typing import Final, Literal
 
@@ -34,6 +35,7 @@ from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.optimizers import single_optimizer
+from isles.workers.training.await_run import read_or_await
 from isles.workers.training.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
@@ -144,12 +146,14 @@ class _Worker:
 
     def _read_record(self) -> RunRecord | None:
         def read() -> str:
-            record = read_run_record(
+            ask = partial(
+                read_run_record,
                 self.settings.route,
                 self.settings.join_timeout_seconds,
                 stated=explicit_settings(self.config),
                 should_stop=self.should_stop.is_set,
             )
+            record = read_or_await(ask, self.config, self.logger, self.should_stop)
             return "" if record is None else record.model_dump_json()
 
         text = self.ranks.on_leader(read)
@@ -201,7 +205,7 @@ class _Worker:
                 is_private=is_private,
             )
             budget_reached = trainer.train()
-            if not learner.drain(timeout_seconds=self.settings.drain_timeout_seconds) and budget_reached:
+            if not learner.drain() and budget_reached:
                 # After a supervisor restarts this worker, it submits the checkpoint's work.
                 raise UnreachableError(
                     f"The budget is reached, but the last work of learner {self.identity.name} was not merged within "
@@ -270,6 +274,7 @@ class _Worker:
             task_settings=shared_task_settings(task),
             corpus_digest=task.corpus_digest,
             stated=explicit_settings(self.config),
+            device_copies=self.settings.device_copies,
             checkpoint_dir=self.identity.folder,
             checkpoint_seconds=self.settings.checkpoint_seconds,
             join_timeout_seconds=self.settings.join_timeout_seconds,
