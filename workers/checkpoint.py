@@ -41,7 +41,9 @@ LEFTOVERS: Final = ("checkpoint-*.safetensors", "checkpoint*.tmp", ".tmp*")
 HASH_BYTES: Final = 1 << 20
 """Read size for hashing."""
 WRITE_SECONDS_MAX: Final = 300.0
-"""Longest wait for a running write at exit; enough for 100 GB on a fast disk."""
+"""Longest wait for a running write at exit, per WRITE_VALUES parameters or fewer."""
+WRITE_VALUES: Final = 500_000_000
+"""With AdamW these take 8 GB, so the wait suffices for a disk of 30 MB/s."""
 
 
 @dataclass
@@ -224,6 +226,7 @@ class CheckpointWriter:
         self._clock = clock
         self._log = log
         self._thread: threading.Thread | None = None
+        self._num_values = 0
 
     @property
     def is_busy(self) -> bool:
@@ -233,6 +236,7 @@ class CheckpointWriter:
     def start(self, checkpoint: Checkpoint) -> None:
         """Start a write. No other write may be in progress."""
         assert not self.is_busy
+        self._num_values = sum(theta.numel() for theta in checkpoint.thetas.values())
         self._thread = threading.Thread(target=self._write, args=(checkpoint,), name="checkpoint")
         try:
             self._thread.start()
@@ -243,7 +247,7 @@ class CheckpointWriter:
     def wait(self) -> None:
         """Wait for the write in progress."""
         if self._thread is not None:
-            self._thread.join(WRITE_SECONDS_MAX)
+            self._thread.join(WRITE_SECONDS_MAX * max(1.0, self._num_values / WRITE_VALUES))
 
     def _write(self, checkpoint: Checkpoint) -> None:
         started = self._clock.now()

@@ -13,7 +13,8 @@ from isles.proto.manifest import Manifest
 from isles.workers.distributed.calls import Calls
 from isles.workers.distributed.layout import Layout
 from isles.workers.distributed.rank_model import RankModel, dtype_named
-from isles.workers.tensors.flat import EXACT_DTYPES, Bucket, FlatModel, FlatViews
+from isles.workers.tensors.flat import Bucket, FlatModel, FlatViews
+from isles.workers.tensors.slots import EXACT_DTYPES
 
 BUCKETS_MIN: Final = 4
 """Splits a small fragment too, so that a rank's temporary tensors stay below the size of one."""
@@ -25,7 +26,7 @@ class GroupFlatModel(FlatModel):
     """Reads and writes bucket by bucket through all ranks. Use it on the training thread, in a collective call."""
 
     def __init__(self, calls: Calls, rank: RankModel, layout: Layout, manifest: Manifest) -> None:
-        self._arrange(manifest)
+        self._arrange(manifest, rank.copier)
         self._calls, self._rank, self._layout = calls, rank, layout
         self.device = HOST
         self.initial: dict[int, torch.Tensor] = {}
@@ -39,7 +40,7 @@ class GroupFlatModel(FlatModel):
         """Return nothing: each rank looks after its own optimizer."""
         return ()
 
-    def held(self, fragment: int) -> None:
+    def background_reader(self, fragment: int) -> None:
         """Allow no background copy: the other ranks have moved on by then."""
 
     def initial_reader(self, restored: Container[int]) -> Callable[[int], torch.Tensor | None]:
@@ -48,7 +49,11 @@ class GroupFlatModel(FlatModel):
         return lambda fragment: self.initial.pop(fragment, None)
 
     def gather(self, fragment: int, out: torch.Tensor | None = None) -> torch.Tensor:
-        return self._gather_in_buckets(fragment, out)
+        if out is None:
+            out = torch.empty(self.num_values[fragment], dtype=torch.float32, device=HOST)
+        for bucket in self.buckets(fragment):
+            self.gather_bucket(bucket, out[bucket.values])
+        return out
 
     def gather_bucket(self, bucket: Bucket, out: torch.Tensor | None = None) -> torch.Tensor:
         if out is None:

@@ -26,6 +26,7 @@ from isles.workers.distributed.topology import Topology
 from isles.workers.sync.events import ApplyVersion
 from isles.workers.sync.executor import SyncExecutor
 from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.tensors.copier import BLOCKING, Copier
 from isles.workers.tensors.dtensors import is_dtensor
 from isles.workers.tensors.inspection import ModelTensors, values_digest
 
@@ -42,9 +43,10 @@ class RankGroup:
         learner: str,
         timeout_seconds: float,
         should_stop: Callable[[], bool],
+        copier: Copier = BLOCKING,
     ) -> None:
         self.calls = Calls(Channel(topology.ranks, timeout_seconds), should_stop)
-        self.rank = RankModel(model, optimizers, topology, learner, self.calls)
+        self.rank = RankModel(model, optimizers, topology, learner, self.calls, copier)
         self.layout: Layout
         self.flat: GroupFlatModel
         self.folder: Path

@@ -20,13 +20,14 @@ from isles.workers.distributed.layout import Part, RankReport
 from isles.workers.distributed.shard_files import for_this_rank, shard_entries
 from isles.workers.distributed.topology import Topology, fsdp_modules, is_a
 from isles.workers.distributed.transfer import Tensors, Transfer
+from isles.workers.tensors.copier import Copier
 from isles.workers.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
-from isles.workers.tensors.flat import TensorSlot
 from isles.workers.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
 from isles.workers.tensors.load_watch import LoadWatch, sample
 from isles.workers.tensors.model_watch import ModelWatch
 from isles.workers.tensors.names import named_tensors
 from isles.workers.tensors.optimizers import InnerOptimizers
+from isles.workers.tensors.slots import TensorSlot, read_exact, subtract_exact, write_exact
 
 FILE_BYTES_MIN: Final = 1 << 20
 FILE_BYTES_MAX: Final = 256 << 20
@@ -43,8 +44,15 @@ class RankModel:
     """This rank's tensors and optimizers. Keyword-only arguments are passed on the leader alone."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], topology: Topology, learner: str, calls: Calls
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        topology: Topology,
+        learner: str,
+        calls: Calls,
+        copier: Copier,
     ) -> None:
+        self.copier = copier
         self._model = model
         self._optimizers = optimizers
         self._topology = topology
@@ -153,9 +161,9 @@ class RankModel:
         if what == "frozen":
             out.copy_(local(self._frozen[name]))
         elif what == "exact":
-            self.slots[name].read(out)
+            read_exact([(self.slots[name], out)], self.copier)
         elif what == "live":
-            out.copy_(self.slots[name].live)
+            self.copier.copy([(out, self.slots[name].live)])
         elif (residual := self.slots[name].rounding_residual) is not None:
             out.copy_(residual)
         else:
@@ -173,15 +181,14 @@ class RankModel:
     ) -> None:
         """Set these tensors, or subtract a correction. `wholes` are views of the flat `values`."""
         if is_replicated and self._topology.group is not None:
-            parts = self._transfer.broadcast(names, values, self._topology.group, self._group_device(names[0]))
+            device = self._group_device(names[0])
+            values = None if values is None else self.copier.moved([values], [device])[0]
+            parts = self._transfer.broadcast(names, values, self._topology.group, device)
         else:
             parts = self._transfer.scatter(names, wholes or {})
         with self.inner.following(self._parameters(names)):
-            for name, part in parts.items():
-                if is_correction:
-                    self.slots[name].subtract(part)
-                else:
-                    self.slots[name].write(part)
+            change = subtract_exact if is_correction else write_exact
+            change([(self.slots[name], part) for name, part in parts.items()], self.copier)
 
     @torch.no_grad()
     def is_finite(self, names: Sequence[str]) -> bool:
@@ -247,7 +254,7 @@ class RankModel:
         for fragment, theta in checkpoint.thetas.items():
             for one in (one for one in self._manifest.slices(fragment) if one.name in self.slots):
                 slot, box = self.slots[one.name], self._parts[one.name].box
-                slot.write(cut(theta[one.start : one.stop].view(one.shape), box))
+                write_exact([(slot, cut(slot.view_in(theta), box))], self.copier)
                 if one.name in checkpoint.lives:
                     residual = checkpoint.lags.get(one.name)
                     slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))

@@ -42,14 +42,16 @@ CHECKPOINT: Final = "checkpoint"
 class _FragmentLock:
     """The lock of one fragment's delta, with a timeout."""
 
-    def __init__(self, fragment: int) -> None:
+    def __init__(self, fragment: int, wait_factor: float) -> None:
         self._fragment = fragment
+        self._wait_factor = wait_factor
         self._lock = Lock()
 
     def __enter__(self) -> None:
-        if not self._lock.acquire(timeout=WAIT_SECONDS):
+        seconds = WAIT_SECONDS * self._wait_factor
+        if not self._lock.acquire(timeout=seconds):
             raise UnreachableError(
-                f"Another thread of this worker did not release fragment {self._fragment} within {WAIT_SECONDS:g} s. "
+                f"Another thread of this worker did not release fragment {self._fragment} within {seconds:g} s. "
                 "Check whether the machine is out of memory."
             )
 
@@ -66,7 +68,7 @@ class DeltaBuffers:
         self._flat = flat
         self._sync = sync
         self._deltas: dict[int, PendingDelta[torch.Tensor]] = {}
-        self._locks = [_FragmentLock(fragment) for fragment, _ in enumerate(flat.num_values)]
+        self._locks = [_FragmentLock(fragment, flat.wait_factor) for fragment, _ in enumerate(flat.num_values)]
         self._readers: dict[int, object] = {}
         """Fragment -> the reader that shares its vectors."""
         self._corrections: dict[int, FlatViews] = {}
@@ -132,6 +134,8 @@ class DeltaBuffers:
                 delta.set_anchor(version, values, residual, is_own=own is not None)
                 self._readers.pop(fragment, None)
                 self._corrections[fragment] = self._flat.views(fragment, residual)
+                if delta.is_rebased(is_own=own is not None):
+                    self._flat.prefetch(fragment, self._corrections[fragment])
 
     def release(self, named: ContributionId) -> None:
         """Release the buffers of a contribution whose encoding has finished or failed."""

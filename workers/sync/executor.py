@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
 
+from isles.proto.client.progress import StallTimer
 from isles.proto.errors import ConfigError, FencedError, ManifestError, RefusedError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
@@ -40,12 +42,21 @@ from isles.workers.tensors.optimizers import InnerOptimizers
 from isles.workers.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
-"""Longest wait for a due version in a deterministic run; far longer than a healthy round."""
+"""Longest wait without progress for a due version or an encoding; far longer than a healthy round."""
 SLICE_SECONDS: Final = 0.2
 """Longest wait between checks for a stop request."""
 
 NON_FINITE_REASON: Final = f"{NOT_FINITE}: NaN or infinity in the live values"
 """The reason for a reset that happens before anything was offered."""
+
+
+def prefetched_first(instructions: Sequence[Instruction], prefetched: set[int]) -> Sequence[Instruction]:
+    """Move the versions of these fragments to the front, but past no submission, reset or stop."""
+    if not prefetched:
+        return instructions
+    front = list(takewhile(lambda one: not isinstance(one, SubmitDelta | Reset | Stop), instructions))
+    front.sort(key=lambda one: not (isinstance(one, ApplyVersion) and one.fragment in prefetched))
+    return [*front, *instructions[len(front) :]]
 
 
 class SyncExecutor:
@@ -80,6 +91,7 @@ class SyncExecutor:
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
         self._awaited: set[int] = set()
+        self._await_seconds = AWAIT_SECONDS * flat.wait_factor
         self._is_scanning = False
         self.is_inconsistent = False
         """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
@@ -163,22 +175,23 @@ class SyncExecutor:
         """Wait for the versions that a deterministic run must apply at this step, unless a stop is requested."""
         if not self._awaited:
             return
-        deadline = self._clock.now() + AWAIT_SECONDS
+        timer = StallTimer(self._await_seconds, self._clock.now, self._comm_thread.traffic.moved)
         while self._awaited and not self._should_stop():
-            self._wait(deadline, f"the version with this learner's contribution to fragment {min(self._awaited)}")
+            self._wait(timer, f"the version with this learner's contribution to fragment {min(self._awaited)}")
             self.dispatch_events()
             self._awaited.clear()
             self.dispatch(Boundary())
 
-    def _wait(self, deadline: float, what: str) -> None:
-        """Wait for an event or a stop request. Raises UnreachableError after the deadline."""
-        while not self._mailbox.wait(min(SLICE_SECONDS, deadline - self._clock.now())):
-            if self._clock.now() < deadline:
+    def _wait(self, timer: StallTimer, what: str) -> None:
+        """Wait for an event or a stop request. Raises UnreachableError once the timer expires."""
+        while not self._mailbox.wait(min(SLICE_SECONDS, timer.left())):
+            if timer.left() > 0:
                 if self._should_stop():
                     return
                 continue
             raise UnreachableError(
-                f"Timed out after {AWAIT_SECONDS:g} s waiting for {what}. Check that the broker and outer are running."
+                f"Timed out after {self._await_seconds:g} s waiting for {what}. Check that the broker and outer are "
+                "running."
             )
 
     # ----------------------------------------------------------------------------------------------------- instructions
@@ -188,10 +201,11 @@ class SyncExecutor:
         if any(isinstance(one, SubmitDelta | ApplyVersion | Reset) for one in instructions):
             self.check_model()
         is_non_finite = False
-        for one in instructions:
+        submitted = [one for one in instructions if isinstance(one, SubmitDelta)]
+        for one in prefetched_first(instructions, self._flat.prefetched):
             match one:
                 case SubmitDelta():
-                    self._submit_delta(one)
+                    self._submit_delta(one, is_last=one is submitted[-1])
                 case ApplyVersion():
                     self._apply(one)
                 case Reset():
@@ -221,7 +235,7 @@ class SyncExecutor:
             self._mailbox.fail(error)
             raise
 
-    def _submit_delta(self, instruction: SubmitDelta) -> None:
+    def _submit_delta(self, instruction: SubmitDelta, *, is_last: bool) -> None:
         """Copy the live parameters to the host and queue them for encoding. This is the only copy made.
 
         Where possible another thread makes it, before the parameters next change.
@@ -230,7 +244,9 @@ class SyncExecutor:
         self._encoding.add(instruction.id)
         self._mailbox.open_fragments.add(instruction.fragment)
         self.snapshots.take(
-            instruction.fragment, lambda theta: self._comm_thread.submit(Encode(instruction, delta, theta))
+            instruction.fragment,
+            lambda theta: self._comm_thread.submit(Encode(instruction, delta, theta)),
+            is_last=is_last,
         )
 
     def _apply(self, instruction: ApplyVersion) -> None:
@@ -285,9 +301,9 @@ class SyncExecutor:
         """
         if self._encoding:
             self.dispatch_events()
-        deadline = self._clock.now() + AWAIT_SECONDS
+        timer = StallTimer(self._await_seconds, self._clock.now, lambda: len(self._encoding))
         while self._encoding and (is_last or self._session.sync.is_deterministic):
-            self._wait(deadline, "this worker to encode a payload")
+            self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
         self._session.hold_contributions(is_held=bool(self._encoding))
         deltas = {} if self._encoding else self.deltas.snapshots()

@@ -27,7 +27,7 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
 from isles.proto.runtime.clock import Clock
-from isles.workers.tensors.flat import FlatModel, copy_parts
+from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.fork_safety import abandon_after_fork
 from isles.workers.tensors.optimizers import as_optimizers
 
@@ -134,6 +134,8 @@ class Snapshotter:
         self._hooks: list[RemovableHandle] = []
         self._waited: set[int] = set()
         """IDs of the optimizers that have run the hook since the last copy."""
+        self._is_captured = False
+        """Whether an optimizer step is part of a graph, whose replays run no hook."""
         self.seconds_waited = 0.0
         """Time that steps of the optimizer had to wait."""
         abandon_after_fork(self)
@@ -144,26 +146,27 @@ class Snapshotter:
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
 
-    def take(self, fragment: int, then: Callable[[torch.Tensor], None]) -> None:
+    def take(self, fragment: int, then: Callable[[torch.Tensor], None], *, is_last: bool = True) -> None:
         """Call `then` with a new copy of a fragment's exact values, [num_values] float32 on the host.
 
-        This runs in the background if the values are on the host, only the optimizer changes them, and its last step
-        ran the hook (compiled steps do not). Otherwise it completes before returning.
+        This runs in the background if another thread can read the values, only the optimizer changes them, and its last
+        step ran the hook (compiled and captured steps do not). Otherwise it completes before returning. `is_last` is
+        false if another snapshot follows at the same step boundary.
         """
-        will_wait = len(self._waited) >= len(self._optimizers)
-        lives = self._flat.held(fragment) if will_wait and fragment in self._guarded else None
-        self._waited.clear()
+        will_wait = len(self._waited) >= len(self._optimizers) and not self._is_captured
+        read = self._flat.background_reader(fragment) if will_wait and fragment in self._guarded else None
+        if is_last:
+            self._waited.clear()
 
         def take() -> None:
-            num_values, is_pinned = self._flat.num_values[fragment], self._flat.device.type == "cuda"
-            memory = torch.empty(num_values, dtype=torch.float32, device=HOST, pin_memory=is_pinned)
-            if lives is None:
+            memory = torch.empty(self._flat.num_values[fragment], dtype=torch.float32, device=HOST)
+            if read is None:
                 self._flat.gather(fragment, memory)
             else:
-                copy_parts(self._flat.views(fragment, memory), lives)
+                read(memory)
             then(memory)
 
-        if lives is None:
+        if read is None:
             take()
         else:
             copy = SnapshotJob(take)
@@ -189,12 +192,11 @@ class Snapshotter:
                 copy.take()  # if this is interrupted or fails, the next call tries again
             self._ordered.popleft()
 
-    @staticmethod
-    def _wait_for(copy: SnapshotJob) -> None:
-        if not copy.wait(COPY_SECONDS):
+    def _wait_for(self, copy: SnapshotJob) -> None:
+        seconds = COPY_SECONDS * self._flat.wait_factor
+        if not copy.wait(seconds):
             raise UnreachableError(
-                f"A parameter snapshot did not finish within {COPY_SECONDS:g} s. Check whether the machine is out of "
-                "memory."
+                f"A parameter snapshot did not finish within {seconds:g} s. Check whether the machine is out of memory."
             )
         if copy.error is not None:
             raise copy.error
@@ -219,6 +221,7 @@ class Snapshotter:
         if torch.compiler.is_compiling():
             return
         self._waited.add(id(optimizer))
+        self._is_captured |= self._flat.copier.is_capturing(self._flat.device)
         if self._ordered:
             begun = self._clock.now()
             self.finish()

@@ -6,7 +6,7 @@ from torch import nn
 
 from isles import Budget, Learner
 from isles.proto.observability.logs import ListLogger
-from support.fake_device import DEVICE
+from support.fake_device import DEVICE, usage
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ def test_the_device_refuses_what_real_ones_refuse(mistake, text):
         mistake(tensor)
 
 
-def train(world, device, dtype, seed):
+def train(world, device, dtype, seed, copies="async"):
     """Train or resume for ten steps. Return the step count and the state of the model and its two optimizers."""
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1)).to(device, dtype)
@@ -43,6 +43,7 @@ def train(world, device, dtype, seed):
         connect=world.transport.connect,
         checkpoint_dir=world.folder.with_suffix(".checkpoint"),
         log=log,
+        device_copies=copies,
     ) as learner:
         for inputs in torch.randn(10, 16, 4).to(device, dtype):
             (model(inputs) - inputs[:, :1]).square().mean().backward()
@@ -60,12 +61,15 @@ def train(world, device, dtype, seed):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_training_and_a_restart_give_the_same_bits_as_on_the_cpu(make_world, dtype, rule):
     on_cpu, on_device = (make_world(is_deterministic=True, apply_rule=rule) for _ in range(2))
-    for start in (1, 2):
+    for start, copies in enumerate(["async", "blocking", "async"], 1):  # each resumes the other's checkpoint
         _, expected = train(on_cpu, "cpu", dtype, seed=start)
-        num_steps, found = train(on_device, DEVICE, dtype, seed=start)
+        usage.moved.clear()
+        usage.pageable = 0
+        num_steps, found = train(on_device, DEVICE, dtype, seed=start, copies=copies)
+        assert (usage.pageable == usage.moved.total()) == (copies == "blocking")
         assert num_steps == 10 * start
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert on_device.status().totals.tokens_merged == 20 * 16
+    assert on_device.status().totals.tokens_merged == 30 * 16
     for fragment in range(3):  # the last one holds the buffers
         assert len(on_device.digests(fragment)) > 2
         assert on_device.digests(fragment) == on_cpu.digests(fragment)

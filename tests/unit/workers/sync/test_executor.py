@@ -19,8 +19,8 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import Mailbox
-from isles.workers.sync.events import Boundary, VersionArrived, Welcomed
-from isles.workers.sync.executor import SyncExecutor
+from isles.workers.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
+from isles.workers.sync.executor import SyncExecutor, prefetched_first
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
@@ -123,3 +123,8 @@ def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: Appl
     owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (life, again)]
     assert torch.equal(*owed)
     assert 0 < float(owed[0].abs().max()) < 0.1, "what was learned since the contribution, and its rounding"
+
+
+def test_prefetched_versions_are_applied_first_but_never_before_a_reset():
+    first, second, third = (ApplyVersion(fragment, 1, None) for fragment in range(3))
+    assert prefetched_first([first, second, Reset(2, 0), third], {1, 2}) == [second, first, Reset(2, 0), third]

@@ -211,13 +211,12 @@ def test_a_fragment_is_restored_to_the_last_bit(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("dtypes", [(torch.float32, torch.float32), (torch.bfloat16, torch.float64)])
-def test_a_model_on_another_device_is_gathered_there_and_moved_once(dtypes: tuple[torch.dtype, ...]) -> None:
+def test_mixed_dtypes_are_gathered_into_one_buffer(dtypes: tuple[torch.dtype, ...]) -> None:
     model = nn.Sequential(*(nn.Linear(3, 3, bias=False).to(dtype) for dtype in dtypes))
     flat, _ = make_flat(model, 1)
     values = torch.randn(18)
     flat.scatter(0, values)
     buffer = torch.empty(18)
-    flat.device = torch.device("cpu", 0)  # equal to no device that is taken for the host
     assert flat.gather(0, buffer) is buffer
     assert torch.equal(buffer, values)
 
