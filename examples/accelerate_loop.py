@@ -30,11 +30,12 @@ def main() -> None:
             for group in optimizer.param_groups:
                 group["lr"] = RATE * (1 - learner.progress)
             with accelerator.accumulate(model):
-                accelerator.backward(functional.mse_loss(model(x.to(accelerator.device)), y.to(accelerator.device)))
+                loss = functional.mse_loss(model(x.to(accelerator.device)), y.to(accelerator.device))
+                accelerator.backward(loss)
                 optimizer.step()
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
-                sampler.step(tokens=BATCH_SIZE * ACCUMULATION)
+                sampler.step(tokens=BATCH_SIZE * ACCUMULATION, metrics={"loss": loss})
 
     points = points.to(accelerator.device)
     accelerator.print(f"loss {functional.mse_loss(model(points), points.sin()).item():.4f}")

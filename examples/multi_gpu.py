@@ -41,10 +41,11 @@ def main(parallel: str, device: str) -> float:
         torch.manual_seed(zlib.crc32(f"{learner.name} {learner.data_rank} {learner.num_steps}".encode()))
         while not learner.budget_reached:
             x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, device=device)
-            functional.mse_loss(model(x), x.sin()).backward()
+            loss = functional.mse_loss(model(x), x.sin())
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            learner.step(tokens=BATCH_SIZE)  # this rank's tokens
+            learner.step(tokens=BATCH_SIZE, metrics={"loss": loss})  # this rank's tokens and loss
 
     with torch.no_grad():
         x = torch.linspace(0, 2 * math.pi, BATCH_SIZE, device=device).unsqueeze(1)

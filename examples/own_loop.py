@@ -42,7 +42,7 @@ def main(name: str, broker: str, tokens: int) -> float:
             error.backward()
             optimizer.step()
             optimizer.zero_grad()
-            learner.step(tokens=BATCH_SIZE)
+            learner.step(tokens=BATCH_SIZE, metrics={"loss": error})
 
     with torch.no_grad():
         x = torch.linspace(0, 2 * math.pi, BATCH_SIZE).unsqueeze(1)

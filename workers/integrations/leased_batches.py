@@ -13,8 +13,9 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from isles.proto.messages import COUNT_MAX
 from isles.workers.data.sampler import ExampleSampler, shuffled_index
@@ -94,13 +95,13 @@ class LeasedBatches:
         self._rewound[:0] = [slot for slots in self._drawn for slot in slots]
         self._drawn.clear()
 
-    def step(self, tokens: int) -> None:
+    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step` with the cursors after the delivered batches, and exchange finished shards."""
         trained, self._delivered = self._delivered, []
         for lease, cursor in trained:
             if lease is not None:
                 lease.cursor = lease.end if cursor + 1 == lease.undrawn.stop else cursor + 1
-        self._learner.step(tokens, {shard: lease.cursor for shard, lease in self._leases.items()})
+        self._learner.step(tokens, {shard: lease.cursor for shard, lease in self._leases.items()}, metrics=metrics)
         self._exchange(STEPS_AHEAD * len(trained))
         if self._learner.record.sync.is_deterministic:
             self._await_answer()

@@ -58,6 +58,8 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         self._options = options
         self._session: Session | None = None
         self._global_step = 0
+        self._losses: list[Any] = []
+        """Detached losses of the batches since the last optimizer step."""
         self._tokens: int | None = None
         """Tokens since the last optimizer step; None if examples are counted."""
 
@@ -116,8 +118,12 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         session = self._started
         session.end_batch()
+        if outputs and (loss := outputs.get("loss")) is not None:
+            self._losses.append(loss.detach().float() * trainer.accumulate_grad_batches)  # Lightning has divided it
         if trainer.global_step != self._global_step:
-            session.step(self._tokens)
+            losses, self._losses = self._losses, []
+            loss = sum(losses) / len(losses) if losses else None
+            session.step(self._tokens, {**trainer.callback_metrics, "loss": loss})
             self._global_step, self._tokens = trainer.global_step, None
             trainer.should_stop |= session.is_over
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator, Mapping, Sized
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
@@ -90,11 +90,12 @@ class LeasedSampler(Sampler[list[int]]):
             if learner.num_steps != self._num_steps:
                 raise UsageError("learner.step() does not record the data position. Call sampler.step() instead.")
 
-    def step(self, tokens: int) -> None:
+    def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step`, and mark all batches yielded so far as read. Call it after each optimizer step.
 
         Args:
             tokens: Tokens that this rank processed in the step, over all accumulated batches.
+            metrics: As for `Learner.step`.
         """
-        self._leased.step(tokens)
+        self._leased.step(tokens, metrics=metrics)
         self._num_steps = self._learner.num_steps

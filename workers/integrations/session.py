@@ -109,13 +109,13 @@ class Session:
         """Record a forward and backward pass. `num_examples` is used only if the script keeps its own loader."""
         self._examples += num_examples if self._leased is None else self._leased.deliver()
 
-    def step(self, tokens: int | None) -> None:
+    def step(self, tokens: int | None, metrics: Mapping[str, Any] | None = None) -> None:
         """Record an optimizer step with this rank's tokens, or None to count its examples. May set `is_over`."""
         if self.tokens_per_example or tokens is None:
             tokens = self._examples * (self.tokens_per_example or 1)
         self._examples = 0
         try:
-            (self._leased or self.learner).step(tokens)
+            (self._leased or self.learner).step(tokens, metrics=metrics)
             self._follow_run(step_min=1)  # a warm-up starts at rate 0, and progress may wait for the first round
         except BaseException:
             self.close()
@@ -167,9 +167,12 @@ class Session:
         deadline = time.monotonic() + self._timeout_seconds
         # Wait for the peers' last work: the script saves the model next, and work that is lost must be replaced.
         while learner.budget_reached and not learner.is_finished and not learner.stop_requested:
+            merged = learner.merged_progress
             learner.flush(FLUSH_SECONDS)
+            if learner.merged_progress > merged:
+                deadline = time.monotonic() + self._timeout_seconds
             if learner.broadcast(time.monotonic() >= deadline):
-                self.leave(timeout_seconds=0.0)
+                self.leave(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
                 return
         if learner.is_finished or learner.stop_requested:
             self.leave()

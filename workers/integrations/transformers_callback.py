@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 from accelerate.optimizer import AcceleratedOptimizer
@@ -17,6 +17,9 @@ from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import Session, check_options, own_folder
 from isles.workers.learner import Learner
+
+UNREPORTED_SUFFIXES: Final = ("epoch", "learning_rate", "num_input_tokens_seen", "_runtime", "_per_second")
+"""Logged values that isles measures itself, or that mean nothing for the whole run."""
 
 
 class IslesCallback(TrainerCallback):  # type: ignore[misc]
@@ -42,6 +45,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         self._options = options
         self._session: Session | None = None
         self._is_resuming = False
+        self._logged: dict[str, float] = {}
+        """What the trainer has logged since the last step. Callbacks see the loss only there."""
         self._tokens_seen: int | None = None
         """The trainer's token counter at the last step; None if examples are counted."""
 
@@ -97,12 +102,21 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         session = self._started
         if not session.is_over:
             session.end_batch(args.train_batch_size)
-            session.step(self._count_tokens(args, state))
+            logged, self._logged = self._logged, {}
+            session.step(self._count_tokens(args, state), logged)
         if session.is_over:  # end as the trainer does at max_steps
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps" and args.eval_delay <= state.global_step
             control.should_save |= args.save_strategy == "steps"
         self._leave_if_stopping(control)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **objects: Any) -> None:
+        if self._session is not None and not self._session.is_over:
+            self._logged |= {
+                name: value
+                for name, value in (logs or {}).items()
+                if isinstance(value, int | float) and not name.endswith(UNREPORTED_SUFFIXES)
+            }
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._leave_if_stopping(control)

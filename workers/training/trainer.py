@@ -29,7 +29,7 @@ from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.training.leases import ASK_SHARDS_SECONDS, ShardLeases
 from isles.workers.training.parallel.model import LocalModel
-from isles.workers.training.step import InnerStep
+from isles.workers.training.step import InnerStep, StepResult
 
 SKIPPED_MAX: Final = 100
 """Consecutive non-finite steps before the worker fails; more than a burst of bad data causes."""
@@ -145,8 +145,12 @@ class Trainer:
                 if self._ranks.size > 1 or not self._should_stop():
                     raise
                 break  # a job-wide SIGTERM also kills the processes of a DataLoader
-            tokens = self._take_inner_step(batches, num_own)
-            self._learner.step(tokens=tokens, cursor={} if self._is_private else self._batches.cursors)
+            result = self._take_inner_step(batches, num_own)
+            self._learner.step(
+                tokens=result.tokens if result.is_applied else 0,
+                cursor={} if self._is_private else self._batches.cursors,
+                metrics={"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm},
+            )
             if self._leases is None and not self._is_private:
                 self._exchange_shards()
             self._log_progress(rate)
@@ -179,7 +183,7 @@ class Trainer:
             if not budget_reached or (learner.is_connected and (is_merged or is_peer_training)):
                 healthy_at = now
             elif now - healthy_at >= self._settings.drain_timeout_seconds:
-                learner.drain(timeout_seconds=0.0)
+                learner.drain(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
                 break
         return False
 
@@ -203,15 +207,15 @@ class Trainer:
                 group["lr"] = rate * share
         return rate
 
-    def _take_inner_step(self, batches: list[Any], num_own: int) -> int:
-        """Take one optimizer step and return its tokens, or 0 if it was skipped as non-finite."""
+    def _take_inner_step(self, batches: list[Any], num_own: int) -> StepResult:
+        """Take one optimizer step, or skip it if it is not finite."""
         result = self._inner_step.train_on(batches, num_own)
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
-            return 0
+            return result
         self._skipped_in_a_row = 0
         self._losses.append(result.loss)
-        return result.tokens
+        return result
 
     def _count_skipped(self, loss: float, norm: float) -> None:
         self.num_skipped += 1

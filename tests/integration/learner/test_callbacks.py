@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Weighte
 from isles import Budget
 from isles.ops.launcher.run_dir import choose_address
 from isles.proto.errors import UsageError
+from isles.proto.messages import AskStatus
 
 pytestmark = [
     pytest.mark.long,
@@ -87,6 +88,16 @@ def test_a_late_learner_continues_the_data_and_the_schedule(script, make_world):
             late = script(world, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
         assert late.learner.num_steps == 0
         assert torch.equal(late.net.layers[0].weight, final_weight(world, late))
+
+
+def test_the_loss_and_logged_values_are_reported(script, scripts, make_world, monkeypatch):
+    world = make_world()
+    joined = script(world, size=48)
+    joined.net.register_forward_hook(lambda net, _, output: {"loss": 0 * output["loss"] + 6})
+    monkeypatch.setattr(scripts.Module, "on_after_backward", lambda module: module.log("grad_norm", 0.0))
+    joined.train(accumulation=3, **({"logging_steps": 1} if isinstance(joined, scripts.TransformersScript) else {}))
+    [learner] = world.ask(AskStatus(telemetry_after=(0, 0))).telemetry.learners
+    assert learner.report.metrics == {"loss": 6, "grad_norm": 0, "learning_rate": pytest.approx(0.005, abs=0.005)}
 
 
 def final_weight(world, script):

@@ -77,7 +77,7 @@ class FakeLearner:
     def budget_reached(self) -> bool:
         return self.num_steps + self.num_unmerged >= self.num_steps_max
 
-    def step(self, tokens: int, cursor: Mapping[int, int]) -> None:
+    def step(self, tokens: int, cursor: Mapping[int, int], metrics) -> None:
         self.num_steps += 1
         self.tokens += tokens
         self.taken.append((tokens, dict(cursor)))
