@@ -18,7 +18,7 @@ WORKERS_MAX: Final = 256
 """Most workers on one machine. A larger count is probably a typo."""
 
 OUTERS_MAX: Final = 16
-"""Most outers on one machine. Only one merges, so a few standbys are enough."""
+"""Most outers on one machine. Each uses all cores, so a few are enough."""
 
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("isles.proto.config.loader", "RunSettings"),
@@ -86,15 +86,15 @@ class UpSettings(BaseModel):
     )
     parallel: Literal["ddp", "fsdp"] = Field(default="ddp", description="replicate or shard the model over the ranks")
     outers: Annotated[int, Field(ge=1, le=OUTERS_MAX)] = Field(
-        default=1, description="number of outers; one merges, and a standby takes over when its lease expires"
+        default=1, description="number of outers; they divide the fragments, and take over from one that fails"
     )
     stall_seconds: NotNegative = Field(
         default=900.0,
         description="stop the run after this many seconds without a committed round, or after a third of that if "
-        "it has not started; 0 disables the check",
+        "it has not started and no process is loading or uploading the model; 0 disables the check",
     )
     drain_seconds: NotNegative = Field(
-        default=60.0, description="seconds for each process to submit its work and exit before it is killed"
+        default=60.0, description="seconds that a stopping process may make no progress before it is killed"
     )
     relays: bool = Field(
         default=False,

@@ -12,8 +12,10 @@ from typing import Final, TypeVar
 
 from pydantic import BaseModel
 
+from isles.proto.auth.invites import apply_invite
 from isles.proto.client.route import Route
 from isles.proto.config.loader import RunSettings, public_key, resolve, variable_name
+from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.settings import WorkerSettings
 
@@ -35,6 +37,29 @@ FROM_ENV: Final = FromEnv.FROM_ENV
 def worker_settings(*fields: str) -> WorkerSettings:
     """Return worker settings with only `fields` read from the environment. Raises ConfigError for invalid values."""
     return _read("worker", WorkerSettings, *fields)
+
+
+def resolve_connection(
+    invite: Path | str | FromEnv | None,
+    broker: str | Route | FromEnv,
+    key: Path | FromEnv | None,
+    region: str | FromEnv,
+) -> tuple[Route, str]:
+    """Return the route and the region. Precedence: other arguments, `invite`, other variables, the invite variable."""
+    arguments = {"broker": broker, "key": key, "region": region}
+    given = {name: value for name, value in arguments.items() if not isinstance(value, FromEnv)}
+    if isinstance(invite, FromEnv):
+        is_complete = isinstance(broker, Route) or {"broker", "key"} <= given.keys()
+        invite = None if is_complete else os.environ.get(variable_name("worker.invite"))
+        if invite:
+            omitted = (arguments.keys() - given.keys()) | (set() if "broker" in given else {"relay"})
+            given |= worker_settings(*omitted).model_dump(exclude_unset=True)
+    if not invite:
+        return resolve_route(broker, key), worker_settings("region").region if isinstance(region, FromEnv) else region
+    if isinstance(broker, Route):
+        raise ConfigError(f"The invite {invite} and a Route both give addresses and a key. Pass only one of them.")
+    found = apply_invite({**given, "invite": invite})
+    return Route(found["broker"], found["key"], found.get("relay")), found["region"]
 
 
 def resolve_route(broker: str | Route | FromEnv, key: Path | FromEnv | None) -> Route:

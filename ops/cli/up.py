@@ -22,6 +22,7 @@ from isles.ops.admin.reconfigure import (
 from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS
 from isles.ops.chaos.target_list import targets_of
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
+from isles.ops.cli.extras import require
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
 from isles.ops.launcher.prepare import absolute, prepare
 from isles.ops.launcher.relays import check_relays
@@ -30,6 +31,7 @@ from isles.ops.launcher.run_config import (
     WORKER_KEY,
     all_times,
     bind_to_folder,
+    check_local,
     check_ranks,
     check_saving,
     check_worker_overrides,
@@ -68,6 +70,8 @@ CHAOS_DEFAULTS: Final = (
     Override("worker.log_every_seconds", "1", "the flag --chaos"),
 )
 """Logging defaults needed to check and measure a run with injected faults."""
+HAS_KEYS: Final = Override("broker.keys", "keys", "the run folder")
+"""Lets `--bind` pass validation. Every run has keys, and `bind_to_folder` fills in their path."""
 
 
 class _UpCommand(click.Command):
@@ -87,6 +91,7 @@ def build(name: str) -> click.Command:
     run = ("task", "seed", "tokens", "rounds", "epochs", "id")
     parameters: list[click.Parameter] = [
         *setting_options("up", "Local processes", own="up"),
+        *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
         *setting_options("task", "Model and data", own="up"),
         *setting_options("evaluator", "Run", own="up", only=("save_every",)),
         *setting_options("run", "Run", own="up", only=run),
@@ -108,6 +113,7 @@ def build(name: str) -> click.Command:
             "store grows with the run.",
         ),
         click.Option(["--json", "is_json"], is_flag=True, help="Print only the summary, as JSON, at the end."),
+        click.Option(["--dashboard", "has_dashboard"], is_flag=True, help="Serve the dashboard on this machine."),
         chaos_option(),
         *random_options("chaos-", RANDOM_KINDS_WITH_LINKS),
     ]
@@ -121,13 +127,17 @@ def _up(
     assignments: Sequence[str],
     keeps_history: bool,
     is_json: bool,
+    has_dashboard: bool,
     chaos: str | None,
     script: Sequence[str],
     **chaos_options: Any,
 ) -> int:
     if keeps_history:
         stated = [*stated, Override("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")]
-    requested = _load_requested(stated, config_file, assignments, chaos, script)
+    requested = _load_requested([*stated, HAS_KEYS], config_file, assignments, chaos, script)
+    check_local(requested)
+    if has_dashboard:
+        require("aiohttp", "plotly", "prometheus_client")
     run_dir = requested.section("up", UpSettings).run_dir
     with RunFolder(run_dir) as folder:
         state = folder.read_state()
@@ -167,7 +177,7 @@ def _up(
         from isles.ops.launcher.launch import Launch
 
         planned = plan_script(script, folder, state, config, new) if script else None
-        return Launch(folder, state, config, new, changes, plan, budget, is_json=is_json, script=planned).run()
+        return Launch(folder, state, config, new, changes, plan, budget, is_json, planned, has_dashboard).run()
 
 
 def _load_requested(

@@ -8,6 +8,7 @@ from typing import Final
 from isles.ops.launcher.child_process import ChildProcess, sigterm_blocked
 from isles.ops.launcher.restart_policy import Finalized, PauseDetector
 from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller
 
@@ -16,7 +17,7 @@ STATUS_SECONDS: Final = 20.0
 FAILED_STATUS_SECONDS: Final = 3.0
 """Status timeout after a failure, which the broker itself may have caused."""
 EXPORT_SECONDS: Final = 300.0
-"""Export timeout. 10 GB over loopback take under a minute."""
+"""Time without progress after which the export fails."""
 EXPORTER: Final = "export"
 
 
@@ -40,6 +41,7 @@ class Finalizer:
         self._endpoint = endpoint
         self._environment = environment
         self._began_at = now
+        self._activity = ActivityMonitor()
         self._pause_detector = PauseDetector(now)
         self._exporter: ChildProcess | None = None
         self._deadline = now + (FAILED_STATUS_SECONDS if has_failed else STATUS_SECONDS)
@@ -71,6 +73,8 @@ class Finalizer:
     def _check_export(self, now: float) -> Finalized | None:
         assert self._exporter is not None
         code = self._exporter.poll()
+        if self._activity.poll({EXPORTER: [self._exporter.pid]}, now):
+            self._deadline = now + 1.2 * EXPORT_SECONDS
         if code is None and now < self._deadline:
             return None
         words = self._folder.last_output(EXPORTER)

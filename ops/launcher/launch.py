@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
-from isles.ops.launcher.report import RunFailedError, print_summary, write_summary
+from isles.ops.launcher.report import RunFailedError, print_summary, typed_command, write_summary
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
 from isles.ops.launcher.run_config import all_times
 from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
@@ -29,10 +32,10 @@ from isles.ops.terminal.live import View, make_display
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config, RunSettings, flag_name
 from isles.proto.config.timeouts import check_times
-from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.proto.transport.address import Address
+from isles.proto.transport.address import Address, is_loopback
 from isles.workers.tasks.base import PRETRAINED
 
 if TYPE_CHECKING:
@@ -58,6 +61,7 @@ class Launch:
     budget: Budget
     is_json: bool
     script: Script | None = None
+    has_dashboard: bool = False
 
     def run(self) -> int:
         """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
@@ -69,7 +73,9 @@ class Launch:
         poller = watch(BrokerEndpoint(self.state.address, operator))
         with Signals() as signals:
             try:
-                end, culprit, chaos = self._supervise(poller, logger, signals)
+                self._announce_address()
+                with self._dashboard() if self.has_dashboard else nullcontext():
+                    end, culprit, chaos = self._supervise(poller, logger, signals)
             finally:
                 poller.close()
             text = self._summarize(end, culprit, poller, logger)
@@ -97,11 +103,28 @@ class Launch:
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)
+        identify(logger, name="up", run=self.record.run if self.record else config.section("run", RunSettings).id)
         logger.info("process.started", version=version("isles"), settings=config.sections["up"].model_dump(mode="json"))
         check_times(all_times(config), logger)
         if self.record is not None and self.changes:
             logger.info("run.changed", settings_epoch=len(self.record.past_sync), changes=self.changes)
         return logger
+
+    def _announce_address(self) -> None:
+        broker = self.config.section("broker", BrokerSettings)
+        if not is_loopback(broker.host):
+            invite = f"{typed_command()} invite {quote(str(self.folder.path))} --region REGION"
+            ports = f"ports {broker.ports[0]} to {broker.ports[-1]}"
+            click.echo(f"Listening on {broker.host}, {ports}. To add a machine: {invite}", err=self.is_json)
+
+    @contextmanager
+    def _dashboard(self) -> Iterator[None]:
+        """Serve the dashboard from threads of this process."""
+        from isles.ops.dashboard.service import Dashboard
+
+        with closing(Dashboard.for_run(self.folder.path)) as dashboard:
+            click.echo(f"Dashboard: {dashboard.url}", err=self.is_json)
+            yield
 
     def _supervise(
         self, poller: StatusPoller, logger: Logger, signals: Signals

@@ -66,7 +66,7 @@ def with_absolute_paths(config: Config) -> Config:
 
 def derived_keys(config: Config) -> set[str]:
     """Return the settings that workers derive or take from the run record, which config.toml must leave unset."""
-    name, keys = task_name(config), {"sync.interval_steps"}
+    name, keys = task_name(config), {"sync.interval_steps", "sync.num_fragments"}
     if name in BUILT_IN_TASKS:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if name == PRETRAINED or key not in ALWAYS_RECORDED}
     if name == PRETRAINED:

@@ -1,6 +1,6 @@
 """State machine that restarts a run's processes and shuts them down in order. Performs no I/O.
 
-Events: ChildExited, Observed, Interrupted, Misconfigured, Finalized, Tick.
+Events: ChildExited, Busy, Observed, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
@@ -38,6 +38,8 @@ REFUSAL_MEMORY_SECONDS: Final = 60.0
 """Uptime after which the count of consecutive refusals resets."""
 FAILED_DRAIN_SECONDS: Final = 10.0
 """Timeout of each shutdown stage in a failed run."""
+BUSY_SECONDS_MAX: Final = 3600.0
+"""Longest extension of a shutdown by busy children, since one that ignores the request to stop also looks busy."""
 PAUSE_SECONDS: Final = 5.0
 """A longer gap between polls means that the launcher was suspended (Ctrl-Z).
 
@@ -107,7 +109,16 @@ class Tick:
     """Event: time has passed."""
 
 
-Event = ChildExited | Observed | Interrupted | Misconfigured | Finalized | Tick
+@dataclass(frozen=True, slots=True)
+class Busy:
+    """Event: a child has read, written or allocated many bytes, as in loading or saving a large model."""
+
+    child: str
+    has_grown: bool
+    """Its memory reached a new peak, which unlike file I/O cannot go on for ever."""
+
+
+Event = ChildExited | Busy | Observed | Interrupted | Misconfigured | Finalized | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,8 +223,11 @@ class RestartPolicy:
     _completed_at: float | None = None
     _stages: list[Role | Literal["conclude"]] = field(default_factory=list)
     _is_stage_begun: bool = False
+    _busy_until: float | None = None
     _has_committed: bool = False
     _has_ended: bool = False
+    _invited: list[str] = field(default_factory=list)
+    """Live learners that are not children. They too need the broker for their last work."""
 
     @classmethod
     def of(
@@ -240,6 +254,7 @@ class RestartPolicy:
         stage = "worker" if is_finishing else next(iter(self._stages), None)
         members = [child for child in self.children.values() if child.role == stage]
         names = [child.name for child in members if child.is_running or (is_finishing and child.restart_at is not None)]
+        names += self._invited if is_finishing else []
         if stage is None or not (names or stage == "conclude"):
             return ""
         if len(names) > NAMES_SHOWN:
@@ -264,6 +279,8 @@ class RestartPolicy:
         match event:
             case ChildExited():
                 self._handle_exit(self.children[event.child], event.code, now)
+            case Busy():
+                self._handle_busy(self.children[event.child], event.has_grown, now)
             case Observed():
                 self._observe(event, now)
             case Interrupted():
@@ -329,6 +346,7 @@ class RestartPolicy:
             self._has_committed = self.rounds >= 0
             self.rounds, self._progressed_at = observed.rounds, now
         self.progress = observed.progress
+        self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
         for name in observed.is_live.keys() & self.children.keys():
             self.children[name].has_left = not observed.is_live[name]
         if self.status is not None:
@@ -354,6 +372,21 @@ class RestartPolicy:
             self._close("failed", text, now)
             instructions += self._advance(now)
         return instructions
+
+    def _handle_busy(self, busy: Child, has_grown: bool, now: float) -> None:
+        """Restart the start-up or shutdown timeouts. A worker's I/O in a started run may be mere training."""
+        if not self._has_committed and (self.rounds < 0 or has_grown or busy.role != "worker"):
+            self._progressed_at = now
+        if self.status == "failed" or (self.status is None and self._completed_at is None):
+            return
+        self._busy_until = self._busy_until or now + BUSY_SECONDS_MAX
+        if now >= self._busy_until:
+            return
+        if self._completed_at is not None:
+            self._completed_at = self._progressed_at = now
+        for child in self.children.values():
+            if child.killed_at is not None and (child is busy or busy.role == "broker"):
+                child.killed_at = max(child.killed_at, now + self.drain_seconds)
 
     def _extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines by the time that the launcher was suspended."""
@@ -393,7 +426,11 @@ class RestartPolicy:
         """Advance through the shutdown stages as far as possible."""
         if self.status is None and self._is_complete(now):
             self._close("finished", "the budget is reached", now)
-        elif self.has_script and all(child.is_done for child in self.children.values() if child.role == "worker"):
+        elif (
+            self.has_script
+            and self._completed_at is None
+            and all(child.is_done for child in self.children.values() if child.role == "worker")
+        ):
             self._close("finished", "the script has ended", now)
         instructions: list[Instruction] = []
         while self._stages:
@@ -418,7 +455,7 @@ class RestartPolicy:
         deadline = self._completed_at + self.drain_seconds
         if self.has_script and any(one.is_running and one.has_left and one.started_at <= deadline for one in workers):
             return False
-        is_over = all(child.is_done or _is_quarantined(child) for child in workers)
+        is_over = not self._invited and all(child.is_done or _is_quarantined(child) for child in workers)
         return is_over or now - self._completed_at >= self.drain_seconds
 
     def _terminate(self, members: Sequence[Child], now: float) -> list[Instruction]:

@@ -12,9 +12,10 @@ from isles.ops.admin.reconfigure import (
     check_budget,
     record_overrides,
 )
+from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.prepare import absolute, with_absolute_paths
 from isles.ops.launcher.relays import choose_relay_addresses
-from isles.ops.launcher.run_dir import RunFolder, State, choose_address
+from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.monitor.client import OPERATOR_NAME
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
@@ -23,7 +24,6 @@ from isles.proto.config.loader import Config, Override, RunSettings, resolve
 from isles.proto.config.timeouts import times_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
-from isles.proto.transport.address import Address
 from isles.workers.comm.run_record import task_name
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS
@@ -37,8 +37,6 @@ BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds", "run.epochs"})
 """Exceptions to the fixed sections: the budget may grow."""
 PER_WORKER_TASK_SETTINGS: Final = frozenset({"batch_size", "data"})
 """Task settings that `--set worker.NAME.KEY=VALUE` gives to one worker."""
-ANY_HOST: Final = frozenset({"0.0.0.0", "[::]", "*"})
-"""Wildcard addresses, valid for binding but not for connecting."""
 WORKER_KEY: Final = re.compile(r"^worker\.(?P<worker>[a-z0-9][a-z0-9._-]*)\.(?P<name>[a-z_-]+)=(?P<value>.*)$")
 
 
@@ -120,6 +118,15 @@ def with_token_budget(config: Config, budget: Budget) -> Config:
     return Config({**config.sections, "run": run}, stated)
 
 
+def check_local(requested: Config) -> None:
+    """Raise ConfigError for a setting that points to a run outside the run folder."""
+    for key, command in (("worker.invite", "worker"), ("broker.index", "broker"), ("broker.blobs", "broker")):
+        if key in requested.stated and requested.stated[key].value:
+            raise ConfigError(
+                f"{key} is set, but `isles up` keeps its own run in its run folder. Unset it, or use `isles {command}`."
+            )
+
+
 def check_saving(config: Config) -> None:
     every = config.section("evaluator", EvaluatorSettings).save_every
     if every and not config.section("up", UpSettings).has_evaluator:
@@ -166,12 +173,9 @@ def bind_to_folder(folder: RunFolder, state: State, config: Config, *, has_port:
     `has_port` means that the broker port was set for this start. Otherwise the previous port or a free one is used. The
     chosen addresses are also recorded in `state`.
     """
-    broker = config.section("broker", BrokerSettings)
-    host = "127.0.0.1" if broker.host in ANY_HOST else broker.host
-    is_fixed = has_port and broker.port
-    address = Address(host, *broker.ports) if is_fixed else choose_address(state.address, host)
+    address = broker_address(config.section("broker", BrokerSettings), state.address, has_port=has_port)
     state.address = str(address)
-    choose_relay_addresses(state, config.section("up", UpSettings), host)
+    choose_relay_addresses(state, config.section("up", UpSettings), address.host)
     keys = folder.keys.resolve()
     updates: dict[str, dict[str, Any]] = {
         "broker": {"port": address.control_port, "store": folder.store.resolve(), "keys": keys},

@@ -16,6 +16,7 @@ import json
 import os
 import shutil
 import socket
+from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -251,17 +252,14 @@ def choose_address(kept: str, host: str = "127.0.0.1", taken: AbstractSet[int] =
         address = Address.parse(kept)
         ports = ports_of(address)
         if taken.isdisjoint(ports) and all(_is_free(host, port) for port in ports):
-            return address
+            return Address(host, *ports)
     for _ in range(PORT_TRIES):
-        with socket.socket() as probe:
-            probe.bind((host, 0))
+        with _probe(host, 0) as probe:
             first = int(probe.getsockname()[1])
         ports = (first, first + 1, first + 2)
         if first <= 65_533 and taken.isdisjoint(ports) and all(_is_free(host, port) for port in ports):
             return Address(host, *ports)
-    raise UsageError(
-        f"Cannot find three consecutive free ports on {host}. Choose the first one with --set broker.port=PORT."
-    )
+    raise UsageError(f"Cannot find three consecutive free ports on {host}. Choose the first one with --port.")
 
 
 def ports_of(address: Address) -> tuple[int, int, int]:
@@ -269,12 +267,23 @@ def ports_of(address: Address) -> tuple[int, int, int]:
     return (address.control_port, address.bulk_port, address.events_port)
 
 
+def bind_error(host: str, port: int) -> OSError | None:
+    """Return the reason why a broker could not listen here, or None if it can."""
+    try:
+        with _probe(host, port):
+            return None
+    except OSError as error:
+        return error
+
+
 def _is_free(host: str, port: int) -> bool:
-    with socket.socket() as probe:
+    return bind_error(host, port) is None
+
+
+@contextlib.contextmanager
+def _probe(host: str, port: int) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         # Match the broker's sockets, which can bind a port whose connections are in TIME_WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-        return True
+        probe.bind((host.strip("[]"), port))
+        yield probe

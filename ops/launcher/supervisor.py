@@ -12,6 +12,7 @@ from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
 from isles.ops.launcher.finalize import Finalizer
 from isles.ops.launcher.rank_group import RankGroup
 from isles.ops.launcher.restart_policy import (
+    Busy,
     ChildExited,
     End,
     Event,
@@ -29,6 +30,7 @@ from isles.ops.launcher.restart_policy import (
 )
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import Script
+from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
@@ -37,7 +39,7 @@ from isles.ops.terminal.live import Display, View, warning_line
 from isles.proto.errors import UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
-from isles.proto.observability.logs import Logger
+from isles.proto.observability.logs import Logger, identify
 from isles.proto.runtime.clock import Clock
 from isles.workers.settings import RANK_VARIABLE
 
@@ -136,6 +138,7 @@ class Supervisor:
         self._num_ranks = num_ranks
         self._script = script
         self._running: dict[str, ChildProcess | RankGroup] = {}
+        self._activity = ActivityMonitor()
         self._finalizer: Finalizer | None = None
         self._has_asked_record = self._is_described = self._is_script_checked = False
         self._end: End | None = None
@@ -163,6 +166,7 @@ class Supervisor:
             *self._observations(is_new),
             *self._check_script(),
             *self._exits(),
+            *self._busy(),
             *(Interrupted() for _ in range(self._signals.take())),
             Tick(),
         ]
@@ -196,6 +200,7 @@ class Supervisor:
         record = self._poller.record
         if record is not None and not self._is_described:
             self._is_described = True
+            identify(self._logger, run=record.run)
             self._logger.info("model.described", **summarize_roles(Manifest.from_text(record.manifest)))
         elif not self._has_asked_record:
             self._has_asked_record = True
@@ -208,6 +213,10 @@ class Supervisor:
             return []
         self._is_script_checked, self._view.budget = True, record.budget
         return [Misconfigured(text)] if (text := self._script.conflict(record)) else []
+
+    def _busy(self) -> list[Event]:
+        pids = {name: one.pids if isinstance(one, RankGroup) else [one.pid] for name, one in self._running.items()}
+        return [Busy(*found) for found in self._activity.poll(pids, self._clock.now()).items()]
 
     def _exits(self) -> list[Event]:
         codes = {name: process.poll() for name, process in self._running.items()}
@@ -339,6 +348,8 @@ class Supervisor:
         view, status = self._view, self._poller.status
         for text in self._faults.new_messages():
             view.note(self._clock.now(), text)
+        for child in list(self._logs.joining):
+            view.note(self._clock.now(), f"{child} is {self._logs.joining.pop(child)}")
         view.devices = self._logs.devices
         view.faults = self._faults.shown()
         view.status, view.status_at, view.curve = status, self._poller.status_at, self._poller.curve

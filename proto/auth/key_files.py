@@ -5,14 +5,15 @@ Writes are atomic. A file that is missing, corrupt, too large or accessible to o
 
 from __future__ import annotations
 
+import codecs
 import os
 import stat
 import tomllib
 from pathlib import Path
 from typing import Final, TypeVar
 
-from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, KeyPair, Part, validated
-from isles.proto.config.loader import TOML_ERRORS
+from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, Invite, KeyPair, Part, validated
+from isles.proto.config.loader import TOML_ERRORS, toml_value
 from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.runtime.atomic_files import atomic_write
@@ -29,6 +30,8 @@ SECRET_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o644
 
 _NEW_KEY: Final = "Restore the file or create a new key with `isles keys`."
+_INVITE: Final = "invite"
+_NEW_INVITE: Final = "Copy the file again, or create one with `isles invite`."
 _NEW_FOLDER: Final = "Restore the file from a backup, or recreate all keys in an empty folder."
 """Remedy for a file that every key command needs, and that no command can therefore regenerate."""
 
@@ -55,6 +58,14 @@ def read_client_key(path: Path) -> ClientKey:
     key = _read(path, ClientKey, KEY_FILE_BYTES_MAX, "key file", _NEW_KEY, is_secret=True)
     key._path = str(path)  # noqa: SLF001 - the path is not a model field
     return key
+
+
+def read_invite(path: Path) -> Invite:
+    """Load the addresses of an invite, which is also a client key file. Raises ConfigError if it is unusable."""
+    key = _read(path, ClientKey, KEY_FILE_BYTES_MAX, _INVITE, _NEW_INVITE, is_secret=True)
+    if key.invite is None:
+        raise ConfigError(f"Invalid invite {path}: it has a key but no addresses. {_NEW_INVITE}")
+    return key.invite
 
 
 def read_broker_key(folder: Path) -> BrokerKey:
@@ -102,6 +113,7 @@ class KeyWatch:
 
 def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool) -> _Model:
     data = _read_bytes(path, bytes_max, what, is_secret=is_secret)
+    data = data.removeprefix(codecs.BOM_UTF8)
     if not data.strip():  # left by a full disk or an unfinished copy; it would parse as an empty allow-list
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
     try:
@@ -129,9 +141,8 @@ def _read_bytes(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> by
         # Without O_NONBLOCK, opening a named pipe would block.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
-        raise ConfigError(
-            f"There is no {what} at {path}. Check the path, or create one with `isles keys new`."
-        ) from None
+        command = "isles invite" if what == _INVITE else "isles keys new"
+        raise ConfigError(f"There is no {what} at {path}. Check the path, or create one with `{command}`.") from None
     except OSError as error:
         raise ConfigError(f"The {what} {path} cannot be read ({error.strerror}). Check its owner and path.") from None
     try:
@@ -169,13 +180,22 @@ def _forbidden_permissions(descriptor: int, owner: int) -> int:
 
 def write_client_key(path: Path, key: ClientKey) -> None:
     """Write a client key atomically, readable only by its owner. Raises ConfigError."""
+    _write(path, client_key_lines(key), SECRET_MODE)
+
+
+def client_key_lines(key: ClientKey) -> list[str]:
+    """Format a client key or an invite as TOML."""
     head = f"# Secret key of {key.role} {key.name}. Copy it to the machine that runs it, and keep it private."
     broker = ", ".join(f'"{public}"' for public in key.broker)
     lines = [head, f'name = "{key.name}"', f'role = "{key.role}"', *_pair_lines(key), f"broker = [{broker}]"]
     if key.relays:
         relays = ", ".join(f'"{public}"' for public in key.relays)
         lines.append(f"relays = [{relays}]")
-    _write(path, [*lines, f"made_unix = {key.made_unix}"], SECRET_MODE)
+    lines.append(f"made_unix = {key.made_unix}")
+    if key.invite is not None:
+        fields = key.invite.model_dump(exclude_none=True)
+        lines += ["", "[invite]", *(f"{name} = {toml_value(value)}" for name, value in fields.items())]
+    return lines
 
 
 def write_broker_key(folder: Path, key: BrokerKey) -> None:

@@ -19,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PrivateAttr, 
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, place_of
 from isles.proto.ids import Name
+from isles.proto.transport.address import BrokerAddress
 
 KEY_LENGTH: Final = 40
 """Characters per key: z85 encodes 32 bytes as 8 groups of 5 characters."""
@@ -88,6 +89,14 @@ class BrokerKey(KeyPair):
     made_unix: Annotated[int, Field(ge=0)] = 0
 
 
+class Invite(Part):
+    """The `[invite]` table of a key file written by `isles invite`: where its worker connects."""
+
+    region: Name
+    broker: BrokerAddress
+    relay: BrokerAddress | None = None
+
+
 class ClientKey(KeyPair):
     """A client's credentials for one broker."""
 
@@ -98,6 +107,7 @@ class ClientKey(KeyPair):
     relays: Annotated[tuple[Z85Key, ...], Field(max_length=RELAY_KEYS_MAX)] = ()
     """Public keys of the relays that this client may use, tried in order."""
     made_unix: Annotated[int, Field(ge=0)] = 0
+    invite: Invite | None = None
     _path: str = PrivateAttr(default="")
     _is_for_relay: bool = PrivateAttr(default=False)
 

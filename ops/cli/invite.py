@@ -1,0 +1,185 @@
+"""`isles invite`: write one file with which a worker on another machine joins a run."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from shlex import quote
+from typing import Final, TextIO
+
+import click
+
+from isles.brokers.settings import BrokerSettings
+from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli.keys import DEFAULT_FOLDER, index_option
+from isles.ops.launcher.listen import ANY_HOST
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.settings import section_models
+from isles.proto.auth.key_files import SECRET_MODE, client_key_lines
+from isles.proto.auth.keys import Invite
+from isles.proto.config.loader import resolve, variable_name
+from isles.proto.errors import ConfigError, UsageError
+from isles.proto.ids import is_name
+from isles.proto.transport.address import Address, is_loopback
+
+TEXT: Final = """Write a secret file with a run's addresses and a new worker key.
+
+Copy it to any number of machines and run `isles worker --invite FILE` there. Name the run by its folder, or by --keys
+and --broker. The default is the only `isles up` that is running under ./runs.
+"""
+STANDARD_OUTPUT: Final = "-"
+REGION_CHARACTERS_MAX: Final = 48
+"""Part of the region that goes into a key name, which leaves room for its suffix and a learner's number."""
+
+
+def build(name: str) -> click.Command:
+    path = click.Path(path_type=Path)
+    parameters: list[click.Parameter] = [
+        click.Option(["--region"], required=True, metavar="NAME", help="Region of the invited workers."),
+        click.Option(["--run-dir"], type=path, metavar="DIR"),
+        click.Option(["--host"], metavar="HOST", help="Name or IP address by which they reach this machine."),
+        click.Option(["--output", "-o"], metavar="FILE", help="New file, or - for stdout.  [default: REGION.invite]"),
+        click.Option(["--name"], metavar="NAME", help="Key name.  [default: REGION and a random suffix]"),
+        click.Option(
+            ["--keys"], type=path, metavar="DIR", envvar=variable_name("broker.keys"), help="The broker's key folder."
+        ),
+        click.Option(
+            ["--broker"],
+            metavar="ADDRESS",
+            envvar=variable_name("worker.broker"),
+            help="Broker addresses as the workers see them, comma-separated.",
+        ),
+        click.Option(["--relay"], metavar="ADDRESS", help="Address of the region's relay."),
+        click.Option(["--relay-name"], metavar="NAME", help="Key name of that relay.  [default: relay-REGION]"),
+        index_option(),
+    ]
+    return click.Command(name, callback=_invite, help=TEXT, params=parameters)
+
+
+def _invite(
+    *,
+    region: str,
+    run_dir: Path | None,
+    host: str | None,
+    output: str | None,
+    name: str | None,
+    keys: Path | None,
+    broker: str | None,
+    relay: str | None,
+    relay_name: str | None,
+    index: str | None,
+) -> int:
+    region = region.lower()
+    if not is_name(region):
+        raise ConfigError(
+            f"--region {region!r:.80} is not a valid name. Use letters, digits and dashes, as in eu-west."
+        )
+    if relay_name and not relay:
+        raise click.UsageError("--relay-name needs --relay with the relay's address.")
+    if run_dir is None and keys is None and broker is None:
+        run_dir = _only_running()
+    if run_dir is not None:  # variables may describe another run
+        if _is_flag("keys") or _is_flag("index"):
+            raise click.UsageError("Pass either a run folder, or --keys and --index.")
+        keys, index = RunFolder(run_dir).keys, None
+        broker = broker if _is_flag("broker") else _address_of(RunFolder(run_dir), host)
+    if not broker:
+        raise UsageError(
+            "The broker's public address is unknown. Pass --broker HOST:PORT. Under compose, publish its ports with "
+            "docker-compose.public.yml."
+        )
+    folder = KeyFolder(keys or Path(DEFAULT_FOLDER), index)
+    folder.broker_public()  # a mistyped folder must not become a new one
+    invite = Invite(region=region, broker=_public(broker, host), relay=_public(relay, None) if relay else None)
+    name = name or f"{region[:REGION_CHARACTERS_MAX]}-{secrets.token_hex(3)}"
+    output = output or f"{region}.invite"
+    with _secret_file(output) as file:
+        key = folder.issue(name, "worker", int(time.time()), relays=[relay_name or f"relay-{region}"] if relay else [])
+        file.writelines(f"{line}\n" for line in client_key_lines(key.model_copy(update={"invite": invite})))
+    for line in _report(invite, name, output, folder):
+        click.echo(line, err=output == STANDARD_OUTPUT)
+    return 0
+
+
+def _is_flag(name: str) -> bool:
+    return click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+
+
+def _only_running() -> Path:
+    running = sorted(path.parent for path in Path("runs").glob("*/lock") if RunFolder(path.parent).is_locked())
+    if len(running) != 1:
+        found = f"Several runs are live: {', '.join(map(str, running))}" if running else "No run is live under ./runs"
+        raise UsageError(f"{found}. Pass a run folder, or --keys DIR and --broker HOST:PORT.")
+    return running[0]
+
+
+def _address_of(folder: RunFolder, host: str | None) -> str:
+    """Return the address on which a run folder's broker listens, with this machine's name for a wildcard."""
+    if not folder.config.exists():
+        raise UsageError(f"No run has started in {folder.path}. Check the path, or wait for `isles up` to start it.")
+    config = resolve(section_models(has_own_task=True), known=["broker"], file=folder.config)
+    broker = config.section("broker", BrokerSettings)
+    if host and is_loopback(broker.host) and not is_loopback(host):
+        raise UsageError(
+            f"The run in {folder.path} listens only on {broker.host}, so {host} would not answer. Stop it, and resume "
+            f"it with `isles up {quote(str(folder.path))} --bind 0.0.0.0`."
+        )
+    return str(Address(socket.gethostname() if broker.host in ANY_HOST else broker.host, *broker.ports))
+
+
+def _public(addresses: str, host: str | None) -> str:
+    """Validate addresses for use on another machine. `host` replaces their common host."""
+    found = Address.parse_all(addresses)
+    if host:
+        if len({one.host for one in found}) > 1:
+            raise UsageError(f"--host cannot replace the different hosts of {addresses}. List them with --broker.")
+        literal = f"[{host.strip('[]')}]" if host.count(":") > 1 else host
+        try:
+            found = tuple(Address.parse(f"{literal}:{str(one).rpartition(':')[2]}") for one in found)
+        except ConfigError:
+            raise ConfigError(f"--host {host!r:.80} is not a name or IP address. For a port, use --broker.") from None
+    if any(one.host in ANY_HOST for one in found):
+        raise UsageError(f"Workers cannot connect to {host or addresses}. Pass this machine's address with --host.")
+    return ",".join(one.control if Address.parse(one.control) == one else str(one) for one in found)
+
+
+@contextmanager
+def _secret_file(output: str) -> Iterator[TextIO]:
+    """Create the file before the key, so that a bad path leaves no unused key in the allow-list."""
+    if output == STANDARD_OUTPUT:
+        yield sys.stdout
+        return
+    try:
+        descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_EXCL, SECRET_MODE)
+    except FileExistsError:
+        raise UsageError(
+            f"{output} already exists. One invite serves many machines of its run; for a new one, pass --output FILE."
+        ) from None
+    except OSError as error:
+        raise UsageError(f"Cannot create {output} ({error.strerror}). Choose another --output.") from None
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            yield file
+    except BaseException:
+        with suppress(OSError):
+            Path(output).unlink()
+        raise
+
+
+def _report(invite: Invite, name: str, output: str, folder: KeyFolder) -> Iterator[str]:
+    hosts = {one.host for one in Address.parse_all(invite.broker)}
+    file = "FILE" if output == STANDARD_OUTPUT else quote(Path(output).name)
+    yield f"wrote     {'an invite' if output == STANDARD_OUTPUT else output} for region {invite.region}; keep it secret"
+    yield f"broker    {invite.broker}"
+    if all(map(is_loopback, hosts)):
+        yield "warning   other machines cannot reach a loopback address: use a tunnel, or `isles up --bind 0.0.0.0`"
+    elif socket.gethostname() in hosts:
+        yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
+    yield f"next      copy it to the new machine and run: isles worker --invite {file}"
+    yield f"revoke    isles keys revoke {name} --keys {quote(str(folder.path))}"

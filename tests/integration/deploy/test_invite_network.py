@@ -1,0 +1,36 @@
+"""A worker on another network joins `isles up` with nothing but an invite."""
+
+import json
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+SETTINGS = "--task.layers=1 --task.width=32 --task.heads=1 --seed=7 --sync.interval-steps=6 --sync.codec-up=int8"
+FETCH = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
+
+
+def test_a_worker_joins_with_the_invite_alone_and_survives_a_resume(machines, start, tmp_path):
+    home, away = machines
+    flags = "--bind=0.0.0.0 --workers=1 --no-evaluator --tokens=1B --step-seconds=0.2 --dashboard"
+    up = start(*home, "isles", "up", *flags.split(), *SETTINGS.split())
+    up.expect("Dashboard: http://127.0.0.1:7780/")
+    assert "<html" in start(*home, sys.executable, "-c", FETCH, "http://127.0.0.1:7780/").finish()
+    start(*home, "isles", "invite", "--region=eu", "--host=10.0.0.1", "--name=guest").finish()
+    (tmp_path / "away").mkdir()
+    (tmp_path / "eu.invite").rename(tmp_path / "away/eu.invite")
+
+    worker = start(*away, "isles", "worker", "--invite", "eu.invite", "--log-level=debug", folder=tmp_path / "away")
+    worker.expect("contribution.merged")
+    status = json.loads(start(*home, "isles", "status", "runs/demo", "--json", "--timeout=60").finish())
+    assert [one["learner"] for one in status["regions"]["eu"]] == ["guest-1"]
+    assert "key" in start(*away, "isles", "status", "--broker=10.0.0.1:7700", "--timeout=60").finish(3)
+
+    up.terminate()
+    up.finish(130)
+    start(*home, "isles", "up").expect("guest-1 joined")
+    worker.expect_more("contribution.merged", 9)  # more than can have been in flight
+
+    start("isles", "keys", "revoke", "guest", "--keys=runs/demo/keys").finish()
+    worker.finish(3)
