@@ -18,51 +18,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Final
 
+from isles.brokers.core.limits import RoutingSettings
 from isles.ops.planning.capacity.settings import PUBLISHED_BITS, Direction, PlanSettings
-from isles.proto.codec_names import step_hundredths
-
-MEASURED_BITS: Final[dict[str, float]] = {"fp32": 27.1, "bf16": 11.0, "int8": 7.67, "int4": 3.55}
-"""Codec -> bits per value."""
-
-STEP_BITS: Final[tuple[tuple[int, float], ...]] = (
-    (50, 3.07), (75, 2.46), (100, 2.04), (125, 1.65), (150, 1.35), (175, 1.11), (200, 0.86), (225, 0.60), (250, 0.42),
-)  # fmt: skip
-"""Pairs of 100 S and the bits per value of `step<S>`, interpolated linearly."""
-
-
-def bits_of(codec: str) -> float:
-    """Return the bits per value of a valid codec."""
-    hundredths = step_hundredths(codec)
-    if hundredths is None:
-        return MEASURED_BITS[codec]
-    for (low, more), (high, fewer) in pairwise(STEP_BITS):
-        if hundredths <= high:
-            return more + (fewer - more) * (hundredths - low) / (high - low)
-    return STEP_BITS[-1][1]
-
+from isles.proto.sizing import VALUE_BYTES, bits_of
 
 GIGA = 1e9
 DAY_SECONDS = 86_400.0
-STATE_BYTES_PER_VALUE = 12
-"""Parameters, momentum and downlink residual, 4 bytes each."""
-VALUE_BYTES = 4
-FETCH_BYTES_MAX = 256 << 20
-"""Memory for a learner's downloads, or for the payloads that an outer is screening."""
-MERGE_BYTES_PER_VALUE = 30
-"""The outer's working memory during a merge, per value of the largest fragment."""
 BROKER_BYTES = 100 << 20
 """Broker memory, which does not depend on the model."""
-CHECKPOINTS = 2
-"""Checkpoints stored per fragment at a time: the latest and the one being written."""
+BROKER_GBIT = 3.5
+"""The rate at which one broker stored payloads of 16 MiB over encrypted connections (benchmarks/broker.py)."""
+LEARNER_CHECKPOINT_BYTES = {"fp32": 16, "bf16": 18}
+"""Per parameter: exact values, anchors and two AdamW moments; for bf16 also live values and rounding residuals."""
 MERGE_RECORD_BYTES = 1800
 MERGE_RECORD_BYTES_PER_SITE = 300
 """Permanent size in the broker's index per version, and per contribution to it."""
-CPU_SECONDS_PER_VALUE_MERGED = 0.14 / 41.7e6
-CPU_SECONDS_PER_VALUE_STEPPED = 4.4 / 41.7e6
-"""Outer CPU time per value of a contribution and of a version, measured on two slow cores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +84,22 @@ class Requirements:
     budget_seconds: float
     """tau steps, in seconds."""
     outer_cores: float
-    """Outer CPU seconds per second, on the slow machine used for the measurement."""
+    """Outer CPU seconds per second, for all outers together."""
+    num_outers: int
+    """The fewest outers that stay within the target utilisation. More than P cannot be used."""
+    learner_cores: float
+    broker_gbit: float
+    """All payload traffic of the broker, in both directions."""
+    state_cache_bytes: int
+    """The `outer.state_cache_bytes` at which each outer keeps its share in memory."""
+    device_bytes: int
+    """Upper bound on a learner's extra GPU memory."""
+    learner_checkpoint_bytes: int
+    """A learner's checkpoint with AdamW, which is in host memory while it is written."""
+    join_seconds: float
+    """Download time of the parameters for a learner that joins late."""
+    largest_fragment_seconds: float
+    """`fragment_seconds` for the largest fragment, which no P shortens if it is one tensor."""
 
 
 def decoupled_gbit(parameters: float, bits: float, interval_steps: int, step_seconds: float) -> float:
@@ -156,6 +142,29 @@ def loads(settings: PlanSettings) -> list[Load]:
     ]
 
 
+def outer_loads(settings: PlanSettings) -> list[Load]:
+    """Return the traffic between the broker and all outers, which are assumed to be in its data centre."""
+    _, update, contributions, _ = loads(settings)
+    checkpoint = settings.size.store_bytes_min(settings.sync) - settings.size.snapshot_bytes
+    checkpoints = 8 * checkpoint / GIGA / (versions_per_checkpoint(settings) * settings.interval_seconds)
+    return [
+        Load("all outers", "in", contributions.gbit, settings.broker_gbit, 1, is_paid=False),
+        Load("all outers", "out", update.gbit + checkpoints, settings.broker_gbit, 1, is_paid=False),
+    ]
+
+
+def version_bytes(settings: PlanSettings) -> float:
+    """Return the size of the contributions and updates of one version of every fragment."""
+    up, down = value_bits(settings)
+    return settings.parameters * (settings.sites * up + down) / 8
+
+
+def versions_per_checkpoint(settings: PlanSettings) -> int:
+    """Return the outer's checkpoint interval, which large payloads shorten."""
+    trigger = max(settings.checkpoint_bytes * settings.num_fragments, settings.size.state_bytes)
+    return min(settings.checkpoint_versions, math.ceil(trigger / version_bytes(settings)))
+
+
 def baseline_loads(settings: PlanSettings) -> list[Load]:
     """Return the per-site loads of the baseline methods for the same model."""
     capacity = min(settings.up_gbit, settings.down_gbit)
@@ -174,20 +183,30 @@ def egress_dollars(found: list[Load], settings: PlanSettings) -> float:
 
 
 def needs(settings: PlanSettings) -> Requirements:
-    """Compute the H and P that meet the targets, the fragment sync time and the outer's CPU load."""
+    """Compute the H and P that meet the targets, the transfer times and the CPU load."""
     fullest = max(load.utilisation for load in loads(settings))
     interval = math.ceil(settings.interval_steps * fullest / settings.utilisation_max - 1e-9)
     budget = settings.overlap_steps * settings.step_seconds
     whole = fragment_seconds(settings, 1) - settings.round_trip_seconds
     free = budget - settings.round_trip_seconds
-    values = settings.parameters / settings.num_fragments
-    merging = values * (settings.sites * CPU_SECONDS_PER_VALUE_MERGED + CPU_SECONDS_PER_VALUE_STEPPED)
+    size, rates = settings.size, settings.rates
+    billions_per_second = settings.parameters / GIGA / settings.interval_seconds
+    merging = settings.sites * rates.contribution + rates.version + rates.checkpoint / versions_per_checkpoint(settings)
+    num_outers = max(1, math.ceil(merging * billions_per_second / settings.cores_per_outer / settings.utilisation_max))
     return Requirements(
         interval_steps=max(1, interval),
         num_fragments=max(1, math.ceil(whole / free - 1e-9)) if free > 0 else None,
         fragment_seconds=fragment_seconds(settings, settings.num_fragments),
         budget_seconds=budget,
-        outer_cores=merging * settings.num_fragments / (settings.interval_steps * settings.step_seconds),
+        outer_cores=merging * billions_per_second,
+        num_outers=num_outers,
+        learner_cores=rates.learner * billions_per_second,
+        broker_gbit=sum(load.gbit for load in (*loads(settings)[2:], *outer_loads(settings))),
+        state_cache_bytes=size.outer_scratch_bytes(0, min(num_outers, settings.num_fragments)),
+        device_bytes=2 * VALUE_BYTES * size.largest_values,
+        learner_checkpoint_bytes=LEARNER_CHECKPOINT_BYTES[settings.dtype] * settings.parameters,
+        join_seconds=8 * size.snapshot_bytes / GIGA / min(settings.down_gbit, settings.broker_gbit, BROKER_GBIT),
+        largest_fragment_seconds=whole * size.largest_values / settings.parameters + settings.round_trip_seconds,
     )
 
 
@@ -210,27 +229,20 @@ def merge_record_bytes(settings: PlanSettings) -> float:
 
 
 def processes(settings: PlanSettings) -> list[Process]:
-    """Return upper bounds on memory and disk use for each process type."""
-    parameters, fragment = settings.parameters, settings.parameters / settings.num_fragments
-    up, down = value_bits(settings)
-    state = STATE_BYTES_PER_VALUE * parameters
-    cached = min(state, settings.state_cache_bytes)
-    merging = MERGE_BYTES_PER_VALUE * fragment
-    per_version = fragment * (settings.sites * up + down) / 8
-    kept = per_version * settings.checkpoint_versions
-    since = min(kept, max(settings.checkpoint_bytes, STATE_BYTES_PER_VALUE * fragment) + per_version)
-    payloads = VALUE_BYTES * parameters + CHECKPOINTS * state + settings.num_fragments * since
-    store = payloads + merge_record_bytes(settings)
-    anchors = VALUE_BYTES * parameters * (1 if settings.apply_rule == "rebase" else 2)
-    payload = up / 8 * parameters
+    """Return the peak memory and disk use of each process type."""
+    size, sync, needed = settings.size, settings.sync, needs(settings)
+    num_outers, cache = min(needed.num_outers, settings.num_fragments), settings.state_cache_bytes
+    payloads = (versions_per_checkpoint(settings) + RoutingSettings().versions_kept) * version_bytes(settings)
+    store = size.store_bytes(sync, settings.sites, num_versions=0) + payloads + merge_record_bytes(settings)
+    residuals = VALUE_BYTES * settings.parameters if settings.dtype == "bf16" else 0
     return [
         Process("broker", 1, BROKER_BYTES, store, "version 0, checkpoints, later payloads, all merge records"),
         Process(
-            "outer", 1, cached + settings.payload_cache_bytes + FETCH_BYTES_MAX + merging, state - cached,
-            "states, pending payloads, 30 bytes per value of a fragment; on disk: spilled states",
+            "outer", num_outers, size.outer_memory_bytes(cache, settings.payload_cache_bytes, num_outers),
+            size.outer_scratch_bytes(cache), "caches and one merge; on disk: all states, as the last outer left",
         ),
         Process(
-            "learner", settings.sites, anchors + payload + FETCH_BYTES_MAX, state,
-            "anchors, encoded payloads, downloads (excluding model and optimizer); on disk: checkpoint",
+            "learner", settings.sites, size.learner_memory_bytes(sync) + residuals, 2 * needed.learner_checkpoint_bytes,
+            "anchors, residuals, payloads; on disk: two checkpoints with AdamW",
         ),
     ]  # fmt: skip

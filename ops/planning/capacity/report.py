@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from isles.ops.planning.capacity.model import (
+    BROKER_GBIT,
     Load,
     Requirements,
     baseline_loads,
@@ -13,11 +15,12 @@ from isles.ops.planning.capacity.model import (
     loads,
     merge_record_bytes,
     needs,
+    outer_loads,
     processes,
     value_bits,
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
-from isles.ops.terminal.format import amount, bytes_text, make_table, seconds_text
+from isles.ops.terminal.format import amount, bytes_text, counted, make_table, seconds_text
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -33,12 +36,11 @@ def as_json(settings: PlanSettings) -> str:
         "bits_up": up,
         "bits_down": down,
         "links": [_load(load, settings) for load in ours],
+        "outer_links": [_load(load, settings) for load in outer_loads(settings)],
         "others": [_load(load, settings) for load in baseline_loads(settings)],
         "needs": {
-            "interval_steps": needed.interval_steps,
-            "num_fragments": needed.num_fragments,
+            **asdict(needed),
             "fragment_seconds": round(needed.fragment_seconds, 6),
-            "budget_seconds": needed.budget_seconds,
             "outer_cores": round(needed.outer_cores, 4),
         },
         "processes": [
@@ -93,7 +95,7 @@ def _bandwidth_table(settings: PlanSettings) -> Table:
     for load, paid in ((wanted, mean), (published, published)):
         _add(table, load, paid, settings)
     table.add_section()
-    for load in loads(settings):
+    for load in (*loads(settings), *outer_loads(settings)):
         _add(table, load, load, settings)
     return table
 
@@ -137,9 +139,12 @@ def summary_lines(settings: PlanSettings, found: Requirements) -> list[str]:
         lines.append(f"{trip}, for which P = {found.num_fragments} is enough.")
     else:
         lines.append(f"{trip}, which requires P = {found.num_fragments}.")
-    lines.append(
-        f"The outer needs {found.outer_cores:.2g} CPU cores (measured on a slow machine); a larger H needs fewer."
-    )
+    if settings.largest_fragment:
+        lines.append(
+            f"The largest fragment has {amount(settings.largest_fragment)} parameters and takes "
+            f"{seconds_text(found.largest_fragment_seconds)}."
+        )
+    lines += _resource_lines(settings, found)
     lines.append(
         f"Merge records stay in the broker's index: {bytes_text(merge_record_bytes(settings))} after "
         f"{settings.days:g} days."
@@ -149,6 +154,28 @@ def summary_lines(settings: PlanSettings, found: Requirements) -> list[str]:
             f"Published for this model and 8 sites: {PUBLISHED_GBIT[0]:g} against {PUBLISHED_GBIT[1]:g} Gbit/s."
         )
     return lines
+
+
+def _resource_lines(settings: PlanSettings, found: Requirements) -> list[str]:
+    source = "measured here" if settings.rates.is_local else "for step1.5 on a reference machine; --measure times yours"
+    outers = f"{counted(found.num_outers, 'outer')} with {counted(settings.cores_per_outer, 'core')}"
+    lines = [f"Merging needs {found.outer_cores:.2f} CPU cores: {outers} (rates {source})."]
+    if found.num_outers > settings.num_fragments:
+        lines.append(f"P = {settings.num_fragments} cannot occupy that many outers: raise P, H or --cores-per-outer.")
+    share = settings.size.state_bytes / min(found.num_outers, settings.num_fragments)
+    if share > settings.state_cache_bytes:
+        lines.append(
+            f"Each outer writes and reads up to {bytes_text(share / settings.interval_seconds)}/s of scratch disk, "
+            f"unless outer.state_cache_bytes is {bytes_text(found.state_cache_bytes)}."
+        )
+    remedy = ": raise H, or measure yours with benchmarks/broker.py" if found.broker_gbit > BROKER_GBIT else ""
+    return [
+        *lines,
+        f"The broker moves {found.broker_gbit:.2f} Gbit/s in all; one with two cores managed {BROKER_GBIT:g}{remedy}.",
+        f"Each learner needs {found.learner_cores:.2f} CPU cores, up to {bytes_text(found.device_bytes)} of extra GPU "
+        f"memory, and {bytes_text(found.learner_checkpoint_bytes)} more host memory during a checkpoint.",
+        f"A late joiner downloads {bytes_text(settings.size.snapshot_bytes)} in {seconds_text(found.join_seconds)}.",
+    ]
 
 
 def _process_table(settings: PlanSettings) -> Table:

@@ -7,7 +7,8 @@ from typing import Annotated, Final, Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from isles.proto.codec_names import CodecName
-from isles.proto.run_record import ApplyRule, NotNegative, Positive, Share
+from isles.proto.run_record import ApplyRule, NotNegative, Positive, Share, SyncSettings
+from isles.proto.sizing import ModelSize
 
 SITES_MAX: Final = 1024
 """Four times the largest learner count measured on one broker."""
@@ -24,6 +25,23 @@ _Count = Annotated[int, Field(ge=1, le=1_000_000)]
 _Bits = Annotated[float, Field(ge=0, le=64, allow_inf_nan=False)]
 
 
+class Rates(BaseModel):
+    """CPU seconds per 10^9 values. The defaults are from `isles plan --measure` on a busy two-core EPYC VM."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    contribution: float = 1.1
+    """The outer screens and adds one contribution."""
+    version: float = 8.5
+    """The outer steps, encodes and hashes a version."""
+    checkpoint: float = 49.0
+    """The outer encodes its state."""
+    learner: float = 5.7
+    """A learner encodes a contribution and receives a version."""
+    is_local: bool = False
+    """Whether they were measured on this machine."""
+
+
 class PlanSettings(BaseModel):
     """Inputs of the capacity model. Rates are in Gbit/s (10^9 bits per second)."""
 
@@ -31,6 +49,13 @@ class PlanSettings(BaseModel):
 
     parameters: Annotated[int, Field(ge=1, le=PARAMETERS_MAX)] = Field(
         default=PUBLISHED_PARAMETERS, description="Number of model parameters."
+    )
+    largest_fragment: Annotated[int, Field(ge=0)] = Field(
+        default=0, description="Parameters in the largest fragment. 0 assumes equal fragments."
+    )
+    rates: Rates = Field(default=Rates(), description="CPU time of the outer and the learners.")
+    dtype: Literal["fp32", "bf16"] = Field(
+        default="fp32", description="Type in which the parameters are stored; fp32 with mixed precision."
     )
     sites: Annotated[int, Field(ge=1, le=SITES_MAX)] = Field(
         default=8, description="Number of sites, each with one learner."
@@ -67,8 +92,10 @@ class PlanSettings(BaseModel):
     )
 
     utilisation_max: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = Field(
-        default=0.8, description="Maximum fraction of a link's capacity to use. Determines the recommended H."
+        default=0.8,
+        description="Maximum fraction of a link's or an outer's capacity to use. Determines the recommended H.",
     )
+    cores_per_outer: _Count = Field(default=4, description="CPU cores of one outer. Determines the number of outers.")
     days: Positive = Field(default=30.0, description="Length of the run, in days.")
     egress_dollars_per_gb: NotNegative = Field(default=0.05, description="Egress price, in dollars per 10^9 bytes.")
 
@@ -80,6 +107,20 @@ class PlanSettings(BaseModel):
         description="Fraction of a step available for the all-reduce (fitted). The backward pass is two thirds of a "
         "step.",
     )
+
+    @property
+    def size(self) -> ModelSize:
+        largest = self.largest_fragment or -(-self.parameters // self.num_fragments)
+        return ModelSize(self.parameters, largest, self.num_fragments)
+
+    @property
+    def sync(self) -> SyncSettings:
+        """The sync settings that affect sizes and CPU time."""
+        return SyncSettings(codec_up=self.codec_up, codec_down=self.codec_down, apply_rule=self.apply_rule)
+
+    @property
+    def interval_seconds(self) -> float:
+        return self.interval_steps * self.step_seconds
 
 
 Direction = Literal["up", "down", "in", "out", "ring"]

@@ -18,6 +18,7 @@ from isles.ops.planning.capacity.model import (
     loads,
     merge_record_bytes,
     needs,
+    outer_loads,
     processes,
     published_gbit,
 )
@@ -119,9 +120,9 @@ def test_a_learner_keeps_anchors_and_residuals_only_where_the_rule_has_them() ->
 
 def test_the_outer_keeps_on_disk_what_its_cache_does_not_hold() -> None:
     small = process("outer", parameters=10**8)
-    large = process("outer", parameters=10**10)
+    large = process("outer", parameters=10**10, num_fragments=100)
     assert small.disk_bytes == 0
-    assert large.disk_bytes == 12 * 10**10 - (4 << 30)
+    assert large.disk_bytes == 12 * (10**10 + 2 * 10**8) - (4 << 30)  # with two superseded states
 
 
 def test_the_store_holds_more_for_more_sites_and_rarer_checkpoints() -> None:
@@ -175,6 +176,21 @@ def test_the_index_of_a_broker_grows_about_as_fast_as_planned(sites: int) -> Non
     planned = settings(sites=sites)
     versions = planned.num_fragments * 30 * 86_400 / (planned.interval_steps * planned.step_seconds)
     assert 0.6 < grown / (merge_record_bytes(planned) / versions) < 1.2
+
+
+def test_cores_outers_and_their_links_follow_the_rates():
+    rates = {"contribution": 1, "version": 5, "checkpoint": 16, "learner": 4}
+    given = {"parameters": 12 * 10**9, "sites": 4, "interval_steps": 48, "rates": rates, "cores_per_outer": 1}
+    given["checkpoint_bytes"] = 1 << 40  # no early checkpoints
+    found = needs(settings(**given))
+    assert (found.outer_cores, found.num_outers, found.learner_cores) == (2.5, 4, 1.0)
+    assert process("outer", **given, num_fragments=2).count == 2
+    received, sent = outer_loads(settings(**given, bits_up=2, bits_down=1))
+    assert (received.gbit, sent.gbit) == pytest.approx((2.0, 0.25 * (1 + 3 * 27.1 / 16)))
+
+
+def test_bf16_parameters_add_a_residual_on_the_host():
+    assert process("learner", dtype="bf16").memory_bytes - process("learner").memory_bytes == 4 * 5e9
 
 
 def test_the_outer_s_load_falls_with_h_and_does_not_depend_on_p() -> None:

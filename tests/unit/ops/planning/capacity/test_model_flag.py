@@ -1,0 +1,83 @@
+"""`isles plan --model` and `--measure`."""
+
+import json
+
+import pytest
+
+from isles.ops.cli.main import run
+from isles.proto.run_record import SyncSettings
+
+pytestmark = pytest.mark.slow
+
+WIDTH, INNER, LAYERS, VOCABULARY = 5120, 14336, 40, 131072
+CONFIG = {
+    "model_type": "mistral",
+    "hidden_size": WIDTH,
+    "intermediate_size": INNER,
+    "num_hidden_layers": LAYERS,
+    "vocab_size": VOCABULARY,
+    "head_dim": 128,
+}
+
+
+@pytest.fixture
+def plan(capsys):
+    def planned(*flags):
+        assert run(["plan", "--json", *map(str, flags)]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    return planned
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(CONFIG))
+    return tmp_path
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_a_config_alone_gives_the_sizes_of_a_new_run(plan, folder, is_tied):
+    (folder / "config.json").write_text(json.dumps({**CONFIG, "tie_word_embeddings": is_tied}))
+    found = plan("--model", folder)
+    layer = WIDTH * (2 * 4096 + 2 * 1024 + 3 * INNER + 2)
+    assert found["settings"]["parameters"] == LAYERS * layer + (2 - is_tied) * VOCABULARY * WIDTH + WIDTH
+    assert found["settings"]["num_fragments"] > 100
+    assert found["settings"]["interval_steps"] == SyncSettings().interval_steps
+    assert found["needs"]["device_bytes"] == 2 * 4 * VOCABULARY * WIDTH
+
+
+def test_given_settings_win_even_if_they_equal_the_defaults(plan, folder):
+    found = plan("--model", folder, "--num-fragments", 24, "--interval-steps", 24)["settings"]
+    assert (found["num_fragments"], found["interval_steps"]) == (24, 24)
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        ("--model {} --parameters 1B", "only one"),
+        ("--model {} --num-fragments 400", "363 trainable tensors"),
+        ("--model {} --num-fragments 99999", "363 trainable tensors"),
+        ("--model {}/..", "no config.json"),
+        ("--revision main", "need --model"),
+    ],
+)
+def test_bad_input_is_one_sentence(flags, text, folder, capsys):
+    assert run(["plan", *flags.format(folder).split()]) == 2
+    assert text in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("codec", ["step1.5", "fp32"])
+def test_measured_rates_decide_the_cores(plan, codec):
+    found = plan("--measure", "--parameters", "2M", "--step-seconds", 0.001, "--codec-down", codec)
+    rates = found["settings"]["rates"]
+    assert rates["is_local"]
+    assert rates["learner"] > 0
+    assert found["needs"]["learner_cores"] == pytest.approx(rates["learner"] * 0.002 / 0.024, abs=1e-3)
+
+
+@pytest.mark.long
+def test_a_hub_model_is_planned_without_its_weights(plan, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    assert plan("--model", "openai-community/gpt2")["settings"]["parameters"] == 124_439_808
+    assert list(tmp_path.rglob("config.json"))
+    assert not list(tmp_path.rglob("*.safetensors"))
