@@ -1,4 +1,4 @@
-"""`isles doctor`: diagnose the connection to a broker and suggest fixes."""
+"""`isles doctor`: diagnose the connection to a broker, or a GPU, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from isles.ops.cli.extras import require
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
+from isles.proto.errors import ConfigError
 from isles.proto.transport.address import DEFAULT_BROKER, Address
 
 if TYPE_CHECKING:
@@ -54,9 +56,16 @@ def build(name: str) -> click.Command:
         metavar="SECONDS",
         help="Time to wait for each reply.",
     )
+    @click.option("--device", default=None, metavar="DEVICE", help="Check this GPU instead: auto, cuda, cuda:N or mps.")
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of a table.")
     def doctor(
-        broker: str | None, key: Path | None, relay: str | None, run_dir: Path | None, timeout: float, is_json: bool
+        broker: str | None,
+        key: Path | None,
+        relay: str | None,
+        run_dir: Path | None,
+        timeout: float,
+        device: str | None,
+        is_json: bool,
     ) -> int:
         """Diagnose the connection to a broker, directly or through a relay, and suggest fixes.
 
@@ -64,15 +73,21 @@ def build(name: str) -> click.Command:
         compares versions, and checks memory and disk space here and at the broker's store. Checks that depend on a
         failed one are skipped.
 
+        With --device it needs no broker: it runs a learner's copies between GPU and host, and verifies every value.
+
         Exits with 1 if a check fails.
         """
         from isles.ops.doctor.findings import is_healthy
 
+        if device is not None:
+            if (broker, relay, run_dir) != (None, None, None):
+                raise click.UsageError("--device cannot be combined with --broker, --relay or --run-dir")
+            return _check_device(device, is_json=is_json)
         if relay is not None and (broker is not None or run_dir is not None):
             raise click.UsageError("--relay cannot be combined with --broker or --run-dir")
         endpoint = find_endpoint(relay or broker, key, run_dir)
-        address, client_key = Address.parse(endpoint.address), _read_key(endpoint.key)
-        findings, measured = examine(address, client_key, timeout, is_relay=relay is not None)
+        addresses, client_key = Address.parse_all(endpoint.address), _read_key(endpoint.key)
+        findings, measured = examine_active(addresses, client_key, timeout, is_relay=relay is not None)
         if is_json:
             click.echo(json.dumps(as_json(endpoint.address, findings, measured), indent=2))
         else:
@@ -81,6 +96,45 @@ def build(name: str) -> click.Command:
 
     doctor.params.insert(1, key_option("Key file. An operator or outer key allows the most checks."))
     return doctor
+
+
+def examine_active(
+    addresses: tuple[Address, ...], key: ClientKey | None, timeout_seconds: float, *, is_relay: bool
+) -> tuple[list[Finding], LinkMeasurements | None]:
+    """Examine the first broker that listens, which a standby does not. If none does, return the findings for all."""
+    failures: list[Finding] = []
+    for address in addresses:
+        findings, measured = examine(address, key, timeout_seconds, is_relay=is_relay)
+        if measured is not None:
+            return findings, measured
+        failures += findings
+    return failures, None
+
+
+def _check_device(name: str, *, is_json: bool) -> int:
+    from isles.workers.settings import parse_device
+
+    try:
+        name = parse_device(name)
+    except ValueError as error:
+        raise click.UsageError(f"--device {name!r:.40}: {error}") from error
+    require("torch")
+    from isles.ops.doctor.device import examine_device
+    from isles.ops.doctor.findings import Finding, is_healthy
+    from isles.workers.tensors.device import choose_device
+
+    try:
+        device = choose_device(name)
+    except ConfigError as error:
+        findings = [Finding("device", "wrong", str(error))]
+    else:
+        name, findings = str(device), examine_device(device)
+    if is_json:
+        found = [asdict(finding) for finding in findings]
+        click.echo(json.dumps({"device": name, "is_well": is_healthy(findings), "findings": found}, indent=2))
+    else:
+        _print(f"the device {name}", findings)
+    return 0 if is_healthy(findings) else EXIT_CHECK_FAILED
 
 
 def examine(

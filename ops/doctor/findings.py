@@ -23,7 +23,7 @@ CLOCK_SECONDS_MAX: Final = 2.0
 CHUNK_SECONDS_WANTED: Final = STALL_SECONDS / 2
 """Target transfer time per chunk. Above it, a brief slowdown causes a chunk in flight to be requested again."""
 JOIN_SECONDS: Final = 120.0
-"""Default of worker.join_timeout_seconds, within which all parameters have to arrive."""
+"""Download time of the parameters above which a join is reported as slow."""
 MEMORY_BYTES_PER_PARAMETER: Final = 24
 """Worker memory: parameters, gradient, two Adam moments, anchor and a copy being encoded, 4 bytes each."""
 DISK_BYTES_PER_PARAMETER: Final = 32
@@ -223,7 +223,7 @@ def _judge_model(measured: LinkMeasurements, per_second: float) -> list[Finding]
     text = f"{amount(num)} parameters take {seconds_text(seconds)} to download"
     if seconds <= JOIN_SECONDS:
         return [Finding("model", "ok", text)]
-    advice = f"a worker gives up after {JOIN_SECONDS:g} s: raise worker.join_timeout_seconds here"
+    advice = "every new worker waits this long: use a relay in this region, which caches the download"
     return [Finding("model", "warning", text, advice)]
 
 

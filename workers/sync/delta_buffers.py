@@ -21,7 +21,7 @@ from typing import Final
 import torch
 
 from isles.proto.codec.chunks import spans
-from isles.proto.codec.torch_codec import decode_parts
+from isles.proto.codec.torch_codec import add_decoded
 from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSlice
@@ -154,8 +154,7 @@ class DeltaBuffers:
                 if delta.residual is not None:
                     part += delta.residual[first:last]
             if own is not None:
-                for start, part in decode_parts(own, num_values=newer.numel()):
-                    out[start : start + part.numel()] -= part
+                add_decoded(own, out, sign=-1)
         except BaseException:
             self.is_inconsistent = True
             raise

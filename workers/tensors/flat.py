@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.manifest import Manifest
+from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.sizing import FRAGMENT_VALUES
 from isles.workers.tensors.copier import BLOCKING, Copier
 from isles.workers.tensors.inspection import BufferSlot, ModelTensors, allows_threads
@@ -46,6 +46,8 @@ class FlatModel:
     except where a method says otherwise.
     """
 
+    _staging: Staging | None = None
+
     def __init__(self, tensors: ModelTensors, manifest: Manifest, copier: Copier = BLOCKING) -> None:
         self._arrange(manifest, copier)
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
@@ -55,17 +57,20 @@ class FlatModel:
         )
         self.device = self._slots[0][0].live.device
         if copier.has_streams(self.device):
-            trained = {one.fragment_id: self._slots[one.fragment_id] for one in self.fragments if not one.is_buffers}
+            trained = {
+                one.fragment_id: self._slots[one.fragment_id] for one in manifest.fragments if not one.is_buffers
+            }
             self._staging = Staging(trained, self.device, copier)
 
     def _arrange(self, manifest: Manifest, copier: Copier) -> None:
         self.copier = copier
-        self._staging: Staging | None = None
         self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
         self.wait_factor = max(1.0, max(self.num_values) / FRAGMENT_VALUES)
         """Scales time limits for work on a fragment: a large tensor stays whole, and may be many times the target."""
         self.fragments = manifest.fragments
-        self._places = tuple(manifest.slices(fragment.fragment_id) for fragment in manifest.fragments)
+        self._places: tuple[Sequence[TensorSlice], ...] = tuple(
+            manifest.slices(fragment.fragment_id) for fragment in manifest.fragments
+        )
 
     def initial_reader(self, restored: Container[int]) -> Callable[[int], torch.Tensor | None] | None:
         """Return a function with which another thread can read the fragments that were not `restored`, if any."""

@@ -86,7 +86,7 @@ class TensorSlot:
     def is_finite(self) -> bool:
         """Check the extremes, which include any NaN. `isfinite` on all values needs temporaries of their size."""
         tensors = (one for one in (self.live, self.rounding_residual) if one is not None and one.is_floating_point())
-        return all(bool((one.amin().isfinite() & one.amax().isfinite())) for one in tensors if one.numel())
+        return all(bool(one.amin().isfinite() & one.amax().isfinite()) for one in tensors if one.numel())
 
     def restore(self, native: torch.Tensor, rounding_residual: torch.Tensor | None) -> None:
         """Set the live values and their rounding residual bit for bit."""

@@ -15,7 +15,11 @@ HERE = Path(__file__).parent
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    "files", ["fake_device_cases.py", pytest.param("test_training.py test_restart.py", marks=pytest.mark.long)]
+    "files",
+    [
+        "fake_device_cases.py stream_cases.py",
+        pytest.param("test_training.py test_restart.py released_checkpoint_cases.py", marks=pytest.mark.long),
+    ],
 )
 def test_on_a_fake_device(files, tmp_path):
     options = ("-q", "-p", "support.fake_device", "-p", "no:cacheprovider", f"--basetemp={tmp_path}")

@@ -135,11 +135,11 @@ def test_the_chunk_that_is_advised_gets_through() -> None:
     assert better.verdict == "ok"
 
 
-def test_a_model_that_takes_longer_than_a_worker_waits_is_a_warning() -> None:
+def test_a_model_that_takes_minutes_to_download_is_a_warning() -> None:
     large = measured(status=status(version="1", num_parameters=10**9), bytes_moved=8 * MIB, seconds_moving=1.0)
     findings = judge_bandwidth(large, LIMITS)
     assert [finding.verdict for finding in findings] == ["ok", "warning"]
-    assert "worker.join_timeout_seconds" in findings[1].advice
+    assert "relay" in findings[1].advice
 
 
 def test_little_that_was_moved_says_only_at_least_how_much_would_be() -> None:

@@ -1,0 +1,45 @@
+"""Resume a release's bfloat16 learner on the fake device. test_fake_device.py runs this in a subprocess."""
+
+import subprocess
+import sys
+from copy import deepcopy
+
+import torch
+
+from isles import Learner
+from isles.workers.checkpoint import read_verified
+from support.fake_device import DEVICE
+from support.releases import check_out
+
+RELEASED_LEARNER = """
+import pathlib, sys, torch
+from isles.proto.agreement import Budget, SyncSettings
+from isles.workers.learner import Learner
+
+model = torch.nn.Linear(16, 16).bfloat16()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+run = {"sync": SyncSettings(num_fragments=2, interval_steps=4), "budget": Budget(tokens=100)}
+folder = pathlib.Path(sys.argv[2])
+with Learner(model, optimizer, broker=sys.argv[1], learner="us-0", checkpoint_dir=folder, **run) as learner:
+    for inputs in torch.randn(8, 16).bfloat16():
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        learner.step(tokens=1)
+"""
+
+
+def test_rounding_residuals_are_restored_bit_for_bit(tmp_path, pytestconfig, monkeypatch):
+    monkeypatch.syspath_prepend(pytestconfig.rootpath)
+    from benchmarks.scale.processes import Watch, broker_and_outer
+
+    folder, environment = tmp_path / "checkpoint", check_out("2d94610", tmp_path)
+    with Watch() as watch, broker_and_outer(tmp_path / "run", watch) as broker:
+        subprocess.run([sys.executable, "-P", "-c", RELEASED_LEARNER, broker, folder], env=environment, check=True)
+        old = deepcopy(read_verified(folder))
+        model = torch.nn.Linear(16, 16).to(DEVICE, torch.bfloat16)
+        with Learner(model, torch.optim.SGD(model.parameters()), broker=broker, learner="us-0", checkpoint_dir=folder):
+            assert torch.equal(model.weight.cpu(), old.lives["weight"])
+    new = read_verified(folder)
+    assert new.incarnation != old.incarnation
+    assert old.lags["weight"].any()
+    torch.testing.assert_close((new.lags, new.thetas), (old.lags, old.thetas), rtol=0, atol=0)
