@@ -1,0 +1,108 @@
+"""`isles dashboard`: serve a run's web page and Prometheus metrics."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from isles.ops.cli.extras import require
+from isles.ops.cli.options import Number
+from isles.ops.cli.run_source import open_source, source_parameters
+from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT, LIBRARIES
+from isles.proto.transport.address import PORT_MAX
+
+if TYPE_CHECKING:
+    from isles.ops.dashboard.sinks import Sink
+    from isles.ops.monitor.source import RunSource
+
+WAIT_SECONDS: Final = 1.0
+
+
+def build(name: str) -> click.Command:
+
+    @click.command(name, params=source_parameters())
+    @click.option("--host", "--bind", default=DEFAULT_HOST, show_default=True, metavar="IP", help="Where to listen.")
+    @click.option(
+        "--port",
+        type=Number(0, PORT_MAX),
+        metavar="N",
+        help=f"HTTP port; 0 for any.  [default: {DEFAULT_PORT} or the next free one]",
+    )
+    @click.option(
+        "--token-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        metavar="FILE",
+        help="Require the token in this file. Overrides the variable ISLES_DASHBOARD__TOKEN.",
+    )
+    @click.option(
+        "--tensorboard",
+        type=click.Path(file_okay=False, path_type=Path),
+        metavar="DIR",
+        help="Also write the curves there for TensorBoard.",
+    )
+    @click.option("--wandb", metavar="[ENTITY/]PROJECT", help="Also log the curves to Weights & Biases.")
+    def dashboard(
+        run: Path | None,
+        broker: str | None,
+        key: Path | None,
+        host: str,
+        port: int | None,
+        token_file: Path | None,
+        tensorboard: Path | None,
+        wandb: str | None,
+    ) -> int:
+        """Serve a read-only web page and Prometheus metrics for a run.
+
+        Works before, during and after the run, until you stop it. On any address but loopback a token is required; if
+        you give none, a random one is printed.
+        """
+        require(*LIBRARIES)
+        from isles.ops.dashboard.access import read_token
+        from isles.ops.dashboard.service import Dashboard
+        from isles.ops.dashboard.sinks import SinkWriter
+
+        token = read_token(token_file)
+        with ExitStack() as stack, suppress(KeyboardInterrupt):
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
+            source = stack.enter_context(open_source(run, broker, key))
+            server = stack.enter_context(closing(Dashboard(lambda: source.view, host=host, port=port, token=token)))
+            for sink in _sinks(tensorboard, wandb):
+                stack.enter_context(closing(SinkWriter(sink, lambda: source.view, _warn)))
+            click.echo(f"Dashboard: {server.url}")
+            _follow(source)
+        return 0
+
+    return dashboard
+
+
+def _sinks(tensorboard: Path | None, wandb: str | None) -> list[Sink]:
+    from isles.ops.dashboard.sinks import TensorBoardSink, WandbSink
+
+    sinks: list[Sink] = []
+    if tensorboard is not None:
+        require("tensorboard")
+        sinks.append(TensorBoardSink(tensorboard))
+    if wandb is not None:
+        require("wandb")
+        sinks.append(WandbSink(wandb))
+    return sinks
+
+
+def _follow(source: RunSource) -> None:
+    """Report broker outages until interrupted. Raises the source's error if the run could never be read."""
+    view, was_unreachable = source.view, False
+    while (error := source.error) is None or view.status is not None:
+        is_unreachable = view.health.verdict == "unreachable"
+        if is_unreachable != was_unreachable:
+            _warn(view.health.summary)
+        view, was_unreachable = source.wait(view.revision, WAIT_SECONDS), is_unreachable
+    raise error
+
+
+def _warn(text: str) -> None:
+    with suppress(OSError):  # a closed terminal must not end the server
+        click.echo(f"isles: {text}", err=True)

@@ -1,0 +1,15 @@
+"""The web dashboard, the Prometheus exporter and the metric sinks. Start at `service.py`."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Final
+
+LIBRARIES: Final = ("aiohttp", "plotly", "prometheus_client")
+DEFAULT_HOST: Final = "127.0.0.1"
+DEFAULT_PORT: Final = 7780
+
+
+def is_installed() -> bool:
+    """Return whether the extra `dashboard` is installed, without importing it."""
+    return all(find_spec(name) is not None for name in LIBRARIES)

@@ -1,0 +1,88 @@
+"""Decide who may read the dashboard: holders of the token or, if there is none, clients on this machine."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+from isles.proto.config.loader import DASHBOARD_TOKEN_VARIABLE
+from isles.proto.errors import UsageError
+from isles.proto.transport.address import is_loopback
+
+TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,1024}")
+"""What fits in an Authorization header."""
+PUBLIC_PATHS: Final = frozenset({"/healthz", "/static/style.css", "/static/icon.svg"})
+"""The health check and the sign-in page's assets, which reveal nothing about the run."""
+COOKIE_SECONDS: Final = 30 * 86_400
+"""Longer than most runs."""
+
+
+def read_token(file: Path | None = None) -> str:
+    """Return the token from `file`, else from the environment, else an empty string. Raises UsageError."""
+    try:
+        text = os.environ.get(DASHBOARD_TOKEN_VARIABLE, "") if file is None else file.read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise UsageError(f"Cannot read the token file {file}: {error}. Pass a UTF-8 text file.") from error
+    token = text.strip()
+    if (token or file is not None) and not TOKEN_PATTERN.fullmatch(token):
+        raise UsageError(
+            f"The token in {file or DASHBOARD_TOKEN_VARIABLE} must be 1 to 1,024 ASCII characters without spaces. "
+            "Create one with `openssl rand -hex 24`."
+        )
+    return token
+
+
+@web.middleware
+async def require_loopback_host(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse other host names, so that a website cannot read the run by pointing its DNS name at loopback."""
+    if request.path in PUBLIC_PATHS or is_loopback(re.sub(r":\d+$", "", request.host).lower()):
+        return await handler(request)
+    raise web.HTTPForbidden(
+        text="Without a token, this dashboard answers only as localhost. To reach it under another name or through a "
+        f"proxy, restart it with {DASHBOARD_TOKEN_VARIABLE} set.\n"
+    )
+
+
+def require_token(token: str, sign_in_page: str) -> Middleware:
+    """Build a middleware that accepts a bearer token, or the cookie that signing in at `/` sets."""
+    # Browsers share cookies between the ports of a host, so each token has its own cookie name.
+    digest = hmac.new(token.encode(), b"isles dashboard cookie", "sha256").hexdigest()
+    cookie_name, cookie = f"isles-{digest[:8]}", digest[8:]
+    challenge = {"WWW-Authenticate": 'Bearer realm="isles"'}
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        offered = await _offered_token(request)
+        if _matches(offered, token):
+            response = web.Response(status=303, headers={"Location": "./"})  # takes the token out of the address bar
+            response.set_cookie(cookie_name, cookie, max_age=COOKIE_SECONDS, httponly=True, samesite="Lax")
+            return response
+        scheme, _, bearer = request.headers.get("Authorization", "").partition(" ")
+        has_token = scheme.lower() == "bearer" and _matches(bearer, token)
+        if has_token or request.path in PUBLIC_PATHS or _matches(request.cookies.get(cookie_name, ""), cookie):
+            return await handler(request)
+        if request.path != "/":
+            raise web.HTTPUnauthorized(text="Send the header `Authorization: Bearer TOKEN`.\n", headers=challenge)
+        page = sign_in_page.replace('role="alert" hidden', 'role="alert"') if offered else sign_in_page
+        raise web.HTTPUnauthorized(text=page, content_type="text/html", headers=challenge)
+
+    return check
+
+
+async def _offered_token(request: web.Request) -> str:
+    """Return the token from the sign-in form or from the page's address."""
+    if request.path != "/":
+        return ""
+    if request.method == "POST":
+        return str((await request.post()).get("token", ""))
+    return request.query.get("token", "").replace(" ", "+")  # a base64 token, pasted without escaping
+
+
+def _matches(given: str, secret: str) -> bool:
+    return given.isascii() and hmac.compare_digest(given.strip(), secret)

@@ -1,0 +1,54 @@
+"""Convert a run view to the JSON documents that the page reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
+
+
+def state_document(view: RunView) -> dict[str, Any]:
+    """Return the current figures. The history and the timeline change less often and have their own documents."""
+    return {
+        **_scalars(view),
+        "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
+        "totals": view.totals.model_dump(mode="json"),
+        "regions": [_region(one) for one in view.regions],
+        "last_event": view.events[-1].seq if view.events else 0,
+    }
+
+
+def history_document(history: History) -> dict[str, Any]:
+    """Return every curve as three columns."""
+    return {
+        name: {key: _columns(one) for key, one in value.items()} if isinstance(value, Mapping) else _columns(value)
+        for name, value in vars(history).items()
+    }
+
+
+def events_document(events: tuple[TimelineEvent, ...]) -> list[dict[str, Any]]:
+    """Return the timeline, newest first."""
+    return [_scalars(one) for one in reversed(events)]
+
+
+def _region(region: RegionView) -> dict[str, Any]:
+    return {
+        "region": region.region,
+        "num_working": region.num_working,
+        "tokens_per_second": region.tokens_per_second,
+        "learners": [{**_scalars(one), "not_finite": one.not_finite} for one in region.learners],
+        "relays": [{**_scalars(one), **_scalars(one.facts)} for one in region.relays],
+    }
+
+
+def _columns(series: Series) -> dict[str, list[float]]:
+    return {
+        "unix": [round(one.unix, 2) for one in series],
+        "tokens": [round(one.tokens) for one in series],
+        "value": [float(f"{one.value:.6g}") for one in series],
+    }
+
+
+def _scalars(record: object) -> dict[str, Any]:
+    return {key: value for key, value in vars(record).items() if value is None or isinstance(value, (str, int, float))}

@@ -1,0 +1,173 @@
+"""Export a run view as Prometheus metrics.
+
+An unknown value has no sample. While no broker answers, only the health, totals and last losses are exported, so that
+graphs show a gap instead of an outdated rate.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Final, get_args
+
+from prometheus_client import CollectorRegistry, Metric, generate_latest
+from prometheus_client.registry import Collector
+
+from isles.ops.monitor.view import WORKING_STATES, LearnerState, LearnerView, RunView, Verdict
+from isles.proto.messages import Status
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+LEARNERS_MAX: Final = 1024
+"""Learners with their own series, about ten each. Those that need attention come first."""
+METRIC_NAMES_MAX: Final = 64
+"""Custom metrics with a series. Clients choose the names, and each learner could choose different ones."""
+
+METRICS: Final = {
+    "broker_up": "1 if the broker answers.",
+    "health": "1 for the run's current health state, 0 for the others.",
+    "finding": "1 for each problem shown at the top of the dashboard.",
+    "progress_ratio": "Share of the budget that is done.",
+    "remaining_seconds": "Estimated time until the run finishes.",
+    "parameters": "Synchronised model parameters.",
+    "train_loss": "Recent training loss over all learners.",
+    "validation_loss": "Latest validation loss.",
+    "evaluation": "Latest value of another evaluator metric.",
+    "custom_metric": "Mean of a custom metric over the working learners.",
+    "tokens_trained_total": "Tokens that learners have trained on.",
+    "tokens_merged_total": "Tokens merged into the global model.",
+    "tokens_per_second": "Training throughput of a region.",
+    "goodput_ratio": "Share of trained tokens that have been merged.",
+    "rounds_total": "Committed rounds over all fragments.",
+    "round_participants": "Recent contributions per round.",
+    "last_round_age_seconds": "Time since the last committed round.",
+    "contributions_total": "Contributions by outcome.",
+    "contributions_pending": "Contributions that wait for a merge.",
+    "payload_bytes_total": "Payload bytes to (up) and from (down) the broker.",
+    "learners": "Learners of a region by state.",
+    "learner_info": "1, with a learner's state and device as labels.",
+    "learner_tokens_total": "Tokens that a learner has trained on.",
+    "learner_tokens_per_second": "Training throughput of a learner.",
+    "learner_step_seconds": "Duration of a learner's inner step.",
+    "learner_loss": "Training loss of a learner.",
+    "learner_learning_rate": "Inner learning rate of a learner.",
+    "learner_blocked_ratio": "Share of recent time that a learner's training thread spent in isles.",
+    "learner_last_seen_age_seconds": "Time since a learner's last heartbeat.",
+    "learner_last_contribution_age_seconds": "Time since a learner's last accepted contribution.",
+    "relay_up": "1 if a relay is linked to the home broker.",
+    "relay_queued_bytes": "Contributions that a relay has yet to forward.",
+    "relay_round_trip_seconds": "Round-trip time between a relay and the home broker.",
+    "broker_uptime_seconds": "Time since the broker started.",
+    "store_bytes": "Size of all stored payloads.",
+    "store_limit_bytes": "Payload quota of the store, if it has one.",
+    "store_free_bytes": "Free space on the broker's disk.",
+}
+"""Name without `isles_` -> help. Names that end in `_total` are counters, the others gauges."""
+
+
+class _Samples(Collector):
+    def __init__(self, run: str) -> None:
+        self._run = run
+        self._families: dict[str, Metric] = {}
+
+    def add(self, name: str, value: float | None, /, **labels: str) -> None:
+        if value is None:
+            return
+        if name not in self._families:
+            kind = "counter" if name.endswith("_total") else "gauge"
+            self._families[name] = Metric(f"isles_{name.removesuffix('_total')}", METRICS[name], kind)
+        self._families[name].add_sample(f"isles_{name}", {"run": self._run, **labels}, value)
+
+    def collect(self) -> Iterable[Metric]:
+        return self._families.values()
+
+
+def render(view: RunView) -> bytes:
+    """Return the body of `/metrics`."""
+    samples = _Samples(view.run)
+    samples.add("broker_up", view.is_live)
+    for verdict in get_args(Verdict):
+        samples.add("health", verdict == view.health.verdict, state=verdict)
+    for name, level in sorted({(one.name, one.level) for one in view.health.findings}):
+        samples.add("finding", 1, name=name, level=level)
+    if view.run:
+        _add_totals(samples, view)
+    if view.run and view.is_live:
+        _add_activity(samples, view)
+        _add_learners(samples, view.learners)
+        _add_custom_metrics(samples, view.learners)
+    if view.is_live and view.status is not None:
+        _add_broker(samples, view.status)
+    registry = CollectorRegistry()
+    registry.register(samples)
+    return generate_latest(registry)
+
+
+def _add_totals(samples: _Samples, view: RunView) -> None:
+    totals = view.totals
+    samples.add("progress_ratio", view.progress)
+    samples.add("parameters", view.num_parameters)
+    samples.add("train_loss", view.train_loss)
+    samples.add("validation_loss", view.validation_loss)
+    samples.add("goodput_ratio", view.goodput)
+    samples.add("tokens_trained_total", totals.tokens_produced)
+    samples.add("tokens_merged_total", totals.tokens_merged)
+    samples.add("rounds_total", totals.rounds_committed)
+    samples.add("contributions_total", totals.merged, outcome="merged")
+    samples.add("contributions_total", totals.rejected, outcome="rejected")
+    samples.add("contributions_total", totals.expired, outcome="expired")
+    samples.add("payload_bytes_total", totals.bytes_up, direction="up")
+    samples.add("payload_bytes_total", totals.bytes_down, direction="down")
+    for name, series in sorted(view.history.evaluations.items())[:METRIC_NAMES_MAX]:
+        samples.add("evaluation", series[-1].value if series else None, name=name)
+
+
+def _add_activity(samples: _Samples, view: RunView) -> None:
+    samples.add("remaining_seconds", view.eta_seconds)
+    samples.add("round_participants", view.participation)
+    samples.add("last_round_age_seconds", view.last_round_seconds)
+    for region in view.regions:
+        samples.add("tokens_per_second", region.tokens_per_second, region=region.region)
+        counts = Counter(one.state for one in region.learners)
+        for state in get_args(LearnerState):
+            samples.add("learners", counts[state], region=region.region, state=state)
+        for relay in region.relays:
+            labels = {"region": region.region, "relay": relay.relay}
+            samples.add("relay_up", relay.is_live, **labels)
+            if relay.is_live:
+                samples.add("relay_queued_bytes", relay.facts.waiting_bytes, **labels)
+                samples.add("relay_round_trip_seconds", relay.facts.round_trip_seconds or None, **labels)
+
+
+def _add_learners(samples: _Samples, learners: Iterable[LearnerView]) -> None:
+    present = [one for one in learners if one.state not in ("left", "gone")]
+    for one in sorted(present, key=lambda one: one.state in WORKING_STATES)[:LEARNERS_MAX]:
+        labels = {"region": one.region, "learner": one.learner}
+        samples.add("learner_info", 1, **labels, state=one.state, device=one.device)
+        samples.add("learner_tokens_total", one.tokens, **labels)
+        samples.add("learner_tokens_per_second", one.tokens_per_second, **labels)
+        samples.add("learner_last_seen_age_seconds", one.last_seen_seconds, **labels)
+        samples.add("learner_last_contribution_age_seconds", one.last_contribution_seconds, **labels)
+        if one.state in WORKING_STATES:
+            samples.add("learner_step_seconds", one.step_seconds or None, **labels)
+            samples.add("learner_loss", None if "loss" in one.not_finite else one.loss, **labels)
+            samples.add("learner_learning_rate", one.learning_rate, **labels)
+            samples.add("learner_blocked_ratio", one.blocked_fraction, **labels)
+
+
+def _add_custom_metrics(samples: _Samples, learners: Iterable[LearnerView]) -> None:
+    by_name = defaultdict(list)
+    for one in learners:
+        if one.state in WORKING_STATES:
+            for name, value in one.metrics.items():
+                by_name[name].append(value)
+    for name, values in sorted(by_name.items(), key=lambda item: (-len(item[1]), item[0]))[:METRIC_NAMES_MAX]:
+        samples.add("custom_metric", sum(value / len(values) for value in values), name=name)
+
+
+def _add_broker(samples: _Samples, status: Status) -> None:
+    samples.add("broker_uptime_seconds", status.uptime_seconds)
+    samples.add("contributions_pending", sum(status.num_pending.values()))
+    if status.store is not None:
+        samples.add("store_bytes", status.store.stored_bytes)
+        samples.add("store_limit_bytes", status.store.stored_bytes_max)
+        samples.add("store_free_bytes", status.store.disk_free_bytes)

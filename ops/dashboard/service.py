@@ -1,0 +1,101 @@
+"""Serve the dashboard from a background thread, for `isles dashboard` and `isles up`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import secrets
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, Self
+
+from aiohttp import web
+
+from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT
+from isles.ops.dashboard.access import read_token
+from isles.ops.dashboard.server import make_app
+from isles.ops.monitor.source import RunSource
+from isles.ops.monitor.view import RunView
+from isles.proto.errors import UsageError
+from isles.proto.transport.address import is_loopback
+
+NEARBY_PORTS: Final = 10
+"""Ports tried from the default upwards, so that several runs on one machine get predictable addresses."""
+REQUEST_GRACE_SECONDS: Final = 0.1
+"""Time that open requests get at shutdown. The page retries them."""
+STOP_SECONDS: Final = 10.0
+
+
+class Dashboard:
+    """An HTTP server for the page and `/metrics` that listens from construction until `close`.
+
+    Args:
+        latest: Returns the current view without blocking.
+        host: Address to listen on.
+        port: Port to listen on. 0 selects any free port; None selects the default or the next free one.
+        token: Secret that clients must present. If it is empty and `host` is not loopback, a random one is generated
+            and included in `url`.
+
+    Raises:
+        UsageError: If the address cannot be bound.
+    """
+
+    def __init__(
+        self, latest: Callable[[], RunView], *, host: str = DEFAULT_HOST, port: int | None = None, token: str = ""
+    ) -> None:
+        with ExitStack() as stack:
+            listener = stack.enter_context(_listen(host.strip("[]"), port))
+            bound, self.port = listener.getsockname()[:2]
+            generated = "" if token or is_loopback(bound) else secrets.token_urlsafe(24)
+            shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(bound, f"[{bound}]" if ":" in bound else bound)
+            self.url = f"http://{shown}:{self.port}/" + (f"?token={generated}" if generated else "")
+            stop = threading.Event()
+            serving = _serve(make_app(latest, token or generated), listener, stop)
+            thread = threading.Thread(target=asyncio.run, args=(serving,), name="isles-dashboard", daemon=True)
+            thread.start()
+            stack.callback(thread.join, STOP_SECONDS)
+            stack.callback(stop.set)
+            self._resources = stack.pop_all()
+
+    @classmethod
+    def for_run(cls, run_dir: Path, port: int | None = None) -> Self:
+        """Follow a run folder and serve it on loopback, with the token from the environment if there is one."""
+        with ExitStack() as stack:
+            source = stack.enter_context(RunSource(run_dir))
+            self = cls(lambda: source.view, port=port, token=read_token())
+            self._resources.push(stack.pop_all())
+            return self
+
+    def close(self) -> None:
+        self._resources.close()
+
+
+async def _serve(app: web.Application, listener: socket.socket, stop: threading.Event) -> None:
+    runner = web.AppRunner(app, access_log=None, shutdown_timeout=REQUEST_GRACE_SECONDS)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, listener).start()
+        while not stop.is_set():
+            await asyncio.sleep(REQUEST_GRACE_SECONDS)
+    finally:
+        await runner.cleanup()
+
+
+def _listen(host: str, port: int | None) -> socket.socket:
+    ports = [*range(DEFAULT_PORT, DEFAULT_PORT + NEARBY_PORTS), 0] if port is None else [port]
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    is_dual = host == "::" and socket.has_dualstack_ipv6()
+    while True:
+        candidate = ports.pop(0)
+        try:
+            return socket.create_server((host, candidate), family=family, dualstack_ipv6=is_dual)
+        except (OSError, TypeError) as error:  # TypeError: a host name that cannot be encoded
+            is_port = getattr(error, "errno", None) in (errno.EADDRINUSE, errno.EACCES)
+            if is_port and ports:
+                continue
+            cause = str(getattr(error, "strerror", error)).partition(" (while")[0]
+            remedy = "Choose another port, or 0 for a free one." if is_port else "Pass an address of this machine."
+            raise UsageError(f"The dashboard cannot listen on {host} port {candidate}: {cause}. {remedy}") from error

@@ -1,0 +1,105 @@
+// Fetch the run's state, timeline and history, and keep the page up to date.
+
+import { redrawCharts, showCharts } from "./charts.js";
+import { byId } from "./dom.js";
+import { showLearners } from "./learners.js";
+import { showOverview } from "./overview.js";
+import { showTimeline } from "./timeline.js";
+
+const STATE_TIMEOUT_MS = 10_000; // well above the server's long poll
+const DOWNLOAD_TIMEOUT_MS = 60_000;
+const RETRY_MS = 1000;
+const HIDDEN_MS = 10_000; // a background tab updates only its title
+
+let state = {};
+
+async function get(path, timeout, cache) {
+  const response = await fetch(path, { cache, signal: AbortSignal.timeout(timeout) });
+  if (response.status === 401) location.reload(); // the token has changed, so show the sign-in page
+  if (!response.ok) throw new Error(`${path}: HTTP ${response.status}`);
+  return response.json();
+}
+
+/** Wait for some time, or until the tab is shown or hidden. */
+function pause(milliseconds) {
+  return new Promise((resolve) => {
+    const signal = AbortSignal.timeout(milliseconds);
+    signal.addEventListener("abort", resolve);
+    document.addEventListener("visibilitychange", resolve, { signal });
+  });
+}
+
+/** Return a function that downloads and shows a document whenever its argument changes, one download at a time. */
+function loader(path, show) {
+  let loaded;
+  let isBusy = false;
+  return async (version) => {
+    if (isBusy || version === loaded) return;
+    isBusy = true;
+    try {
+      await show(await get(path, DOWNLOAD_TIMEOUT_MS, "no-cache"));
+      loaded = version;
+    } catch (error) {
+      console.warn(error); // the next state retries it
+    } finally {
+      isBusy = false;
+    }
+  };
+}
+
+const loadTimeline = loader("api/events", showTimeline);
+const loadHistory = loader("api/history", showCharts);
+
+function showDetails() {
+  showLearners(state);
+  loadTimeline(`${state.store} ${state.last_event}`);
+  // The curves of a run that is hours old move by less than a pixel in 30 s.
+  const seconds = state.unix - (state.started_unix ?? state.unix) > 4 * 3600 ? 30 : 2;
+  const period = state.is_live ? Math.floor(performance.now() / 1000 / seconds) : state.unix;
+  loadHistory(`${state.store} ${state.health.verdict} ${period}`);
+}
+
+function showDisconnected() {
+  if (state.health?.verdict === "finished") return; // its figures are final
+  const summary = "The dashboard server does not answer; the run may be unaffected. Check your connection, or start it "
+    + "again with `isles dashboard`. This page keeps trying.";
+  showOverview({ ...state, is_live: false, health: { verdict: "disconnected", summary, findings: [] } });
+}
+
+async function follow() {
+  for (let after = ""; ; ) {
+    try {
+      state = await get(`api/state?after=${after}`, STATE_TIMEOUT_MS, "no-store");
+      after = state.revision;
+      showOverview(state);
+      if (document.hidden) await pause(HIDDEN_MS);
+      else if (state.run) showDetails();
+    } catch (error) {
+      console.warn(error);
+      after = "";
+      showDisconnected();
+      await pause(RETRY_MS);
+    }
+  }
+}
+
+function setUpTheme() {
+  const system = matchMedia("(prefers-color-scheme: dark)");
+  const systemTheme = () => (system.matches ? "dark" : "light");
+  const root = document.documentElement;
+  const apply = () => {
+    root.dataset.theme = localStorage.getItem("isles-theme") || systemTheme();
+    byId("theme").textContent = root.dataset.theme === "dark" ? "Light" : "Dark";
+    redrawCharts();
+  };
+  byId("theme").addEventListener("click", () => {
+    const other = root.dataset.theme === "dark" ? "light" : "dark";
+    localStorage.setItem("isles-theme", other === systemTheme() ? "" : other);
+    apply();
+  });
+  system.addEventListener("change", apply);
+  apply();
+}
+
+follow();
+setUpTheme();

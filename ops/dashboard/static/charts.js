@@ -1,0 +1,199 @@
+// The charts. Plotly interprets tags in its labels, so it gets only numbers and fixed labels; titles are text nodes.
+
+import { byId, h, update } from "./dom.js";
+import { number } from "./format.js";
+
+const MARKERS_MAX = 40; // more markers than this hide the line
+const FROM_ZERO = { rangemode: "tozero" };
+const SHARE = { ...FROM_ZERO, tickformat: ".2~%", hoverformat: ".1%" };
+const RATE = { ...FROM_ZERO, tickformat: "~s", hoverformat: ".3~s" };
+
+const charts = new Map();
+const range = byId("range");
+let library;
+let newestUnix = 0;
+
+range.addEventListener("change", redrawCharts);
+
+function describe(history) {
+  const loss = {
+    lines: { Training: history.train_loss, Validation: history.validation_loss },
+    isLoss: true,
+    empty: 'No loss yet. A custom loop reports it with learner.step(…, metrics={"loss": loss}).',
+  };
+  const named = (curves, label) => Object.entries(curves).map(([title, curve]) => (
+    { title, lines: { [label]: curve }, note: number(curve.value.at(-1)) }));
+  return {
+    "loss-charts": [{ title: "Loss by tokens", byTokens: true, ...loss }, { title: "Loss over time", ...loss }],
+    "run-charts": [
+      {
+        title: "Participation",
+        lines: { "Per round": history.participation, Learners: history.learners },
+        y: FROM_ZERO,
+        secondDash: "dot", // in a healthy run the lines coincide
+      },
+      { title: "Goodput", note: "share of trained tokens merged", lines: { Goodput: history.goodput }, y: SHARE },
+      {
+        title: "Bandwidth",
+        lines: { Up: history.bytes_up_per_second, Down: history.bytes_down_per_second },
+        y: { ...RATE, ticksuffix: "B/s" },
+      },
+      { title: "Throughput", note: "tokens per second", lines: { "Tokens/s": history.tokens_per_second }, y: RATE },
+      { title: "Time blocked", note: "share spent in isles", lines: { Blocked: history.blocked_fraction }, y: SHARE },
+      { title: "Learning rate", lines: { Mean: history.learning_rate }, y: { ...FROM_ZERO, tickformat: ".2~e" } },
+    ],
+    "metric-charts": [...named(history.evaluations, "Evaluator"), ...named(history.metrics, "Mean")],
+  };
+}
+
+export async function showCharts(history) {
+  newestUnix = Math.max(...Object.values(history).map((curve) => (Array.isArray(curve.unix) && curve.unix.at(-1)) || 0));
+  const unused = new Set(charts.keys());
+  for (const [section, specs] of Object.entries(describe(history))) {
+    for (const spec of specs) {
+      const key = JSON.stringify([section, spec.title, Object.keys(spec.lines)]);
+      if (!unused.delete(key)) charts.set(key, new Chart(byId(section)));
+      charts.get(key).show(spec);
+    }
+  }
+  for (const key of unused) {
+    charts.get(key).remove();
+    charts.delete(key);
+  }
+  await (library ??= loadLibrary());
+  redrawCharts();
+}
+
+export function redrawCharts() {
+  for (const chart of charts.values()) chart.invalidate();
+}
+
+/** Load Plotly, which is large, only after the rest of the page is shown. */
+function loadLibrary() {
+  return new Promise((resolve, reject) => {
+    const script = h("script", { src: "static/plotly.min.js" });
+    script.onload = resolve;
+    script.onerror = () => {
+      library = undefined;
+      script.remove();
+      reject(new Error("Plotly did not load"));
+    };
+    document.head.append(script);
+  });
+}
+
+/** Resolve the theme's CSS variables to colours that Plotly can parse. */
+function palette() {
+  const probe = document.body.appendChild(h("i", { hidden: "" }));
+  const entries = ["card", "line", "text", "muted", "first", "second"].map((name) => {
+    probe.style.color = `var(--${name})`;
+    return [name, getComputedStyle(probe).color];
+  });
+  probe.remove();
+  return Object.fromEntries(entries);
+}
+
+function inRange({ unix, tokens, value }) {
+  const since = newestUnix - Number(range.value);
+  const first = unix.findLastIndex((time) => time < since) + 1;
+  return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
+}
+
+class Chart {
+  constructor(section) {
+    this.heading = h("div", { class: "heading" });
+    this.plot = h("div", { class: "plot", role: "img" });
+    this.empty = h("p", { class: "no-data" });
+    this.card = section.appendChild(h("div", { class: "card" }, this.heading, this.plot, this.empty));
+    this.isLog = false;
+    this.heading.addEventListener("click", ({ target }) => {
+      if (!target.matches("button")) return;
+      this.isLog = !this.isLog;
+      target.setAttribute("aria-pressed", this.isLog);
+      this.invalidate();
+    });
+    const onScroll = (entries) => {
+      this.isVisible = entries.at(-1).isIntersecting;
+      this.draw();
+    };
+    this.observers = [new IntersectionObserver(onScroll), new ResizeObserver(() => this.invalidate())];
+    for (const observer of this.observers) observer.observe(this.card);
+  }
+
+  show(spec) {
+    this.spec = spec;
+    this.hasData = Object.values(spec.lines).some((curve) => curve.value.length);
+    this.plot.setAttribute("aria-label", `Chart: ${spec.title}`);
+    const labels = Object.keys(spec.lines);
+    update(this.empty, !this.hasData && (spec.empty ?? "No data yet."));
+    update(this.heading,
+      h("h2", {}, spec.title),
+      spec.note && h("span", { class: "muted" }, spec.note),
+      labels.length > 1 && labels.map((label) => h("span", { class: "key" }, label)),
+      spec.isLoss && h("button", { "aria-pressed": this.isLog, title: "Logarithmic scale" }, "log"));
+  }
+
+  invalidate() {
+    this.isDrawn = false;
+    // One task per chart keeps the page responsive. Charts off screen are drawn when the browser is idle, once.
+    if (this.isVisible) setTimeout(() => this.draw());
+    else if (!this.plot.data) window.requestIdleCallback?.(() => this.draw(true));
+  }
+
+  draw(isWanted = this.isVisible) {
+    if (this.isDrawn || !isWanted || !window.Plotly || !this.plot.clientWidth) return;
+    this.isDrawn = true;
+    if (!this.hasData) return void Plotly.purge(this.plot);
+    const colours = palette();
+    const lines = Object.entries(this.spec.lines).map(([name, curve]) => [name, inRange(curve)]);
+    const traces = lines.map(([name, curve], index) => ({
+      name,
+      x: this.spec.byTokens ? curve.tokens : curve.unix.map((unix) => new Date(unix * 1000)),
+      y: curve.value,
+      mode: curve.value.length <= (this.spec.isLoss && index ? MARKERS_MAX : 1) ? "lines+markers" : "lines",
+      line: { color: index ? colours.second : colours.first, width: 1.75, dash: index ? this.spec.secondDash : "solid" },
+      marker: { size: 5 },
+    }));
+    Plotly.react(this.plot, traces, this.layout(colours), { displayModeBar: false, showTips: false, doubleClick: "autosize" });
+  }
+
+  layout(colours) {
+    const isTouch = matchMedia("(pointer: coarse)").matches; // dragging must scroll the page there
+    const axis = { gridcolor: colours.line, linecolor: colours.line, zeroline: false, fixedrange: isTouch, ticklabelstandoff: 4 };
+    const x = this.spec.byTokens ? { tickformat: "~s", hoverformat: ".4~s" } : {
+      type: "date",
+      hoverformat: "%b %-d, %H:%M:%S",
+      tickformatstops: [
+        { dtickrange: [null, 59e3], value: "%H:%M:%S" },
+        { dtickrange: [59e3, 6 * 3600e3], value: "%H:%M" },
+        { dtickrange: [6 * 3600e3, 23 * 3600e3], value: "%a %H:%M" },
+        { dtickrange: [23 * 3600e3, null], value: "%b %-d" },
+      ],
+    };
+    const width = this.plot.clientWidth;
+    return {
+      width,
+      height: this.plot.clientHeight,
+      margin: { l: this.spec.isLoss ? 36 : 58, r: 10, t: 6, b: 24 },
+      paper_bgcolor: colours.card,
+      plot_bgcolor: colours.card,
+      font: { family: getComputedStyle(this.card).fontFamily, size: 11, color: colours.muted },
+      showlegend: false,
+      dragmode: isTouch ? false : "zoom",
+      hovermode: "x unified",
+      hoverlabel: { bgcolor: colours.card, bordercolor: colours.line, font: { color: colours.text } },
+      uirevision: `${this.isLog} ${range.value}`, // keeps the zoom when new points arrive
+      xaxis: { ...axis, ...x, showgrid: false, nticks: Math.round(width / 80), tickangle: 0, spikecolor: colours.muted, spikethickness: 1 },
+      yaxis: {
+        ...axis, type: this.isLog ? "log" : "linear", showline: false, automargin: true, nticks: 6,
+        exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", ...this.spec.y,
+      },
+    };
+  }
+
+  remove() {
+    for (const observer of this.observers) observer.disconnect();
+    window.Plotly?.purge(this.plot);
+    this.card.remove();
+  }
+}

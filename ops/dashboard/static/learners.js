@@ -1,0 +1,88 @@
+// The table of regions and their learners.
+
+import { byId, h, matches, update } from "./dom.js";
+import { ago, amount, counted, duration, number, percent, rate } from "./format.js";
+
+const TONES = { silent: "bad", quarantined: "bad", stalled: "warn", training: "good", starting: "info", draining: "info" };
+const RANKS = { bad: 0, warn: 1, good: 2, info: 2, idle: 3 };
+const ROWS = 16; // shared by the regions until one is expanded: about one screen
+const byName = new Intl.Collator("en", { numeric: true }).compare;
+const hasDiverged = (learner) => learner.not_finite.includes("loss");
+const tone = (learner) => (learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle"));
+
+// Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns.
+const COLUMNS = [
+  ["Learner", "name", (one) => one.learner],
+  ["State", "state", (one) => (one.state === "silent" ? `silent ${duration(one.last_seen_seconds)}` : one.state)],
+  ["Device", "name wide", (one) => one.device || "–"],
+  ["Tokens/s", "number", (one) => rate(one.tokens_per_second || null)],
+  ["Tokens", "number medium", (one) => amount(one.tokens)],
+  ["Loss", "number medium", (one) => (hasDiverged(one) ? "not finite" : number(one.loss))],
+  ["Learning rate", "number wide", (one) => number(one.learning_rate)],
+  ["Blocked", "number medium", (one) => percent(one.blocked_fraction)],
+  ["Last contribution", "number", (one, state) => contributed(one.last_contribution_seconds, state)],
+];
+
+const table = byId("learners");
+const filter = byId("learner-filter");
+const expanded = new Set();
+let shown;
+
+filter.addEventListener("input", () => showLearners(shown));
+table.addEventListener("click", ({ target }) => {
+  const region = target.dataset.expand;
+  if (region === undefined) return;
+  if (!expanded.delete(region)) expanded.add(region);
+  showLearners(shown);
+});
+
+export function showLearners(state) {
+  shown = state;
+  const head = h("tr", {}, COLUMNS.map(([label, classes]) => h("th", { scope: "col", class: classes.replace("state", "") }, label)));
+  const bodies = state.regions.map((region) => regionBody(region, state)).filter(Boolean);
+  const empty = h("tbody", { class: "muted" }, fullRow(filter.value ? "No learner matches." : "No learner has joined yet."));
+  update(table, h("thead", {}, head), bodies.length ? bodies : empty);
+}
+
+function contributed(seconds, state) {
+  // Ages are relative to the figures, which are old if the run has ended.
+  return ago(seconds == null || state.is_live ? seconds : seconds + Date.now() / 1000 - state.unix);
+}
+
+const fullRow = (content) => h("tr", {}, h("td", { colspan: COLUMNS.length }, content));
+
+function regionBody(region, state) {
+  const all = region.learners.toSorted((a, b) => byName(a.learner, b.learner));
+  const found = all
+    .filter((one) => matches(filter, one.learner, one.region, one.state, one.device))
+    .sort((a, b) => RANKS[tone(a)] - RANKS[tone(b)]);
+  if (filter.value && !found.length) return null;
+  const problems = found.filter((one) => RANKS[tone(one)] < RANKS.good).length;
+  const limit = Math.max(2, Math.ceil(ROWS / state.regions.length), Math.min(problems, ROWS));
+  const isLong = found.length > limit + 1;
+  const isFolded = isLong && !expanded.has(region.region);
+  const row = (one) => h("tr", { class: tone(one), "data-learner": one.learner },
+    COLUMNS.map(([, classes, text]) => h("td", { class: classes }, text(one, state))));
+  return h("tbody", {},
+    regionHeading(region, all),
+    (isFolded ? found.slice(0, limit) : found).map(row),
+    isLong && fullRow(h("button", { class: "more", "data-expand": region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
+}
+
+function regionHeading(region, learners) {
+  const present = learners.filter((one) => tone(one) !== "idle");
+  const summary = present.length
+    ? `${region.num_working} of ${present.length} working · ${rate(region.tokens_per_second)} tokens/s`
+    : counted(learners.length, "learner");
+  const squares = present.map((one) => h("i", { class: tone(one), title: `${one.learner}: ${one.state}` }));
+  return h("tr", {}, h("th", { class: "region", colspan: COLUMNS.length, scope: "rowgroup" }, h("div", {},
+    h("b", {}, region.region),
+    h("span", { class: "muted" }, summary),
+    region.relays.map(relay),
+    h("span", { class: "squares", "aria-hidden": true }, squares))));
+}
+
+function relay(one) {
+  const link = one.is_live ? `${rate(one.round_trip_seconds * 1000)} ms round trip, ${one.num_waiting} queued` : "no link";
+  return h("span", { class: one.is_live ? "muted" : "warn tinted" }, `relay ${one.relay}: ${link}`);
+}

@@ -1,0 +1,82 @@
+// The top of the page: health, time left and the main figures.
+
+import { byId, h, prose, update } from "./dom.js";
+import { ago, amount, bytes, counted, date, duration, number, percent, rate, timestamp } from "./format.js";
+
+const VERDICTS = {
+  healthy: ["Healthy", "good"],
+  warning: ["Needs attention", "warn"],
+  critical: ["Not advancing", "bad"],
+  waiting: ["Waiting to start", "info"],
+  finished: ["Finished", "info"],
+  stopped: ["Stopped", "idle"],
+  unreachable: ["Broker unreachable", "bad"],
+  disconnected: ["Disconnected", "idle"],
+};
+const LEVELS = { info: "info", warning: "warn", critical: "bad" };
+const YEAR_SECONDS = 365 * 86400;
+
+export function showOverview(state) {
+  const { verdict, summary, findings } = state.health;
+  const [label, tone] = VERDICTS[verdict];
+  document.title = [label, state.run && percent(state.progress), state.run, "isles"].filter(Boolean).join(" · ");
+  document.body.classList.toggle("outdated", verdict === "unreachable" || verdict === "disconnected");
+  byId("health").className = `card ${tone}`;
+  byId("figures").hidden = !state.run;
+  update(byId("run"), state.run);
+  update(byId("about"), state.run && `${amount(state.num_parameters)} parameters · `, state.place);
+  update(byId("verdict"), label);
+  update(byId("summary"), !findings.some((one) => one.text === summary) && prose(summary));
+  update(byId("findings"), findings.map(finding));
+  update(byId("progress"), state.run && progress(state));
+  update(byId("tiles"), state.run && tiles(state));
+}
+
+function finding({ level, text, remedy }) {
+  return h("li", { class: LEVELS[level] }, h("b", {}, prose(text)), h("p", {}, prose(remedy)));
+}
+
+function progress(state) {
+  const [left, end] = timeLeft(state);
+  const done = 100 * Math.min(1, state.progress);
+  const merged = `${amount(state.totals.tokens_merged)} tokens merged in ${counted(state.totals.rounds_committed, "round")}`;
+  const bar = { class: "bar", role: "progressbar", "aria-label": "Progress", "aria-valuenow": Math.floor(done) };
+  return [
+    h("p", {}, h("b", {}, `${percent(state.progress)} done`), h("b", { id: "eta" }, left)),
+    h("div", bar, h("div", { style: `width: ${done}%` })),
+    h("p", { class: "muted" }, h("span", { id: "merged" }, merged), h("span", {}, end)),
+  ];
+}
+
+function timeLeft({ health, is_live, eta_seconds, unix }) {
+  if (!is_live) return ["", unix && `As of ${timestamp(unix)}`];
+  if (health.verdict === "finished") return ["", ""];
+  if (eta_seconds == null) return ["Time left unknown", ""];
+  if (eta_seconds > YEAR_SECONDS) return ["More than a year left", ""];
+  return [`${duration(eta_seconds)} left`, `Finishes around ${date(unix + eta_seconds)}`];
+}
+
+function tiles(state) {
+  const { totals, regions, is_live } = state;
+  const working = regions.reduce((sum, region) => sum + region.num_working, 0);
+  const learners = regions.flatMap((region) => region.learners);
+  const present = learners.filter((one) => one.state !== "left" && one.state !== "gone").length;
+  const isActive = is_live && state.health.verdict !== "finished";
+  const tile = (id, label, value, note) =>
+    h("div", { id, class: "card" }, h("dt", {}, label), h("dd", { class: "value" }, value), h("dd", {}, note));
+  return [
+    tile("loss", "Training loss", number(state.train_loss), `validation ${number(state.validation_loss)}`),
+    isActive
+      ? tile("speed", "Tokens per second", rate(state.tokens_per_second), `${amount(totals.tokens_produced)} trained`)
+      : tile("speed", "Tokens trained", amount(totals.tokens_produced), "by all learners"),
+    isActive
+      ? tile("working", "Learners working", `${working} of ${present}`, `in ${counted(regions.length, "region")}`)
+      : tile("working", "Learners", amount(learners.length), `in ${counted(regions.length, "region")}`),
+    tile("participation", "Learners per round", rate(state.participation),
+      isActive ? `last round ${ago(state.last_round_seconds)}` : counted(totals.merged, "contribution")),
+    tile("goodput", "Goodput", percent(state.goodput), `${amount(totals.rejected)} rejected, ${amount(totals.expired)} expired`),
+    isActive
+      ? tile("bandwidth", "Bandwidth up", `${bytes(state.bytes_up_per_second)}/s`, `down ${bytes(state.bytes_down_per_second)}/s`)
+      : tile("bandwidth", "Uploaded", bytes(totals.bytes_up), `downloaded ${bytes(totals.bytes_down)}`),
+  ];
+}

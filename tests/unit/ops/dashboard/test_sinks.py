@@ -1,0 +1,48 @@
+"""Sinks get each point once, across restarts and failures."""
+
+from contextlib import closing
+from queue import Queue
+
+import pytest
+
+from isles.ops.dashboard.sinks import SinkWriter, TensorBoardSink
+from isles.ops.monitor.view import Health, History, Point, RunView
+from isles.proto.errors import UsageError
+
+
+def view_of(num_points, store="aa"):
+    history = History(train_loss=tuple(Point(100 + n, 10 * n, 4 - n) for n in range(num_points)))
+    return RunView("here", Health("healthy", ""), run="demo", store=store, history=history)
+
+
+def read(folder):
+    from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
+
+    events = [one for path in folder.glob("events.*") for one in EventFileLoader(str(path)).Load()]
+    return sorted((one.wall_time, one.step, value.tensor.float_val[0]) for one in events for value in one.summary.value)
+
+
+def test_a_restart_continues_its_run_and_another_run_gets_its_own_folder(tmp_path):
+    warnings = []
+    for view in (RunView("here", Health("waiting", "")), view_of(2), view_of(3), view_of(1, store="bb")):
+        SinkWriter(TensorBoardSink(tmp_path), lambda view=view: view, warnings.append).close()
+    assert warnings == []
+    assert {folder.name: read(folder) for folder in tmp_path.iterdir()} == {
+        "demo-aa": [(100, 0, 4), (101, 10, 3), (102, 20, 2)],
+        "demo-bb": [(100, 0, 4)],
+    }
+
+
+def test_a_failure_is_reported_and_its_points_are_written_later(tmp_path):
+    (tmp_path / "demo-aa").touch()
+    warnings = Queue()
+    with closing(SinkWriter(TensorBoardSink(tmp_path), lambda: view_of(2), warnings.put)):
+        assert "Writing to TensorBoard failed" in warnings.get(timeout=100)
+        (tmp_path / "demo-aa").unlink()
+    assert read(tmp_path / "demo-aa") == [(100, 0, 4), (101, 10, 3)]
+
+
+def test_an_unwritable_folder_is_refused_at_once(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(UsageError, match="Pass a writable folder"):
+        TensorBoardSink(tmp_path / "file" / "board")
