@@ -172,8 +172,8 @@ def _resource_lines(settings: PlanSettings, found: Requirements) -> list[str]:
     return [
         *lines,
         f"The broker moves {found.broker_gbit:.2f} Gbit/s in all; one with two cores managed {BROKER_GBIT:g}{remedy}.",
-        f"Each learner needs {found.learner_cores:.2f} CPU cores, up to {bytes_text(found.device_bytes)} of extra GPU "
-        f"memory, and {bytes_text(found.learner_checkpoint_bytes)} more host memory during a checkpoint.",
+        f"A learner adds {found.learner_cores:.2f} cores and up to {bytes_text(found.device_bytes)} of GPU memory.",
+        f"A learner's checkpoint takes up to {bytes_text(found.learner_checkpoint_bytes)} more host memory.",
         f"A late joiner downloads {bytes_text(settings.size.snapshot_bytes)} in {seconds_text(found.join_seconds)}.",
     ]
 
