@@ -8,11 +8,11 @@ The input is Gaussian with uniform variance, like a fragment's delta within a bl
     bits      payload bits per value, including scales, header and checksums, and their ratio to the entropy
     error     RMS of the residual carried to the next contribution, in standard deviations
     encode    computing anchor - theta, quantising, packing and compressing, as a learner does
-    decode    decompressing, unpacking and adding to a `mean` merge, as the outer does
+    decode    decompressing, unpacking and adding to a vector
 
 Bits are reported for 2^20 values, the smallest fragment that the target applies to, and for all values. Speeds use
-thread CPU time and are relative to an interleaved numpy copy of as many float32 values into preallocated memory. Higher
-is faster.
+the CPU time of all threads and are relative to an interleaved numpy copy of as many float32 values into preallocated
+memory. Higher is faster.
 
 Exits with 0 if every step codec stays within 1.04 times its entropy and meets both speed targets, otherwise 1. --short
 is a smoke test.
@@ -22,31 +22,23 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import Ratio, speed_ratio
-from isles.outer.merge.numpy_backend import DeltaDecoder
-from isles.outer.merge.rules import start_merge
-from isles.proto.codec import BLOCK_VALUES, CODEC_NAMES, decode, encode
+from isles.proto.codec import BLOCK_VALUES, CODEC_NAMES, add_decoded, decode, encode
+from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.frame import unpack
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, BlockCodec, StepCodec, codec_named
 from isles.proto.codec.scales import read_step_scales
-from isles.proto.codec.torch_codec import encode_with_stats
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Ingredient, Recipe
-from isles.proto.run_record import SyncSettings
-from isles.workers.comm.delta_encoding import contribution_in
-from isles.workers.sync.delta import PendingDelta
 
 Vector = npt.NDArray[np.float32]
 
@@ -97,10 +89,8 @@ class Fragment:
         self.theta *= np.float32(PARAMETER_SCALE)
         anchor = random.standard_normal(num_values, np.float32)
         anchor += self.theta
-        self.account = PendingDelta(torch.from_numpy(anchor))
-        self.delta = self.account.contribution(torch.from_numpy(self.theta)).numpy()
+        self.anchor, self.delta = anchor, anchor - self.theta
         self.buffer, self.target = np.zeros((2, num_values), np.float32)
-        self.slices = (TensorSlice("weight", 0, num_values, (num_values,)),)
 
     def copy(self) -> None:
         """Run the baseline: a copy into preallocated memory."""
@@ -111,48 +101,26 @@ class Fragment:
         self.delta.copy()
 
     def encode(self, name: str) -> bytes:
-        """Encode the delta as a learner does."""
-        account = torch.from_numpy(self.buffer)
-        fill = partial(contribution_in, account, self.account, torch.from_numpy(self.theta))
-        return encode_with_stats(name, account, fill).payload
+        """Encode the delta as a learner does. Call `take_snapshot` first."""
+        return encode_contribution(name, self.buffer, self.anchor).payload
+
+    def take_snapshot(self) -> None:
+        np.copyto(self.buffer, self.theta)
 
     def measure(self, name: str, num_pairs: int) -> Row:
         few = self.delta[:FEW_VALUES]
+        self.take_snapshot()
         payload, payload_of_few = self.encode(name), encode(name, few)
-        merge = Merge(self.slices, num_pairs + 1)
+        ratio = partial(speed_ratio, reference=self.copy, num_pairs=num_pairs, clock=time.process_time)
         return Row(
             name,
             entropy_bits(name, payload_of_few, few.size),
             8 * len(payload_of_few) / few.size,
             8 * len(payload) / self.delta.size,
             relative_error(few, decode(payload_of_few, num_values=few.size)),
-            speed_ratio(partial(self.encode, name), self.copy, num_pairs=num_pairs),
-            speed_ratio(partial(merge.add, payload), self.copy, num_pairs=num_pairs),
+            ratio(partial(self.encode, name), before_pair=self.take_snapshot),
+            ratio(partial(add_decoded, payload, self.buffer)),
         )
-
-
-class Merge:
-    """A `mean` merge of a fixed number of contributions."""
-
-    def __init__(self, slices: tuple[TensorSlice, ...], num_contributions: int) -> None:
-        sync = SyncSettings(merge_rule="mean")
-        ingredients = tuple(
-            Ingredient(
-                id=ContributionId(f"l{number:02}", 0, "ab" * 8, 1),
-                digest="0" * 64,
-                base_version=0,
-                tokens=1,
-                steps=1,
-                weight=1.0 + number / 8,
-            )
-            for number in range(num_contributions)
-        )
-        recipe = Recipe(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest=sync.digest)
-        self._adder = DeltaDecoder(start_merge(recipe, slices, sync), slices[-1].stop)
-
-    def add(self, payload: bytes) -> None:
-        """Decode and accumulate a contribution as the outer does."""
-        assert self._adder.add(payload) is None
 
 
 def entropy_bits(name: str, payload: bytes, num_values: int) -> float | None:
@@ -221,7 +189,6 @@ def parse() -> argparse.Namespace:
 
 def main() -> int:
     arguments = parse()
-    torch.set_num_threads(1)
     announce()
     is_reached = compare(arguments)
     return 0 if is_reached or arguments.short else 1

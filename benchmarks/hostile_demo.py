@@ -37,7 +37,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
@@ -137,18 +137,18 @@ class Liar:
         self._honest[digest_of(sent.payload)] = honest.payload
         return sent
 
-    def decode_parts(self, payload: bytes, *, num_values: int) -> Iterator[tuple[int, torch.Tensor]]:
+    def add_decoded(self, payload: bytes, out: torch.Tensor, *, sign: Literal[1, -1]) -> None:
         """Decode the honest payload in place of a forged one that was merged."""
-        from isles.proto.codec.torch_codec import decode_parts
+        from isles.proto.codec.torch_codec import add_decoded
 
-        return decode_parts(self._honest.get(digest_of(payload), payload), num_values=num_values)
+        add_decoded(self._honest.get(digest_of(payload), payload), out, sign=sign)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Patch the learners of this process."""
         with (
             patch("isles.workers.comm.thread.encode_delta", self.encode_delta),
-            patch("isles.workers.sync.delta_buffers.decode_parts", self.decode_parts),
+            patch("isles.workers.sync.delta_buffers.add_decoded", self.add_decoded),
         ):
             yield
 

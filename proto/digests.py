@@ -19,6 +19,6 @@ def digest_of(data: bytes | bytearray | memoryview) -> str:
     return blake3(data).hexdigest()
 
 
-def begin_digest() -> Digesting:
-    """Return an empty incremental hasher."""
-    return blake3()
+def begin_digest(num_threads: int = 1) -> Digesting:
+    """Return an empty incremental hasher. Any threads are its own, and do not change the digest."""
+    return blake3(max_threads=num_threads)

@@ -24,6 +24,7 @@ import io
 import struct
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -57,6 +58,12 @@ HASH_LOG: Final = 6
 
 WINDOW_LOG: Final = 17
 """Window equal to zstd's largest block, 128 KiB. A larger one gains nothing, and a smaller one shortens blocks."""
+
+ZSTD_THREADS_MAX: Final = 8
+"""More compression threads would only wait for the one that supplies their input."""
+
+BLOCK_BYTES_MIN: Final = 4096
+"""Mean zstd block size below which reading the block headers in Python is too slow. Ours have up to 128 KiB."""
 
 WINDOW_BYTES_MAX: Final = 128 << 20
 """Largest window that a frame may ask the decompressor to keep; our own frames ask for at most 2 MiB."""
@@ -117,17 +124,21 @@ def pack(codec: Codec, *, num_values: int, scale_exponent: int, raw: Buffer) -> 
 
 
 def pack_apart(
-    codec: StepCodec, *, num_values: int, scale_exponent: int, scales: Buffer, levels: Iterable[Buffer], raw_bytes: int
+    codec: StepCodec,
+    *,
+    num_values: int,
+    scale_exponent: int,
+    scales: Buffer,
+    levels: Iterable[Buffer],
+    raw_bytes: int,
+    num_threads: int = 0,
 ) -> bytes:
     """Pack `scales` and `levels`, totalling `raw_bytes`, into separate zstd blocks of one payload.
 
     Their distributions differ, so each gets its own Huffman tables. `levels` is streamed, so only one chunk needs to be
-    in memory.
+    in memory. Any `num_threads` >= 1 gives the same bytes, which differ from those of the calling thread alone (0).
     """
-    parameters = zstandard.ZstdCompressionParameters.from_level(
-        ZSTD_LEVEL, hash_log=HASH_LOG, window_log=WINDOW_LOG, write_checksum=True, write_content_size=True
-    )
-    frame = zstandard.ZstdCompressor(compression_params=parameters).compressobj(size=raw_bytes)
+    frame = _entropy_coder(num_threads).compressobj(size=raw_bytes)
     payload = io.BytesIO()  # uses half the memory of joining a list
     payload.write(_header(codec, num_values, scale_exponent, raw_bytes))
     payload.write(frame.compress(scales))
@@ -136,6 +147,30 @@ def pack_apart(
         payload.write(frame.compress(piece))
     payload.write(frame.flush())
     return payload.getvalue()
+
+
+def pack_planes(codec: PlaneCodec, *, num_values: int, pieces: Iterable[Buffer], num_threads: int) -> bytes:
+    """Compress the consecutive `pieces` of byte planes. Any `num_threads` >= 1 gives the same bytes."""
+    raw_bytes = codec.raw_bytes(num_values)
+    frame = _entropy_coder(num_threads).compressobj(size=raw_bytes)
+    payload = io.BytesIO()
+    payload.write(_header(codec, num_values, 0, raw_bytes))
+    for piece in pieces:
+        payload.write(frame.compress(piece))
+    payload.write(frame.flush())
+    return payload.getvalue()
+
+
+def _entropy_coder(num_threads: int = 0) -> zstandard.ZstdCompressor:
+    parameters = zstandard.ZstdCompressionParameters.from_level(
+        ZSTD_LEVEL,
+        hash_log=HASH_LOG,
+        window_log=WINDOW_LOG,
+        write_checksum=True,
+        write_content_size=True,
+        threads=min(num_threads, ZSTD_THREADS_MAX),
+    )
+    return zstandard.ZstdCompressor(compression_params=parameters)
 
 
 def _header(codec: Codec, num_values: int, scale_exponent: int, raw_bytes: int) -> bytes:
@@ -179,15 +214,21 @@ def inspect(payload: Buffer) -> PayloadHeader:
     return PayloadHeader(codec.name, codec_version, num_values, raw_bytes, len(view), exponent)
 
 
+def inspect_for(payload: Buffer, num_values: int) -> PayloadHeader:
+    """Validate the headers like `inspect`, and require `num_values` values."""
+    header = inspect(payload)
+    if header.num_values != num_values:
+        raise refusal(f"it holds {header.num_values} values, {num_values} were expected")
+    return header
+
+
 def unpack(payload: Buffer, *, num_values: int) -> tuple[PayloadHeader, bytes]:
     """Validate a payload's framing and return its header and decompressed, unvalidated content.
 
     Allocates at most `raw_bytes(num_values)` bytes for the content. Raises PayloadError.
     """
     view = as_bytes_view(payload)
-    header = inspect(view)
-    if header.num_values != num_values:
-        raise refusal(f"it holds {header.num_values} values, {num_values} were expected")
+    header = inspect_for(view, num_values)
     decompressor = zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX)
     try:
         raw = decompressor.decompress(view[HEADER_BYTES:], read_across_frames=False, allow_extra_data=False)
@@ -196,6 +237,29 @@ def unpack(payload: Buffer, *, num_values: int) -> tuple[PayloadHeader, bytes]:
     if len(raw) != header.raw_bytes:
         raise refusal(f"its frame holds {len(raw)} bytes, {header.raw_bytes} were declared")
     return header, raw
+
+
+def unpack_into(payload: Buffer, header: PayloadHeader, out: memoryview) -> None:
+    """Decompress an inspected payload into `out` ([raw_bytes]). `unpack` decides on any irregular frame."""
+    frame = as_bytes_view(payload)[HEADER_BYTES:]
+    if _is_one_frame(frame, num_blocks_max=header.raw_bytes // BLOCK_BYTES_MIN + 3):
+        decompressor = zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX)
+        with suppress(zstandard.ZstdError), decompressor.stream_reader(frame) as reader:
+            if reader.readinto(out) == header.raw_bytes and not reader.read(1):
+                return
+    out[:] = unpack(payload, num_values=header.num_values)[1]
+
+
+def _is_one_frame(frame: memoryview, *, num_blocks_max: int) -> bool:
+    """Follow the block headers (RFC 8878), since zstd's reader reports neither truncation nor trailing frames."""
+    offset = zstandard.frame_header_size(frame)
+    for _ in range(num_blocks_max):
+        fields = int.from_bytes(frame[offset : offset + 3], "little")
+        is_last, is_repeated_byte, size = fields & 1, fields >> 1 & 3 == 1, fields >> 3
+        offset += 3 + (1 if is_repeated_byte else size)
+        if is_last:
+            return offset + _CHECKSUM.size == len(frame)
+    return False
 
 
 def as_bytes_view(payload: Buffer) -> memoryview:

@@ -6,12 +6,14 @@ times slower and take as much memory as the model.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
 
-from isles.proto.codec.chunks import Bytes, Vector, rows, spans
-from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, pack, refusal, unpack
+from isles.proto.codec import numpy_quantise
+from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
+from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, inspect, pack, pack_planes, refusal, unpack
 from isles.proto.codec.numpy_quantise import decode_steps, encode_steps
 from isles.proto.codec.registry import (
     BLOCK_VALUES,
@@ -21,6 +23,7 @@ from isles.proto.codec.registry import (
     PlaneCodec,
     StepCodec,
     codec_named,
+    packed_codec,
 )
 from isles.proto.codec.scales import check_magnitudes, choose_scales, read_scales
 
@@ -31,39 +34,26 @@ CHUNK_VALUES: Final = CHUNK_BLOCKS * BLOCK_VALUES
 
 
 def encode(name: str, values: Vector, *, is_fixed_order: bool = True) -> bytes:
-    """Encode `values` ([n] float32, n >= 1) deterministically with codec `name`.
-
-    Without `is_fixed_order`, step codecs use the processor-dependent sums of runs that lack `fixed-order-sums`.
-
-    Raises NonFiniteError for NaN or infinity, RangeError for a value too large for the codec, ConfigError for an
-    unknown codec, and TypeError or ValueError if `values` is not a float32 vector.
-    """
+    """Compute the reference result of `dispatch.encode`."""
     return encode_with_stats(name, values, is_fixed_order=is_fixed_order).payload
 
 
-def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True) -> Encoded:
+def encode_with_stats(name: str, values: Vector, fill: Fill = fill_nothing, *, is_fixed_order: bool = True) -> Encoded:
     """Encode like `encode`, and also report whether the payload decodes to all zeros."""
     codec = codec_named(name)
-    vector = _checked(values)
+    vector = checked_input(values)
     if isinstance(codec, StepCodec):
-        return encode_steps(codec, vector, is_fixed_order=is_fixed_order)
+        return encode_steps(codec, vector, fill, is_fixed_order=is_fixed_order)
+    fill(0, vector.size)
     if isinstance(codec, BlockCodec):
         return _encode_blocks(codec, vector)
     return _encode_planes(codec, vector)
 
 
 def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow_nonfinite: bool = False) -> Vector:
-    """Decode an untrusted payload into `out` or a new array ([num_values] float32).
-
-    NaN and infinity, which only fp32 and bf16 can carry, are rejected unless `allow_nonfinite` is set. Raises
-    PayloadError for an invalid payload, leaving `out` undefined, and ValueError if `out` is not a contiguous float32
-    vector of `num_values` values.
-    """
+    """Compute the reference result of `dispatch.decode`."""
     header, raw = unpack(payload, num_values=num_values)
-    if out is None:
-        out = np.empty(num_values, np.float32)
-    elif out.dtype != np.float32 or out.shape != (num_values,) or not out.flags.c_contiguous:
-        raise ValueError(f"out must be a contiguous float32 vector of {num_values} values")
+    out = checked_output(out, num_values)
     codec = codec_named(header.codec)
     if isinstance(codec, StepCodec):
         decode_steps(codec, header, raw, out=out)
@@ -74,17 +64,44 @@ def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow
     return out
 
 
+def decode_parts(payload: Buffer, *, num_values: int) -> Iterator[tuple[int, Vector]]:
+    """Yield (offset, values). With packed step codecs, each part overwrites the last; others have a single part."""
+    if codec := packed_codec(inspect(payload).codec):
+        yield from numpy_quantise.decode_parts(codec, *unpack(payload, num_values=num_values))
+    else:
+        yield 0, decode(payload, num_values=num_values)
+
+
+def stream_fp32(values: Vector, num_threads: int) -> bytes:
+    """Encode as `fp32` without a full-size temporary, while `num_threads` other threads compress."""
+    codec, vector = codec_named("fp32"), checked_input(values)
+    assert isinstance(codec, PlaneCodec)
+    _checked_peak(codec, vector)
+    bits = vector.view(np.uint32)
+    pieces = (
+        (bits[first:last] >> 8 * plane).astype(np.uint8).data
+        for plane in range(codec.planes)
+        for first, last in spans(bits.size, CHUNK_VALUES)
+    )
+    return pack_planes(codec, num_values=bits.size, pieces=pieces, num_threads=num_threads)
+
+
 def is_zero_magnitude(codec: PlaneCodec, magnitude: float) -> bool:
     """Return whether `codec` rounds values up to `magnitude` to zero."""
     bits = int(np.float32(abs(magnitude)).view(np.uint32))
     return (bits + codec.rounding) >> (8 * codec.first_byte) == 0
 
 
-def _encode_planes(codec: PlaneCodec, vector: Vector) -> Encoded:
+def _checked_peak(codec: PlaneCodec, vector: Vector) -> float:
     magnitudes = np.array(
         [_magnitude(vector[first:last]) for first, last in spans(vector.size, CHUNK_VALUES)], np.float32
     )
     check_magnitudes(codec, magnitudes, span=CHUNK_VALUES)
+    return float(magnitudes.max())
+
+
+def _encode_planes(codec: PlaneCodec, vector: Vector) -> Encoded:
+    peak = _checked_peak(codec, vector)
     raw = np.empty((codec.planes, vector.size), np.uint8)
     for first, last in spans(vector.size, CHUNK_VALUES):
         bits = vector[first:last].view(np.uint32) + np.uint32(codec.rounding)
@@ -92,7 +109,7 @@ def _encode_planes(codec: PlaneCodec, vector: Vector) -> Encoded:
         for plane in range(codec.planes):
             raw[plane, first:last] = octets[:, codec.first_byte + plane]
     payload = pack(codec, num_values=vector.size, scale_exponent=0, raw=raw.reshape(-1).data)
-    return Encoded(payload, is_zero_magnitude(codec, float(magnitudes.max())))
+    return Encoded(payload, is_zero_magnitude(codec, peak))
 
 
 def _decode_planes(codec: PlaneCodec, raw: bytes, allow_nonfinite: bool, vector: Vector) -> None:
@@ -192,9 +209,19 @@ def _magnitude(part: Vector) -> np.float32:
     return largest
 
 
-def _checked(values: Vector) -> Vector:
+def checked_input(values: Vector) -> Vector:
+    """Return `values` as a contiguous vector. Raises TypeError or ValueError unless it is [n] float32, n >= 1."""
     if values.dtype != np.float32:
         raise TypeError(f"Values to encode must be float32, got {values.dtype}")
     if values.ndim != 1 or values.size == 0:
         raise ValueError(f"Values to encode must be a vector of at least one value, got shape {values.shape}")
     return np.ascontiguousarray(values)
+
+
+def checked_output(out: Vector | None, num_values: int) -> Vector:
+    """Return `out` or a new vector. Raises ValueError unless it is contiguous [num_values] float32."""
+    if out is None:
+        return np.empty(num_values, np.float32)
+    if out.dtype != np.float32 or out.shape != (num_values,) or not out.flags.c_contiguous:
+        raise ValueError(f"out must be a contiguous float32 vector of {num_values} values")
+    return out

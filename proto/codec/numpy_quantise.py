@@ -1,6 +1,6 @@
 """Dead-zone quantisation for the step codecs, in numpy.
 
-Given the same scales, other implementations must match it bit for bit.
+The compiled kernels must match it bit for bit.
 
 A value x in a block with scale s maps to the level sign(x) * trunc(|x| / s + lift), clamped to the largest level, and
 decodes to level * s. With lift < 1/2 the zero bin is wider than one step and ties round toward zero. Each threshold
@@ -13,7 +13,7 @@ Run-length coded levels are chosen differently, in one pass; see `isles.proto.co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -22,9 +22,9 @@ import numpy.typing as npt
 
 from isles.proto.codec import numpy_sparse
 from isles.proto.codec.chunks import Bytes, Fill, Vector, fill_nothing, rows, spans
-from isles.proto.codec.frame import Encoded, PayloadHeader, pack_apart, refusal
+from isles.proto.codec.frame import Buffer, Encoded, PayloadHeader, pack_apart, refusal
 from isles.proto.codec.registry import STEP_BLOCK_VALUES, StepCodec
-from isles.proto.codec.rle import Places, add_up, read_runs
+from isles.proto.codec.rle import read_runs
 from isles.proto.codec.scales import (
     check_magnitudes,
     choose_step_scales,
@@ -64,7 +64,9 @@ def encode_steps(
     return packed_levels(codec, vector.size, scales, quantise_vector(codec, vector, scales))
 
 
-def packed_levels(codec: StepCodec, num_values: int, scales: Vector, levels: Iterable[Bytes]) -> Encoded:
+def packed_levels(
+    codec: StepCodec, num_values: int, scales: Vector, levels: Iterable[Bytes], num_threads: int = 0
+) -> Encoded:
     """Build a payload from `scales` [blocks] and chunks of encoded `levels`.
 
     Scales too small to store are zeroed in place before `levels` is first iterated.
@@ -84,6 +86,7 @@ def packed_levels(codec: StepCodec, num_values: int, scales: Vector, levels: Ite
         scales=stored.reshape(-1).data,
         levels=(piece.reshape(-1).data for piece in levels),
         raw_bytes=raw_bytes,
+        num_threads=num_threads,
     )
     # The largest value of a block always gets a level, so only a zero scale makes a block zero.
     return Encoded(payload, bool(is_zero.all()))
@@ -119,21 +122,14 @@ def quantise_vector(codec: StepCodec, vector: Vector, scales: Vector) -> Iterato
         yield pack_digits(codec, quantise(rows(vector, first, last, STEP_BLOCK_VALUES), factors[first:last]))
 
 
-def decode_steps(
-    codec: StepCodec,
-    header: PayloadHeader,
-    raw: bytes,
-    *,
-    out: Vector,
-    add_up: Callable[[Bytes], Places] = add_up,
-) -> None:
-    """Decode into `out` ([num_values] float32). `add_up` is passed to `isles.proto.codec.rle.read_runs`.
+def decode_steps(codec: StepCodec, header: PayloadHeader, raw: bytes, *, out: Vector) -> None:
+    """Decode into `out` ([num_values] float32).
 
     Raises PayloadError for an invalid scale or level byte, leaving `out` undefined.
     """
     scales = read_step_scales(codec, header, raw)
     if codec.has_runs:
-        read_runs(np.frombuffer(raw, np.uint8, offset=codec.scale_bytes(out.size)), scales, out=out, add_up=add_up)
+        read_runs(np.frombuffer(raw, np.uint8, offset=codec.scale_bytes(out.size)), scales, out=out)
     else:
         _decode_packed(codec, read_packed(codec, header, raw), scales, out)
 
@@ -222,7 +218,7 @@ def pack_digits(codec: StepCodec, digits: Bytes) -> Bytes:
     return packed
 
 
-def read_packed(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Bytes:
+def read_packed(codec: StepCodec, header: PayloadHeader, raw: Buffer) -> Bytes:
     """Return a read-only view of the packed levels ([blocks, block_bytes] uint8).
 
     Raises PayloadError for a byte that is out of range.

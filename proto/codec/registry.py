@@ -237,6 +237,12 @@ def codec_named(name: str) -> Codec:
     return CODECS_BY_NAME[known] if hundredths is None else step_codec(hundredths)
 
 
+def packed_codec(name: str) -> StepCodec | None:
+    """Look up a codec like `codec_named`, but return None unless it is a step codec with packed levels."""
+    codec = codec_named(name)
+    return codec if isinstance(codec, StepCodec) and not codec.has_runs else None
+
+
 @lru_cache(maxsize=STEP_HUNDREDTHS_MAX - STEP_HUNDREDTHS_MIN + 1)
 def step_codec(hundredths: int) -> StepCodec:
     """Return the step codec with S = `hundredths` / 100. Raises ValueError if S is out of range."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -74,16 +73,10 @@ def _runs(strides: Bytes, ends: Bytes) -> Bytes:
     return strides
 
 
-def add_up(strides: Bytes) -> Places:
-    """Return the cumulative sum of `strides` [n]."""
-    return np.cumsum(strides, dtype=np.intp)
-
-
-def read_runs(runs: Bytes, scales: Vector, *, out: Vector, add_up: Callable[[Bytes], Places] = add_up) -> None:
+def read_runs(runs: Bytes, scales: Vector, *, out: Vector) -> None:
     """Decode `runs` ([n] uint8) into `out` ([num_values] float32) with `scales` ([blocks] float32).
 
-    `add_up` can supply a faster cumulative sum. Raises PayloadError for an invalid byte or a run beyond the end of
-    `out`.
+    Raises PayloadError for an invalid byte or a run beyond the end of `out`.
     """
     check_runs(runs)
     block_ends = np.arange(1, scales.size + 1) * STEP_BLOCK_VALUES
@@ -92,7 +85,7 @@ def read_runs(runs: Bytes, scales: Vector, *, out: Vector, add_up: Callable[[Byt
         chunk = runs[first:last]
         strides = np.right_shift(chunk, 2, dtype=np.uint8)
         strides += chunk != EMPTY_RUN
-        places = add_up(strides)
+        places = np.cumsum(strides, dtype=np.intp)
         places -= 1
         end = start + int(places[-1]) + 1
         check_end(end - 1, out.size)

@@ -1,9 +1,8 @@
 """Selection, storage and validation of per-block quantisation scales.
 
-The numpy and torch codecs both run this code on the host, which makes their payloads identical. Scales are stored as
-float16 with one shared power-of-two exponent that puts the largest near the top of the float16 range. A payload thus
-covers 29 binades below its largest scale at any magnitude. Plain float16 would lose precision below 6e-5, a typical
-size for deltas.
+Scales are stored as float16 with one shared power-of-two exponent that puts the largest near the top of the float16
+range. A payload thus covers 29 binades below its largest scale at any magnitude. Plain float16 would lose precision
+below 6e-5, a typical size for deltas.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.proto.codec.chunks import Vector
-from isles.proto.codec.frame import SCALE_EXPONENT_MIN, PayloadHeader, refusal
+from isles.proto.codec.frame import SCALE_EXPONENT_MIN, Buffer, PayloadHeader, refusal
 from isles.proto.codec.registry import SCALE_BYTES, STEP_BLOCK_VALUES, STEP_SCALE_BITS, BlockCodec, Codec, StepCodec
 from isles.proto.errors import NonFiniteError, RangeError
 
@@ -146,7 +145,7 @@ def store_step_scales(scales: Vector) -> tuple[int, npt.NDArray[np.uint8]]:
     return exponent, np.ascontiguousarray(stored.view(np.uint8).reshape(-1, SCALE_BYTES).T)
 
 
-def read_step_scales(codec: StepCodec, header: PayloadHeader, raw: bytes) -> Vector:
+def read_step_scales(codec: StepCodec, header: PayloadHeader, raw: Buffer) -> Vector:
     """Read the scales [blocks] of a decompressed step codec payload.
 
     Raises PayloadError for a scale that is non-finite, negative, subnormal or has too many mantissa bits.

@@ -67,7 +67,7 @@ def test_a_lie_is_about_the_work_that_was_done_and_its_learner_knows_the_truth(p
         sent = liar.encode_delta(Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec))
         lies[attack] = decode(sent.payload, num_values=count)
         with liar.installed():
-            [(_, subtracted)] = delta_buffers.decode_parts(sent.payload, num_values=count)
+            delta_buffers.add_decoded(sent.payload, subtracted := torch.zeros(count), sign=1)
         assert torch.allclose(subtracted, work, atol=0.1)
     assert torch.allclose(lies["sign-flipped"], -work, atol=0.1)
     assert torch.allclose(lies["scaled x100"], 100.0 * work, atol=10.0)

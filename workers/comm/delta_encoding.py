@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 import torch
 
+from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.torch_codec import encode_with_stats
 from isles.proto.codec_names import CodecName
 from isles.proto.digests import digest_of
@@ -26,7 +26,7 @@ class Encode:
     delta: PendingDelta[torch.Tensor]
     """A snapshot of the pending delta."""
     theta: torch.Tensor
-    """A private copy of the live parameters, [num_values] float32 on the host. Overwritten with the delta."""
+    """A private copy of the live parameters, [num_values] float32 on the host. Encoding may overwrite it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,22 +56,11 @@ def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encode
             return None
         payload = encode_with_stats(codec, torch.where(command.delta.absolute, theta, change)).payload
         return Encoded(_contribution(command.take, codec, payload), payload)
-    encoded = encode_with_stats(codec, theta, partial(contribution_in, theta, command.delta, theta))
+    residual = None if command.delta.residual is None else command.delta.residual.numpy()
+    encoded = encode_contribution(codec, theta.numpy(), command.delta.anchor.numpy(), residual)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
     return Encoded(_contribution(command.take, codec, encoded.payload), encoded.payload)
-
-
-def contribution_in(
-    out: torch.Tensor, delta: PendingDelta[torch.Tensor], theta: torch.Tensor, first: int, last: int
-) -> None:
-    """Write `delta.contribution(theta)[first:last]`, bit for bit, into the same range of `out`.
-
-    `out` may be `theta`: allocating a fragment takes as long as quantising it.
-    """
-    part = torch.sub(delta.anchor[first:last], theta[first:last], out=out[first:last])
-    if delta.residual is not None:
-        part += delta.residual[first:last]
 
 
 def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contribution:

@@ -18,7 +18,8 @@ import torch
 
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
-from isles.proto.codec.torch_codec import decode
+from isles.proto.codec.dispatch import uses_kernels
+from isles.proto.codec.torch_codec import add_decoded, decode
 from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
 from isles.proto.observability.logs import Logger
@@ -124,6 +125,7 @@ class VersionBuilder:
 
         `own` returns a copy of a fragment's initial local weights. It is called only while no version is cached.
         """
+        uses_kernels(max(num_values))  # compile now: later, a data loader could fork while numba holds its locks
         self._connection = connection
         self._log = log
         self._own = own
@@ -276,10 +278,10 @@ class VersionBuilder:
         chain.num_requested -= 1
         is_last_use = all(chain.blobs[place].digest != blob.digest for place in range(chain.num_requested))
         payload = chain.parts.pop(blob.digest) if is_last_use else chain.parts[blob.digest]
-        decoded = decode(payload, num_values=track.num_values)
         if chain.values is not None:
-            chain.values += decoded
+            add_decoded(payload, chain.values)
             return
+        decoded = decode(payload, num_values=track.num_values)
         chain.values = decoded if chain.start is None else decoded.add_(chain.start)
         begin = chain.reply.snapshot if chain.start is None else None
         if begin is not None and chain.blobs:  # else it is the head, which is checked anyway

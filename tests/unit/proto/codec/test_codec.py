@@ -106,7 +106,7 @@ def test_a_block_codec_agrees_with_the_float64_rule(name: str) -> None:
 
 
 @given(name=codec_names, values=st.one_of(vectors, delta_like()))
-def test_both_implementations_write_the_same_bytes_and_read_the_same_bits(name: str, values: Vector) -> None:
+def test_arrays_and_tensors_write_the_same_bytes_and_read_the_same_bits(name: str, values: Vector) -> None:
     payload = codec.encode_with_stats(name, values)
     assert torch_codec.encode_with_stats(name, torch.from_numpy(values)) == payload
     decoded = codec.decode(payload.payload, num_values=values.size)

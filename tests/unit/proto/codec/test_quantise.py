@@ -10,16 +10,15 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.proto import codec
-from isles.proto.codec import numpy_quantise, numpy_sparse, torch_codec, torch_quantise
+from isles.proto.codec import numpy_codec
 from isles.proto.codec.frame import unpack
 from isles.proto.codec.registry import RUN_LEVELS, STEP_BLOCK_VALUES, StepCodec, codec_named, step_codec
 from isles.proto.codec.rle import RunWriter, read_runs
-from isles.proto.codec.scales import choose_step_scales, read_step_scales
+from isles.proto.codec.scales import read_step_scales
 
 Vector = npt.NDArray[np.float32]
 
@@ -125,39 +124,6 @@ def test_the_bin_of_zero_grows_with_the_step_and_halves_always_go_toward_zero() 
     assert lifts[-1] == pytest.approx(0.25)
 
 
-@given(seed=st.integers(0, 2**32), hundredths=st.integers(50, 250), size=st.sampled_from(SIZES))
-def test_both_implementations_give_the_same_codes_for_the_same_scales_and_the_same_values_for_them(
-    seed: int, hundredths: int, size: int
-) -> None:
-    one = step_codec(hundredths)
-    random = np.random.default_rng(seed)
-    values = gaussian(size, seed) * (random.random(size) < random.random()).astype(np.float32)
-    if one.has_runs:
-        largest, scales, runs = numpy_sparse.quantise_vector(one, values)
-        codes = b"".join(runs)
-        by_torch = torch_quantise.quantise_sparsely(torch.from_numpy(values), scales, largest.leasts)
-    else:
-        scales = choose_step_scales(one, *numpy_quantise.measure(values), size)
-        codes = b"".join(numpy_quantise.quantise_vector(one, values, scales))
-        by_torch = torch_quantise.quantise_vector(one, torch.from_numpy(values), scales)
-    assert b"".join(by_torch) == codes
-    payload = codec.encode(one.name, values)
-    header, raw = unpack(payload, num_values=size)
-    out = torch.full((size,), 7.0)
-    torch_quantise.decode_on_device(one, header, raw, out=out)
-    assert out.numpy().tobytes() == codec.decode(payload, num_values=size).tobytes()
-
-
-@pytest.mark.parametrize("hundredths", HUNDREDTHS)
-def test_both_implementations_write_the_same_payload_where_no_scale_is_on_a_border(hundredths: int) -> None:
-    values = gaussian(50_001, 3) * np.exp2(np.arange(50_001) // 700).astype(np.float32)
-    values[40_000:] = 0
-    name = step_codec(hundredths).name
-    assert torch_quantise.encode_on_device(step_codec(hundredths), torch.from_numpy(values)) == (
-        codec.encode_with_stats(name, values)
-    )
-
-
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
 def test_a_block_too_small_to_be_told_from_zeros_is_sent_as_zeros(hundredths: int) -> None:
     name, values = step_codec(hundredths).name, gaussian(10 * STEP_BLOCK_VALUES, 4)
@@ -219,9 +185,6 @@ def test_a_block_too_small_beside_another_is_sent_as_zeros(hundredths: int) -> N
     found = decoded(step_codec(hundredths).name, values)
     assert (found.scales > 0).tolist() == [True, False, True, True]
     assert not found.values[STEP_BLOCK_VALUES : 2 * STEP_BLOCK_VALUES].any()
-    assert torch_quantise.encode_on_device(step_codec(hundredths), torch.from_numpy(values)).payload == (
-        codec.encode(step_codec(hundredths).name, values)
-    )
 
 
 @pytest.mark.parametrize("size", [100, 300, STEP_BLOCK_VALUES + 300])
@@ -255,14 +218,12 @@ def levels_in(chunk: npt.NDArray[np.int8]) -> tuple[npt.NDArray[np.intp], npt.ND
 )
 def test_runs_give_back_the_levels_that_they_were_made_of(chunks: list[npt.NDArray[np.int8]], zeros: int) -> None:
     chunks = [chunks[0], np.zeros(zeros + 1, np.int8), *chunks[1:]]
-    writer, by_torch = RunWriter(), torch_quantise.RunWriter()
+    writer = RunWriter()
     runs = np.concatenate([writer.write(*levels_in(chunk), chunk.size) for chunk in chunks])
-    also = np.concatenate([by_torch.write(torch.from_numpy(chunk)).numpy() for chunk in chunks])
     levels = np.concatenate(chunks)
     out = np.full(levels.size, 7, np.float32)
     read_runs(runs, np.ones(StepCodec(200).num_blocks(levels.size), np.float32), out=out)
     assert out.tolist() == levels.tolist()
-    assert also.tobytes() == runs.tobytes()
 
 
 def test_the_parameter_of_a_payload_is_a_hundred_times_the_step() -> None:
@@ -274,14 +235,14 @@ def test_the_parameter_of_a_payload_is_a_hundred_times_the_step() -> None:
 @pytest.mark.parametrize("name", ["fp32", "int4", "step1", "step2"])
 @pytest.mark.parametrize("size", SIZES)
 def test_values_that_are_written_while_they_are_encoded_are_written_once_and_in_order(name: str, size: int) -> None:
-    values = torch.from_numpy(gaussian(size, 7))
+    values = gaussian(size, 7)
     values[-1] = 1e-9  # makes sparse codecs begin anew where it is a block of its own
-    vector, spans = torch.full((size,), torch.nan), []
+    vector, spans = np.full(size, np.nan, np.float32), []
 
     def fill(first: int, last: int) -> None:
         spans.append((first, last))
         vector[first:last] = values[first:last]
 
-    assert torch_codec.encode_with_stats(name, vector, fill) == torch_codec.encode_with_stats(name, values)
+    assert numpy_codec.encode_with_stats(name, vector, fill) == codec.encode_with_stats(name, values)
     assert [first for first, _ in spans] == [0, *(last for _, last in spans[:-1])]
     assert spans[-1][1] == size

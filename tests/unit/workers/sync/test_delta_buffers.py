@@ -192,7 +192,7 @@ def test_an_account_that_was_left_half_changed_is_known_to_be(monkeypatch: pytes
     def fail(*_: Any, **__: Any) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("isles.workers.sync.delta_buffers.decode_parts", fail)
+    monkeypatch.setattr("isles.workers.sync.delta_buffers.add_decoded", fail)
     world.accounts.borrow(OWN)
     with pytest.raises(MemoryError):
         world.advance(4, is_own=True)
