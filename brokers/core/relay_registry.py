@@ -34,6 +34,14 @@ class RelayRegistry:
         if relay in self._relays:
             self._relays[relay].has_left = True
 
+    def silent(self, now: float) -> dict[str, str]:
+        """Return the relays whose heartbeats have stopped although they did not leave, with their regions."""
+        return {
+            name: one.stats.region
+            for name, one in self._relays.items()
+            if not one.has_left and now - one.heard_at >= self.lease_seconds
+        }
+
     def infos(self, now: float) -> tuple[RelayInfo, ...]:
         """Return the relays for the status report, sorted by name."""
         return tuple(

@@ -106,4 +106,9 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         num_required=state.num_required,
         relays=state.relays.infos(state.now),
     )
+    if message.telemetry_after is not None:
+        status = status.changed(
+            telemetry=state.recorder.page(state.store, *message.telemetry_after),
+            fragments=tuple(head.changed(recipe=None) for head in status.fragments),
+        )
     return reply(arrival, status.model_copy(update={"run_record": state.record}) if message.wants_record else status)

@@ -59,6 +59,9 @@ class Alerts:
     _expired: dict[str, tuple[ContributionId, int]] = field(default_factory=dict)
     """Learner -> its last expired contribution and the number of consecutive expiries."""
 
+    _unsaved: set[int] = field(default_factory=set)
+    """Fragments whose last checkpoint could not be stored."""
+
     def infos(self) -> tuple[WarningInfo, ...]:
         """Return the active alerts, oldest first."""
         return tuple(sorted(self._active.values(), key=lambda one: one.since_unix))[:WARNINGS_MAX]
@@ -200,6 +203,19 @@ class Alerts:
             "limit. Raise it, or lower broker.versions_kept or outer.checkpoint_versions."
         )
         return self._begin("store.filling", "stored", text, unix, **fields)
+
+    def record_checkpoint(self, fragment: int, fault: str, unix: float) -> list[Log]:
+        """Record why a fragment's checkpoint cannot be stored or, if `fault` is empty, that it was stored."""
+        name = "checkpoint.blocked"
+        if not fault:
+            self._unsaved.discard(fragment)
+            return [] if self._unsaved else self._end(name, "", "checkpoint.unblocked", fragment=fragment)
+        self._unsaved.add(fragment)
+        text = (
+            f"The outer cannot checkpoint fragment {fragment}: {fault:.500}. Free space in the store or raise the "
+            "broker's limit; until then nothing is pruned, and a new outer has more versions to recompute."
+        )
+        return self._begin(name, "", text, unix, fragment=fragment)
 
     def record_other_store(self, role: str, name: str, run: str, store: str, text: str, unix: float) -> list[Log]:
         """Record a join attempt from a run with the same name in another store."""

@@ -50,13 +50,7 @@ def make_status(
 ) -> Status:
     """Build the status. Call inside one index transaction."""
     heads = index.heads()
-    progress, trained = 0.0, heads
-    if record is not None:
-        # The buffer fragment comes last. It may never change, so it is excluded from the means.
-        trained = [head for head in heads if head.fragment < record.sync.num_fragments]
-    totals = make_totals(index, trained, tokens_produced)
-    if record is not None:
-        progress = record.budget.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
+    totals, progress = measure_progress(index, record, heads, tokens_produced)
     return Status(
         run="" if record is None else record.run,
         broker_incarnation=broker_incarnation,
@@ -78,6 +72,17 @@ def make_status(
         num_required=num_required,
         relays=relays,
     )
+
+
+def measure_progress(
+    index: Index, record: RunRecord | None, heads: list[VersionInfo], tokens_produced: int
+) -> tuple[Totals, float]:
+    """Return the run's totals and the completed fraction of its budget."""
+    if record is None:
+        return make_totals(index, heads, tokens_produced), 0.0
+    # The buffer fragment comes last. It may never change, so it is excluded from the means.
+    totals = make_totals(index, [head for head in heads if head.fragment < record.sync.num_fragments], tokens_produced)
+    return totals, record.budget.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
 
 
 def make_store_info(index: Index, settings: RoutingSettings, disk_free_bytes: int) -> StoreInfo:

@@ -130,7 +130,14 @@ def test_learners_that_are_long_gone_cost_nothing(
     outer: FakeClient,
     contribute: Make,
     payload: Callable[[FakeClient, int], bytes],
+    monkeypatch,
 ) -> None:
+    # A start reads the timeline and the history, which have limits. Both are full before the first measurement.
+    for limit, value in {"timeline.EVENTS_MAX": 10, "history.SAMPLES_MAX": 3, "history.RECENT_SAMPLES": 1}.items():
+        monkeypatch.setattr(f"isles.brokers.monitoring.{limit}", value)
+    for _ in range(3):
+        stage.advance(stage.settings.flush_seconds)
+
     def come_and_go(first: int, last: int) -> None:
         for number in range(first, last):
             member = stage.member("worker", f"spot-{number}", f"{number:016x}")

@@ -1,0 +1,49 @@
+"""A run's history in bounded space. Pure.
+
+The newest samples are kept as they are. Older neighbours are averaged, finest first, so that they cover a run of any
+length about evenly.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
+
+SAMPLES_MAX: Final = 1000
+"""About one per pixel of a wide chart."""
+RECENT_SAMPLES: Final = 300
+"""Samples that are never averaged: ten minutes by default."""
+
+
+def add_sample(samples: list[Sample], sample: Sample) -> dict[int, Sample | None]:
+    """Append a sample and downsample in place. Return the changes by `seq`, with None for a removal."""
+    samples.append(sample)
+    changes: dict[int, Sample | None] = {sample.seq: sample}
+    while len(samples) > SAMPLES_MAX:
+        weights = [one.weight for one in samples[:-RECENT_SAMPLES]]
+        at = min(range(1, len(weights) - 1), key=lambda at: weights[at] + weights[at + 1])  # the first one stays
+        older, newer = pair = samples[at : at + 2]
+        merged = newer.changed(
+            weight=older.weight + newer.weight,
+            gauges=mean_metrics((one.gauges, one.weight) for one in pair),
+            metrics=mean_metrics((one.metrics, one.weight) for one in pair),
+        )
+        samples[at : at + 2] = [merged]
+        changes |= {older.seq: None, merged.seq: merged}
+    return changes
+
+
+def mean_metrics(weighted: Iterable[tuple[Mapping[str, float | None], int]]) -> dict[str, float]:
+    """Average each metric where it has a value. Beyond the limit, keep the standard and the most common ones."""
+    sums: dict[str, float] = defaultdict(float)
+    weights: dict[str, int] = defaultdict(int)
+    for metrics, weight in weighted:
+        for name, value in metrics.items():
+            if value is not None:
+                sums[name] += value * weight
+                weights[name] += weight
+    names = sorted(sums, key=lambda name: (name not in (LOSS_METRIC, LEARNING_RATE_METRIC), -weights[name], name))
+    return {name: sums[name] / weights[name] for name in names[:METRICS_MAX]}

@@ -1,0 +1,217 @@
+"""Record a run's history, timeline and learner activity in the index, and serve them from memory. Pure.
+
+Samples and events are served only once they are written, so their sequence numbers stay valid after a crash.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Final, TypeVar
+
+import msgpack
+
+from isles.brokers.core import ledger
+from isles.brokers.core.events import Instruction, Log
+from isles.brokers.core.membership import Membership
+from isles.brokers.core.relay_registry import RelayRegistry
+from isles.brokers.core.replies import log
+from isles.brokers.monitoring.activity import Activity
+from isles.brokers.monitoring.history import add_sample, mean_metrics
+from isles.brokers.monitoring.status import measure_progress
+from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entry
+from isles.brokers.store.index import DamagedEntryError, Index
+from isles.proto.messages import TELEMETRY_PAGE, LearnerActivity, Part, Progress, Sample, Telemetry, TimelineEntry
+from isles.proto.run_record import RunRecord
+
+_Item = TypeVar("_Item", Sample, TimelineEntry)
+
+# Kinds of rows in the index.
+SAMPLE: Final = "sample"
+EVENT: Final = "event"
+LEARNERS: Final = "learners"
+
+SAVE_SECONDS: Final = 30.0
+"""Interval between writes of the learners' reports. Live learners repeat them after a restart."""
+PRESENCE_EVENTS: Final = frozenset({"client.left", "client.revoked", "learner.expired", "learner.quarantined"})
+"""Events after which a learner reports nothing more, so that its state is written at once."""
+
+
+@dataclass
+class StoredTelemetry:
+    samples: list[Sample] = field(default_factory=list)
+    events: list[TimelineEntry] = field(default_factory=list)
+    learners: tuple[LearnerActivity, ...] = ()
+
+
+def read_telemetry(index: Index) -> StoredTelemetry:
+    """Read what brokers have recorded. Damaged rows are skipped, since training does not need them."""
+    stored = StoredTelemetry()
+    for kind, _, body in index.telemetry():
+        with suppress(ValueError, TypeError, msgpack.UnpackException):
+            fields = msgpack.unpackb(body)
+            if kind == SAMPLE:
+                stored.samples.append(Sample.model_validate(fields))
+            elif kind == EVENT:
+                stored.events.append(TimelineEntry.model_validate(fields))
+            elif kind == LEARNERS:
+                stored.learners = Telemetry.model_validate(fields).learners
+    return stored
+
+
+def start_time(index: Index) -> float | None:
+    """Return the Unix time at which the run was initialised, if it is known."""
+    with suppress(DamagedEntryError):
+        if first := index.version(0, 0):
+            return first.committed_unix or None
+    return None
+
+
+class Recorder:
+    """The telemetry of one broker process. Call its methods inside an index transaction."""
+
+    def __init__(
+        self, index: Index, membership: Membership, relays: RelayRegistry, heartbeat_seconds: float, now: float
+    ) -> None:
+        self._index = index
+        self._membership = membership
+        self._relays = relays
+        stored = read_telemetry(index)
+        self._samples, self._events = stored.samples, stored.events
+        self._activity = Activity(stored.learners, heartbeat_seconds, now)
+        self._unwritten: list[tuple[float, Log]] = []
+        self._record: RunRecord | None = None
+        self._started_unix: float | None = None
+        self._sampled_at = self._saved_at = now
+        self._sampled_steps = {one.learner: one.steps for one in membership.infos()}
+        self._silent_relays: set[str] = set()
+
+    def start(self, incarnation: str, unix: float) -> None:
+        """Note the start of this broker, which may be a restart or a takeover."""
+        self.observe([log("info", "broker.started", incarnation=incarnation)], unix)
+
+    def beat(self, learner: str, message: Progress, now: float, unix: float) -> None:
+        """Record a learner's heartbeat."""
+        self.observe(self._activity.beat(learner, message, now), unix)
+
+    def observe(self, instructions: Iterable[Instruction], unix: float) -> None:
+        """Follow the log events among `instructions`. The next tick writes the notable ones."""
+        for event in instructions:
+            if type(event) is not Log:
+                continue
+            fields = event.fields
+            learner = fields.get("id") if fields.get("role") == "worker" else fields.get("learner")
+            if learner:
+                self._activity.observe(learner, event, unix)
+            if is_notable(event):
+                if known := self._activity.learners.get(learner or ""):
+                    fields = {"region": known.region, **fields}
+                self._unwritten.append((unix, Log(event.level, event.event, fields)))
+
+    def tick(self, now: float, unix: float) -> None:
+        """Look for silent learners, and write new events."""
+        self.observe(self._activity.find_silent(now), unix)
+        self._write_events(now)
+
+    def flush(self, now: float, unix: float) -> None:
+        """Write a sample, unless the run is idle. Call periodically and at shutdown."""
+        self._watch_relays(now, unix)
+        self._write_events(now)
+        self._activity.retain(self._membership.is_active)
+        seconds, self._sampled_at = now - self._sampled_at, now
+        try:
+            sample = self._measure(seconds, unix)
+        except (DamagedEntryError, ValueError):
+            return  # the requests that need the damaged entry report it
+        if sample is not None:
+            self._write(SAMPLE, add_sample(self._samples, sample))
+            if now - self._saved_at >= SAVE_SECONDS:
+                self._write_learners(now)
+
+    def page(self, store: str, samples_after: int, events_after: int) -> Telemetry:
+        """Return the learners, and the next samples and events."""
+        self._started_unix = self._started_unix or start_time(self._index)
+        return Telemetry(
+            store=store,
+            started_unix=self._started_unix,
+            learners=self._activity.listing(),
+            samples=_page(self._samples, samples_after),
+            events=_page(self._events, events_after),
+        )
+
+    def _measure(self, seconds: float, unix: float) -> Sample | None:
+        self._record = self._record or ledger.run_record(self._index)
+        if self._record is None:
+            return None
+        membership = self._membership
+        last = self._samples[-1] if self._samples else Sample(seq=0, unix=0.0)
+        if not (membership.live or last.gauges.get("learners") or self._index.sums().participants != last.merged):
+            return None
+        totals, progress = measure_progress(self._index, self._record, self._index.heads(), membership.tokens_produced)
+        gauges, metrics = self._measure_learners()
+        return Sample(
+            seq=last.seq + 1,
+            unix=max(0.0, unix),
+            seconds=last.seconds + seconds,
+            progress=progress,
+            tokens_merged=totals.tokens_merged,
+            tokens_produced=totals.tokens_produced,
+            rounds=totals.rounds_committed,
+            merged=totals.merged,
+            bytes_up=totals.bytes_up,
+            bytes_down=totals.bytes_down,
+            gauges=gauges,
+            metrics=metrics,
+        )
+
+    def _measure_learners(self) -> tuple[dict[str, float], dict[str, float]]:
+        """Return a sample's gauges and metrics. Metrics include learners that stopped since the last sample."""
+        known, infos = self._activity.learners, self._membership.infos()
+        training = {name for name in self._membership.training if name in known and known[name].presence != "silent"}
+        before, self._sampled_steps = self._sampled_steps, {one.learner: one.steps for one in infos}
+        stepped = {one.learner for one in infos if one.steps > before.get(one.learner, 0)}
+        reports = [one.report for name, one in known.items() if one.report and (name in training or name in stepped)]
+        gauges = {
+            "learners": float(len(training)),
+            "tokens_per_second": sum(one.tokens_per_second for one in infos if one.learner in training),
+        }
+        if reports:
+            gauges["blocked_fraction"] = fmean(report.blocked_fraction for report in reports)
+        return gauges, mean_metrics((report.metrics, 1) for report in reports)
+
+    def _watch_relays(self, now: float, unix: float) -> None:
+        silent = self._relays.silent(now)
+        for relay in sorted(silent.keys() - self._silent_relays):
+            self.observe([log("warning", "relay.silent", relay=relay, region=silent[relay])], unix)
+        for relay in sorted(self._silent_relays - silent.keys()):
+            self.observe([log("info", "relay.returned", relay=relay)], unix)
+        self._silent_relays = set(silent)
+
+    def _write_events(self, now: float) -> None:
+        if not self._unwritten:
+            return
+        unwritten, self._unwritten = self._unwritten, []
+        first = self._events[-1].seq + 1 if self._events else 1
+        entries = [make_entry(seq, unix, event) for seq, (unix, event) in enumerate(unwritten, first)]
+        self._write(EVENT, add_entries(self._events, entries))
+        if any(entry.event in PRESENCE_EVENTS for entry in entries):
+            self._write_learners(now)
+
+    def _write_learners(self, now: float) -> None:
+        self._saved_at = now
+        self._write(LEARNERS, {0: Telemetry(learners=self._activity.listing())})
+
+    def _write(self, kind: str, changes: Mapping[int, Part | None]) -> None:
+        self._index.put_telemetry(
+            [(kind, seq, msgpack.packb(one.model_dump(exclude_defaults=True))) for seq, one in changes.items() if one]
+        )
+        if removed := [(kind, seq) for seq, one in changes.items() if one is None]:
+            self._index.delete_telemetry(removed)
+
+
+def _page(items: list[_Item], after: int) -> tuple[_Item, ...]:
+    first = bisect_right(items, after, key=lambda one: one.seq)
+    return tuple(items[first : first + TELEMETRY_PAGE])
