@@ -67,7 +67,7 @@ class SyncStateMachine:
     """The sync state of all fragments. Change it only through its methods.
 
     `restored`, `anchor_versions`, `cursor` and `num_steps` come from a checkpoint. `has_buffers` adds a last fragment,
-    which may never change and is excluded from all means.
+    which may never change and is excluded from all means. Without `is_staggered`, all fragments are due at once.
     """
 
     def __init__(
@@ -77,6 +77,7 @@ class SyncStateMachine:
         incarnation: str,
         *,
         has_buffers: bool = False,
+        is_staggered: bool = True,
         restored: Sequence[FragmentSyncState] | None = None,
         anchor_versions: Mapping[int, int] = MappingProxyType({}),
         cursor: Mapping[int, int] | None = None,
@@ -98,8 +99,9 @@ class SyncStateMachine:
         self._is_exact_drain = False
         self._num_contributions = 0
         count = sync.num_fragments + has_buffers
+        self._is_staggered = is_staggered
         if restored is None:
-            restored = initial_states(count, sync.interval_steps)
+            restored = initial_states(count, sync.interval_steps if is_staggered else 1)
         assert [one.fragment for one in restored] == list(range(count)), "one entry per fragment, in order"
         self._states: tuple[FragmentSyncState, ...] = tuple(replace(one) for one in restored)
         self._pending = tuple(PendingEvents() for _ in self._states)
@@ -452,7 +454,8 @@ class SyncStateMachine:
             if (is_urgent or state.clock >= self._interval_steps) and self._is_able(state):
                 (urgent if is_urgent else due).append(state)
         due.sort(key=lambda state: (-state.clock, state.fragment))
-        due = due[: ceil(len(self._states) / self._interval_steps)]
+        if self._is_staggered:
+            due = due[: ceil(len(self._states) / self._interval_steps)]
         return [self._submit_delta(state) for state in (*urgent, *due)]
 
     def _is_able(self, state: FragmentSyncState) -> bool:
