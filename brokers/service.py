@@ -9,13 +9,14 @@ import secrets
 import sqlite3
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from isles.brokers.allocator import keep_freed_memory
 from isles.brokers.auth.allow_list import AllowListFile
+from isles.brokers.auth.shared_keys import embedded_allow_list
 from isles.brokers.core.events import (
     AllowListChanged,
     Event,
@@ -27,23 +28,28 @@ from isles.brokers.core.events import (
     Tick,
 )
 from isles.brokers.core.router import Router
+from isles.brokers.health import serve_health
+from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.errors import store_error
+from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError, store_error
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.io_pool import Disk, DiskThreads
 from isles.brokers.store.store import Store
-from isles.proto.auth.key_files import read_broker_key
-from isles.proto.auth.keys import AllowList
+from isles.proto.auth.key_files import read_allow_list, read_broker_key
 from isles.proto.auth.proofs import Verifier, is_available
 from isles.proto.config.timeouts import check_times, times_of
-from isles.proto.errors import ConfigError, IslesError
 from isles.proto.messages import Error, ErrorCode, pack
-from isles.proto.observability.logs import Logger
+from isles.proto.observability.logs import Logger, identify
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import BrokerTransport
 
+if TYPE_CHECKING:
+    from isles.proto.transport.zmq_transport import ZmqBroker
+
+S3_THREADS_MIN: Final = 16
+"""Minimum number of disk threads with S3, where they mostly wait for the network."""
 TOKEN_BYTES: Final = 16
 """Random bytes in a session token. 128 bits cannot be guessed."""
 
@@ -61,23 +67,31 @@ class Broker:
         disk: Disk | None = None,
         allow_list: AllowListFile | None = None,
         verifier: Verifier | None = None,
+        lease: LeaseKeeper | None = None,
     ) -> None:
         """Set up the broker without starting threads.
 
         `disk` defaults to a thread pool. Without `allow_list`, keys are disabled. With keys but no `verifier`, relays
-        are refused.
+        are refused. A shared store is served only while `lease` is held.
         """
         self._settings = settings
         self._transport = transport
         self._store = store
         self._clock = clock
         self._logger = logger
-        self._disk = disk or DiskThreads(store.blobs, settings.num_disk_threads, transport.wake)
+        num_threads = max(settings.num_disk_threads, S3_THREADS_MIN if settings.blobs else 0)
+        self._disk = disk or DiskThreads(store.blobs, num_threads, transport.wake)
+        self._lease = lease
+        self._log_fields = {} if lease is None else {"broker_epoch": lease.epoch}
+        """Lets `isles check` order the log lines of several brokers."""
+        self._is_stale = False
+        """Whether the router may hold state that the index lacks."""
+        self._outage = ""
         self._allow_list = allow_list
         self._ticked_at: float | None = None
         self._drops = DropCounter(logger, clock.now())
         self.incarnation = secrets.token_hex(TOKEN_BYTES)
-        with self._store_faults():
+        with _store_faults(self._settings.store):
             self.router = Router(
                 store.index,
                 settings,
@@ -89,6 +103,9 @@ class Broker:
                 allow_list.allowed if allow_list is not None else None,
                 None if verifier is None else verifier.verify,
             )
+            with suppress(DamagedEntryError):  # clients are told when they join
+                if (record := self.router.state.record) is not None:
+                    identify(logger, run=record.run)
 
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set. Raises StoreError if the disk or the index fails."""
@@ -101,7 +118,7 @@ class Broker:
 
     def start(self) -> None:
         """Apply the current retention settings, delete partial and orphaned files, and start the disk threads."""
-        with self._store_faults(), self._store.index.transaction():
+        with _store_faults(self._settings.store), self._store.index.transaction():
             self.router.prune()
         num_blobs, num_bytes = self._store.sweep()
         if num_blobs:
@@ -113,17 +130,23 @@ class Broker:
         events = self._gather(timeout_seconds)
         if not events:
             return
-        with self._store_faults(), self._store.index.transaction():
+        self._is_stale = True
+        if self._lease is not None:
+            self._lease.check()
+        with _store_faults(self._settings.store), self._store.index.transaction():
             instructions = [instruction for event in events for instruction in self._decide(event)]
+        self._is_stale = False
         for instruction in instructions:
             self._perform(instruction)
 
     def close(self) -> None:
         """Stop disk I/O and close the store. Unfinished work was never acknowledged, so it can be dropped."""
+        self._store.interrupt()
         self._disk.close()
         try:
-            with self._store_faults(), self._store.index.transaction():
-                self.router.flush()
+            if not self._is_stale:
+                with _store_faults(self._settings.store), self._store.index.transaction():
+                    self.router.flush()
         finally:
             self._store.close()
 
@@ -136,22 +159,23 @@ class Broker:
             self._ticked_at = now
             self._drops.log_due(self._transport.take_cuts(), now)
             events.append(Tick(self._store.blobs.free_bytes()))
+            self._log_outage()
             if self._allow_list is not None:
                 events += self._poll_allow_list(self._allow_list, now)
         return events
 
+    def _log_outage(self) -> None:
+        before, self._outage = self._outage, self._store.outage
+        if self._outage and not before:
+            self._logger.warning("store.unavailable", text=self._outage)
+        elif before and not self._outage:
+            self._logger.info("store.available")
+
     def _poll_allow_list(self, allow_list: AllowListFile, now: float) -> list[Event]:
-        before = allow_list.allowed
-        try:
-            allowed = allow_list.poll()
-        except ConfigError as error:
-            if allow_list.should_log_error(now):
-                text = f"{str(error).rstrip('.')}. The previous allow-list stays in force until this is fixed."
-                self._logger.error("keys.unreadable", text=text)
-            return []
+        with _store_faults(self._settings.store):
+            before, allowed = allow_list.allowed, allow_list.reload(self._logger, now)
         if allowed is None:
             return []
-        self._logger.info("keys.changed", **_log_fields(allowed))
         if any(allowed.find(key.public) is None for key in before):
             self._transport.recheck()
         return [AllowListChanged(allowed)]
@@ -160,10 +184,12 @@ class Broker:
         try:
             with self._store.index.transaction():
                 return self.router.handle(event, self._clock.now(), self._clock.unix())
+        except (StoreFencedError, StoreUnavailableError):
+            raise
         except DamagedEntryError as error:
             self._logger.error("message.refused", code="damaged", text=str(error), about=_subject(event))
             return _answer(event, "damaged", str(error))
-        except (*INTERNAL_ERRORS, sqlite3.IntegrityError) as error:
+        except INTERNAL_ERRORS as error:
             log_internal_error(self._logger, error, _subject(event))
             return _answer(
                 event,
@@ -179,25 +205,26 @@ class Broker:
             case Publish(hint):
                 self._transport.publish(pack(hint))
             case Log(level, event, fields):
-                getattr(self._logger, level)(event, **fields)
+                getattr(self._logger, level)(event, **fields, **self._log_fields)
             case _:
                 self._disk.submit(instruction)
 
-    @contextmanager
-    def _store_faults(self) -> Iterator[None]:
-        """Convert an index failure into a fatal StoreError.
 
-        Even a full disk is fatal: the router may hold state from the unwritten transaction, such as a lease epoch, and
-        only a restart makes it consistent with the index.
-        """
-        try:
-            yield
-        except sqlite3.Error as error:
-            text = (
-                f"The index of the store failed ({error}). The failed transaction was not acknowledged. Check the "
-                "disk, then restart the broker."
-            )
-            raise store_error(text, error, self._settings.store) from error
+@contextmanager
+def _store_faults(folder: Path) -> Iterator[None]:
+    """Convert an index failure into a fatal StoreError.
+
+    Even a full disk is fatal: the router may hold state from the unwritten transaction, such as a lease epoch, and
+    only a restart makes it consistent with the index.
+    """
+    try:
+        yield
+    except sqlite3.Error as error:
+        text = (
+            f"The index of the store failed ({error}). The failed transaction was not acknowledged. Check the "
+            "disk, then restart the broker."
+        )
+        raise store_error(text, error, folder) from error
 
 
 def _subject(event: Event) -> str:
@@ -210,10 +237,6 @@ def _answer(event: Event, code: ErrorCode, text: str) -> list[Instruction]:
     if not isinstance(event, MessageArrived):
         return []
     return [Send(event.channel, event.connection, Error(request=event.message.request, code=code, text=text))]
-
-
-def _log_fields(allowed: AllowList) -> dict[str, int]:
-    return {"num_keys": len(allowed.keys), "num_names": len({key.name for key in allowed})}
 
 
 def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Event) -> int:
@@ -230,44 +253,75 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
 
         return serve_relay(settings, logger=logger, should_stop=should_stop)
     from isles.proto.transport.tcp_info import allow_descriptors
-    from isles.proto.transport.zmq_transport import ZmqBroker
 
     allow_descriptors()
     check_times(times_of("broker", settings), logger)
-    allow_list = None if settings.keys is None else AllowListFile(settings.keys)
-    keys = None if settings.keys is None else read_broker_key(settings.keys)
-    verifier = None if keys is None or not is_available() else Verifier(keys)
-    is_allowed = allow_list.is_allowed if allow_list is not None else _deny_all
-    store = Store.open(settings.store)
-    try:
-        transport = ZmqBroker(
+    server = _Server(settings, logger, should_stop)
+    if settings.index:
+        server.serve_shared()
+    else:
+        server.serve_embedded()
+    return 0
+
+
+class _Server:
+    """The key and ports of a home broker's process, which outlast any one `Broker`."""
+
+    def __init__(self, settings: BrokerSettings, logger: Logger, should_stop: threading.Event) -> None:
+        self._settings = settings
+        self._logger = logger
+        self._should_stop = should_stop
+        self._ports = settings.ports
+        self._key = None
+        if settings.keys is not None:
+            read_allow_list(settings.keys)  # fail before a store is created
+            self._key = read_broker_key(settings.keys)
+
+    def serve_embedded(self) -> None:
+        settings = self._settings
+        with closing(Store.open(settings.store)) as store:
+            allow_list = None
+            if settings.keys is not None and self._key is not None:
+                with _store_faults(settings.store):
+                    allow_list = embedded_allow_list(settings.keys, self._key.public, store.index, self._logger)
+            with serve_health(settings.host, settings.health_port, lambda: True):
+                self._serve_store(store, allow_list, None)
+
+    def serve_shared(self) -> None:
+        from isles.brokers.standby import StandbyLoop
+
+        with closing(self._listen(None)) as trial:  # a wrong address must fail now, and not during a failover
+            address = trial.address
+        self._ports = address.control_port, address.bulk_port, address.events_port
+        loop = StandbyLoop(self._settings, str(address), None if self._key is None else self._key.public, self._logger)
+        with serve_health(self._settings.host, self._settings.health_port, loop.is_active):
+            loop.run(self._serve_store, self._should_stop)
+
+    def _serve_store(self, store: Store, allow_list: AllowListFile | None, lease: LeaseKeeper | None) -> None:
+        settings, logger = self._settings, self._logger
+        verifier = None if self._key is None or not is_available() else Verifier(self._key)
+        with closing(self._listen(allow_list)) as transport:
+            broker = Broker(settings, transport, store, SystemClock(), logger, None, allow_list, verifier, lease)
+            address = str(transport.address)
+            _write_address(settings.store / "address", address)
+            logger.info("broker.started", address=address, store=str(settings.store), incarnation=broker.incarnation)
+            if allow_list is not None:
+                allow_list.log(logger)
+            broker.run(self._should_stop)
+
+    def _listen(self, allow_list: AllowListFile | None) -> ZmqBroker:
+        from isles.proto.transport.zmq_transport import ZmqBroker
+
+        settings = self._settings
+        return ZmqBroker(
             settings.host,
-            settings.ports,
-            keys,
-            is_allowed,
+            self._ports,
+            self._key,
+            _deny_all if allow_list is None else allow_list.is_allowed,
             settings.chunk_bytes,
             settings.waiting_bytes_max,
             settings.connections_per_key_max,
         )
-    except IslesError:
-        store.close()
-        raise
-    try:
-        broker = Broker(settings, transport, store, SystemClock(), logger, allow_list=allow_list, verifier=verifier)
-        _write_address(settings.store / "address", str(transport.address))
-        logger.info(
-            "broker.started",
-            address=str(transport.address),
-            store=str(settings.store),
-            incarnation=broker.incarnation,
-        )
-        if allow_list is not None:
-            logger.info("keys.changed", **_log_fields(allow_list.allowed))
-        broker.run(should_stop)
-    finally:
-        transport.close()
-        store.close()
-    return 0
 
 
 def _deny_all(_public: str) -> bool:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Self
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import ConfigDict, Field, StringConstraints, field_serializer, model_validator
 
 from isles.brokers.core.limits import Seconds
 from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.store.urls import BlobsUrl, IndexUrl, is_url
 from isles.proto.transport.address import BrokerAddress, is_loopback
 from isles.proto.transport.connection_limits import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
 
@@ -18,7 +19,22 @@ BIND_PATTERN = r"^tcp://(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)$"
 class BrokerSettings(RelayingSettings):
     """All settings of a broker process."""
 
-    store: Path = Field(default=Path("store"), description="Store folder.")
+    model_config = ConfigDict(hide_input_in_errors=True)
+
+    store: Path = Field(default=Path("store"), description="Store folder. With an index URL, only a disposable cache.")
+    index: str = Field(
+        default="",
+        repr=False,
+        description="Shared index, as postgresql://USER@HOST/DATABASE?schema=RUN. Further brokers stand by.",
+    )
+    blobs: str = Field(default="", repr=False, description="Payloads of a shared index, as s3://BUCKET/PREFIX.")
+    failover_seconds: Annotated[float, Field(ge=1, le=3600)] = Field(
+        default=5.0,
+        description="Time without a lease renewal after which a standby replaces the active broker, in seconds.",
+    )
+    health_port: Annotated[int, Field(ge=1, le=65_535)] | None = Field(
+        default=None, description="Port on the listen address for the HTTP probes /healthz and /active."
+    )
     keys: Path | None = Field(
         default=None,
         description="Key folder created by `isles keys`, with the broker's key and allow-list. Required for any "
@@ -33,8 +49,8 @@ class BrokerSettings(RelayingSettings):
     )
     upstream: BrokerAddress | None = Field(
         default=None,
-        description="Address of the home broker, as tcp://HOST:PORT. If set, this process is a relay for the "
-        "workers of its region; otherwise it is the run's home broker.",
+        description="Address of the home broker and any standbys, as tcp://HOST:PORT, separated by commas. Makes "
+        "this process a relay for the workers of its region.",
     )
     upstream_key: Path | None = Field(
         default=None,
@@ -83,6 +99,30 @@ class BrokerSettings(RelayingSettings):
                 "the home broker. Set upstream_key to the relay's key file instead"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_shared_store(self) -> Self:
+        """Check the URLs here, because the error of a field validator would quote them."""
+        if is_url(str(self.store)):
+            raise ValueError("store is a URL, but must be a folder. Pass URLs with --index and --blobs")
+        if self.upstream is not None and (self.index or self.blobs):
+            raise ValueError("index and blobs are only for a home broker, but upstream makes this a relay. Remove them")
+        if bool(self.index) != bool(self.blobs):
+            raise ValueError("only one of index and blobs is set, but a standby needs both. Set both or neither")
+        if self.index:
+            IndexUrl.parse(self.index)
+            BlobsUrl.parse(self.blobs)
+        if self.index and self.tick_seconds > self.failover_seconds:
+            raise ValueError("tick_seconds is above failover_seconds, so an idle broker could count as hung. Lower it")
+        return self
+
+    @field_serializer("index")
+    def _without_credentials(self, index: str) -> str:
+        return index and str(IndexUrl.parse(index))
+
+    @property
+    def has_object_store(self) -> bool:
+        return bool(self.blobs)
 
     def named(self, key_name: str) -> Self:
         """Return these settings with a default relay ID, taken from the key name or else the region."""

@@ -11,6 +11,8 @@ from typing import Final
 
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, read_allow_list
 from isles.proto.auth.keys import AllowList
+from isles.proto.errors import ConfigError
+from isles.proto.observability.logs import Logger
 
 REMIND_SECONDS: Final = 60.0
 """Interval between log lines about an unreadable list, which keeps the error visible without flooding the log."""
@@ -22,7 +24,7 @@ class AllowListFile:
     def __init__(self, folder: Path) -> None:
         """Read the list. Raises ConfigError if it is unusable."""
         self._folder = folder
-        self._stamp = self._read_stamp()
+        self._stamp = file_stamp(folder / ALLOW_LIST_FILE)
         self.allowed = read_allow_list(folder)
         """The last valid list."""
         self._error_logged_at: float | None = None
@@ -33,13 +35,28 @@ class AllowListFile:
 
     def poll(self) -> AllowList | None:
         """Return the new list, or None if it is unchanged. Raises ConfigError if it is unreadable."""
-        stamp = self._read_stamp()
+        stamp = file_stamp(self._folder / ALLOW_LIST_FILE)
         if stamp is not None and stamp == self._stamp:
             return None
         found = read_allow_list(self._folder)
         self._stamp, self._error_logged_at = stamp, None
-        is_same, self.allowed = found == self.allowed, found
-        return None if is_same else found
+        return self._replace(found)
+
+    def reload(self, logger: Logger, now: float) -> AllowList | None:
+        """Poll, and log a change or a read error. `now` is in monotonic seconds."""
+        try:
+            allowed = self.poll()
+        except ConfigError as error:
+            if self.should_log_error(now):
+                text = f"{str(error).rstrip('.')}. The previous allow-list stays in force until this is fixed."
+                logger.error("keys.unreadable", text=text)
+            return None
+        if allowed is not None:
+            self.log(logger)
+        return allowed
+
+    def log(self, logger: Logger) -> None:
+        logger.info("keys.changed", num_keys=len(self.allowed.keys), num_names=len({key.name for key in self.allowed}))
 
     def should_log_error(self, now: float) -> bool:
         """Return whether to log a read error, and if so restart the interval. `now` is in monotonic seconds."""
@@ -48,9 +65,15 @@ class AllowListFile:
         self._error_logged_at = now
         return True
 
-    def _read_stamp(self) -> tuple[int, int, int] | None:
-        try:
-            found = (self._folder / ALLOW_LIST_FILE).stat()
-        except OSError:
-            return None
-        return found.st_mtime_ns, found.st_size, found.st_ino
+    def _replace(self, found: AllowList) -> AllowList | None:
+        is_same, self.allowed = found.keys == self.allowed.keys, found
+        return None if is_same else found
+
+
+def file_stamp(path: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes with the file, or None if the file is inaccessible."""
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_size, found.st_ino

@@ -218,6 +218,7 @@ class Relay:
         instructions: list[Instruction] = []
         if isinstance(message, Welcome) and isinstance(asked, Hello):
             instructions = self._adopt_session(proxied, asked, message)
+            instructions += state.links.rejoin(message.broker_incarnation, state.now)
             chunks = {"chunk_bytes": state.settings.chunk_bytes, "credit_chunks": state.settings.credit_chunks}
             answer = message.changed(limits=message.limits.changed(**chunks))
         if isinstance(message, Done) and isinstance(asked, Leave):

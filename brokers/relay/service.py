@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from isles.brokers.core.events import Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.health import serve_health
 from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.relay.core import Relay
 from isles.brokers.relay.events import (
@@ -33,10 +34,9 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, MessageError, refusal_error
-from isles.proto.messages import pack, unpack
-from isles.proto.observability.logs import Logger
+from isles.proto.messages import Welcome, pack, unpack
+from isles.proto.observability.logs import Logger, identify
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
 
 INCARNATION_BYTES: Final = 16
@@ -175,6 +175,8 @@ class RelayProcess:
     def work(self, timeout_seconds: float) -> None:
         """Run one loop iteration: collect events, handle them and execute the instructions."""
         for event in self._gather(timeout_seconds):
+            if isinstance(event, UpstreamMessage) and isinstance(event.message, Welcome) and event.message.run_record:
+                identify(self._logger, run=event.message.run_record.run)
             self._perform_all(self._decide(event))
         for link in self._links:
             link.flush()
@@ -234,8 +236,9 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
         StoreError: If the disk fails.
         RefusedError: If the home broker refuses the relay.
     """
+    from isles.proto.transport.dial import dial_with_key
     from isles.proto.transport.tcp_info import allow_descriptors
-    from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
+    from isles.proto.transport.zmq_transport import ZmqBroker
 
     assert settings.upstream is not None
     allow_descriptors()
@@ -256,8 +259,9 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
             settings.waiting_bytes_max,
             settings.connections_per_key_max,
         )
-        upstream = Address.parse(settings.upstream)
-        links += [LinkThread(link, ZmqClient(upstream, key)) for link in range(settings.upstream_connections)]
+        links += [
+            LinkThread(link, dial_with_key(settings.upstream, key)) for link in range(settings.upstream_connections)
+        ]
         folder.write_address(str(transport.address))
         logger.info(
             "relay.started",
@@ -266,7 +270,8 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
             store=str(settings.store),
             region=settings.region,
         )
-        RelayProcess(settings, core, transport, links, folder, clock, logger).run(should_stop)
+        with serve_health(settings.host, settings.health_port, lambda: True):
+            RelayProcess(settings, core, transport, links, folder, clock, logger).run(should_stop)
     finally:
         for link in links:
             link.close()

@@ -8,7 +8,7 @@ Requests are retried until answered, so an outage only causes delay.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from isles.brokers.core.events import Bytes
 from isles.brokers.relay.events import Instruction, SendUp
@@ -27,12 +27,16 @@ class Links:
     clients: list[Client]
     bytes_up: int = 0
     bytes_down: int = 0
+    homes: dict[int, str] = field(default_factory=dict)
+    """Link -> incarnation of the home broker that opened its session."""
 
     def split(self, link: int, outputs: list[protocol.Instruction]) -> tuple[list[Instruction], list[LinkEvent]]:
         """Split a client's output into send instructions and events."""
         instructions: list[Instruction] = []
         events: list[LinkEvent] = []
         for instruction in outputs:
+            if isinstance(instruction, Welcomed):
+                self.homes[link] = instruction.welcome.broker_incarnation
             if not isinstance(instruction, Send):
                 events.append(instruction)
                 continue
@@ -41,6 +45,11 @@ class Links:
                 self.bytes_up += len(payload)
             instructions.append(SendUp(link, instruction.channel, instruction.message, payload))
         return instructions, events
+
+    def rejoin(self, home: str, now: float) -> list[Instruction]:
+        """Reopen the sessions that are not with the broker incarnation `home`. A retry could be seconds away."""
+        stale = [link for link, known in self.homes.items() if known != home and self.clients[link].session]
+        return [one for link in stale for one in self.split(link, self.clients[link].start(now))[0]]
 
     def note_chunk(self, payload: Bytes | None) -> None:
         """Count the bytes of a chunk from the home broker."""

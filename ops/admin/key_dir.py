@@ -2,6 +2,8 @@
 
 An interrupted change always leaves working files. The allow-list is written before the key that relies on it, and the
 clients' lists of broker keys before the broker's own key.
+
+With a shared index, a change goes to the index first, and the folder is updated from the index if it is writable.
 """
 
 from __future__ import annotations
@@ -9,11 +11,12 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from isles.brokers.auth.key_state import KeyState, read_key_state, write_key_state
 from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,
     BROKER_FILE,
@@ -55,8 +58,10 @@ class BrokerRotation:
 class KeyFolder:
     """One key folder. Every method raises ConfigError for files that are damaged or cannot be written."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, index: str | None = None) -> None:
+        """Refer to a folder. `index` is the URL of the run's shared index, if it has one."""
         self.path = folder
+        self._index = index
 
     @property
     def exists(self) -> bool:
@@ -65,6 +70,9 @@ class KeyFolder:
 
     def allowed(self) -> AllowList:
         """Read the allow-list. Raises UsageError if the key folder does not exist."""
+        if self._index:
+            with self._changing():
+                return self._update()
         self._require()
         return read_allow_list(self.path)
 
@@ -91,13 +99,23 @@ class KeyFolder:
         path = client_file(self.path, name)
         with self._locked():
             self._make(now_unix)
-            allowed = read_allow_list(self.path)
+            allowed = self._update()
             if allowed.of(name):
                 raise UsageError(
                     f"{name} already has a key in {self.path}. Replace it with `isles keys rotate {name}`, or choose "
                     "another name."
                 )
             return self._add(allowed, path, name, role, now_unix, _keys_of_relays(allowed, relays))
+
+    def issue(self, name: str, role: KeyRole, now_unix: int, relays: Sequence[str] = ()) -> ClientKey:
+        """Create and allow-list a key that trusts `relays`, without writing a key file.
+
+        Earlier keys of `name` stay valid. Raises UsageError if it has another role or too many keys.
+        """
+        path = client_file(self.path, name)
+        with self._changing():
+            allowed = self._update()
+            return self._issue(allowed, path, name, role, now_unix, _keys_of_relays(allowed, relays))
 
     def name_relays(self, name: str, relays: Sequence[str]) -> bool:
         """Make the key file of `name` trust exactly `relays`, and return whether it changed.
@@ -106,7 +124,7 @@ class KeyFolder:
         """
         path = client_file(self.path, name)
         with self._changing():
-            wanted = _keys_of_relays(read_allow_list(self.path), relays)
+            wanted = _keys_of_relays(self._update(), relays)
             key = read_client_key(path)
             if key.relays == wanted:
                 return False
@@ -120,23 +138,19 @@ class KeyFolder:
         """
         path = client_file(self.path, name)
         with self._changing():
-            allowed = read_allow_list(self.path)
+            allowed = self._update()
             keys = self._keys_of(allowed, name)
-            if len(keys) >= KEYS_PER_NAME_MAX:
-                raise UsageError(
-                    f"{name} already has {len(keys)} keys. Revoke the older ones with `isles keys revoke {name} "
-                    "--old` first."
-                )
             return self._add(allowed, path, name, keys[0].role, now_unix)
 
     def revoke(self, name: str) -> int:
         """Revoke all keys of `name`, delete its file and return the number revoked."""
         path = client_file(self.path, name)
         with self._changing():
-            allowed = read_allow_list(self.path)
+            allowed = self._update()
             keys = self._keys_of(allowed, name)
-            write_allow_list(self.path, allowed.without(*keys))
-            path.unlink(missing_ok=True)
+            self._update(revoked=[key.public for key in keys])
+            if not self._is_index_only:
+                path.unlink(missing_ok=True)
             if keys[0].role == "relay":
                 self._follow_relays(allowed)
             return len(keys)
@@ -145,10 +159,10 @@ class KeyFolder:
         """Revoke all but the newest key of `name` and return the number revoked."""
         client_file(self.path, name)
         with self._changing():
-            allowed = read_allow_list(self.path)
+            allowed = self._update()
             old = self._keys_of(allowed, name)[:-1]
             if old:
-                write_allow_list(self.path, allowed.without(*old))
+                self._update(revoked=[key.public for key in old])
                 if old[0].role == "relay":
                     self._follow_relays(allowed)
             return len(old)
@@ -161,6 +175,7 @@ class KeyFolder:
     def rotate_broker(self, now_unix: int) -> BrokerRotation:
         """Generate a key pair for the broker's next start and add it to the client files in this folder."""
         with self._changing():
+            self._update()  # an unusable index must fail before any file changes
             present = read_broker_key(self.path)
             pair = generate_pair()
             files = self._client_files()
@@ -168,6 +183,7 @@ class KeyFolder:
                 known = [*(public for public in key.broker if public != present.public), present.public, pair.public]
                 write_client_key(path, key.model_copy(update={"broker": tuple(known[-BROKER_KEYS_MAX:])}))
             write_broker_key(self.path, BrokerKey(public=pair.public, secret=pair.secret, made_unix=now_unix))
+            self._update(revoked=[present.public])  # lets the new key replace it in a shared index
             return BrokerRotation(pair.public, tuple(files), self._elsewhere(files))
 
     def retire_broker(self) -> BrokerRotation:
@@ -180,6 +196,39 @@ class KeyFolder:
             return BrokerRotation(present.public, tuple(files), self._elsewhere(self._client_files()))
 
     # ---------------------------------------------------------------------------------------------------------- helpers
+
+    @property
+    def _is_index_only(self) -> bool:
+        return bool(self._index) and not os.access(self.path, os.W_OK)
+
+    def _update(self, added: Sequence[AllowedKey] = (), revoked: Sequence[str] = ()) -> AllowList:
+        """Apply any changes wherever the allow-list lives, and return the list."""
+        before = read_key_state(self.path)
+        state = before.merged(KeyState(allowed=AllowList(keys=tuple(added)), revoked=tuple(revoked)))
+        if self._index:
+            state = self._merge_into(self._index, state)
+        if not self._is_index_only:
+            write_key_state(self.path, state, before)
+        state.check_includes(added)
+        return state.allowed
+
+    def _merge_into(self, index: str, state: KeyState) -> KeyState:
+        from isles.brokers.auth.shared_keys import merge_into_index
+        from isles.brokers.store.index import ALLOW_LIST
+        from isles.brokers.store.shared import SharedStore
+        from isles.brokers.store.urls import IndexUrl
+
+        url, public = IndexUrl.parse(index), self.broker_public()
+        with closing(SharedStore(url)) as shared:
+            stored = KeyState.unpack(shared.value(ALLOW_LIST))
+            if stored.broker is None:
+                raise UsageError(
+                    f"{url} has no allow-list. Check the URL. Until a broker with keys has started there, leave out "
+                    "--index and its variable."
+                )
+            if not stored.belongs_to(public, state):
+                raise stored.mismatch(self.path, public)
+            return merge_into_index(shared, state)
 
     def _make(self, now_unix: int) -> bool:
         if self.exists:
@@ -205,6 +254,19 @@ class KeyFolder:
         now_unix: int,
         relays: tuple[str, ...] = (),
     ) -> Path:
+        if self._is_index_only:
+            raise ConfigError(f"{path} cannot be written: the folder is read-only. Use a copy, or `isles invite`.")
+        write_client_key(path, self._issue(allowed, path, name, role, now_unix, relays))
+        return path
+
+    def _issue(
+        self, allowed: AllowList, path: Path, name: str, role: KeyRole, now_unix: int, relays: tuple[str, ...]
+    ) -> ClientKey:
+        if (num_keys := len(allowed.of(name))) >= KEYS_PER_NAME_MAX:
+            raise UsageError(
+                f"{name} already has {num_keys} keys. Revoke the older ones with `isles keys revoke {name} "
+                "--old` first."
+            )
         pair = generate_pair()
         broker: tuple[str, ...] = (read_broker_key(self.path).public,)
         with suppress(ConfigError):  # nothing is carried over from an unreadable file
@@ -213,10 +275,10 @@ class KeyFolder:
             broker = tuple(dict.fromkeys((*before.broker, *broker)))[-BROKER_KEYS_MAX:]
             relays = relays or before.relays
         entry = AllowedKey(name=name, role=role, public=pair.public, made_unix=now_unix)
-        write_allow_list(self.path, allowed.with_key(entry))
+        self._update(added=allowed.with_key(entry).keys)
         if role == "relay":
             self._follow_relays(allowed)
-        key = ClientKey(
+        return ClientKey(
             name=name,
             role=role,
             public=pair.public,
@@ -225,11 +287,11 @@ class KeyFolder:
             relays=relays,
             made_unix=now_unix,
         )
-        write_client_key(path, key)
-        return path
 
     def _follow_relays(self, before: AllowList) -> None:
         """Update the client files with their relays' current keys. `before` is the previous allow-list."""
+        if self._is_index_only:
+            return
         present = read_allow_list(self.path)
         for path, key in self._client_files().items():
             found = (before.find(public) for public in key.relays)

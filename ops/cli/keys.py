@@ -13,6 +13,7 @@ import click
 from isles.ops.terminal.format import counted, make_console
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, BROKER_FILE, BROKER_NAME
 from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES, KeyRole
+from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
@@ -75,14 +76,25 @@ def _folder_option() -> click.Option:
     )
 
 
+def index_option() -> click.Option:
+    """Build the `--index` option of the commands that read or change the allow-list."""
+    return click.Option(
+        ["--index"],
+        envvar=variable_name("broker.index"),
+        show_envvar=True,
+        metavar="URL",
+        help="Shared index of the run's brokers. Its allow-list is used directly, so the folder may be read-only.",
+    )
+
+
 def _name_argument() -> click.Argument:
     return click.Argument(["name"], metavar="NAME")
 
 
-def _open(folder: Path) -> KeyFolder:
+def _open(folder: Path, index: str | None) -> KeyFolder:
     from isles.ops.admin.key_dir import KeyFolder
 
-    return KeyFolder(folder)
+    return KeyFolder(folder, index)
 
 
 # ----------------------------------------------------------------------------------------------------------------- new
@@ -98,12 +110,12 @@ def _new_command() -> click.Command:
     relays = click.Option(
         ["--relay", "relays"], multiple=True, metavar="NAME", help="Relay that the client may use. Repeatable."
     )
-    parameters = [_name_argument(), role, relays, is_lenient, _folder_option()]
+    parameters = [_name_argument(), role, relays, is_lenient, _folder_option(), index_option()]
     return click.Command("new", callback=_new, help=NEW_TEXT, params=parameters)
 
 
-def _new(name: str, role: KeyRole, relays: tuple[str, ...], is_lenient: bool, folder: Path) -> int:
-    keys = _open(folder)
+def _new(name: str, role: KeyRole, relays: tuple[str, ...], is_lenient: bool, folder: Path, index: str | None) -> int:
+    keys = _open(folder, index)
     if relays and role not in RELAYED_ROLES:
         raise UsageError(
             f"--relay is for the roles {' and '.join(RELAYED_ROLES)}. The role {role} connects directly to the broker."
@@ -137,12 +149,12 @@ def _list_command() -> click.Command:
         "list",
         callback=_list,
         help="List the allowed keys. Secrets are never shown.",
-        params=[_folder_option(), is_json],
+        params=[_folder_option(), index_option(), is_json],
     )
 
 
-def _list(folder: Path, is_json: bool) -> int:
-    keys = _open(folder)
+def _list(folder: Path, index: str | None, is_json: bool) -> int:
+    keys = _open(folder, index)
     found = as_json(keys)
     if is_json:
         click.echo(json.dumps(found, indent=2))
@@ -196,12 +208,12 @@ def _rotate_command() -> click.Command:
         callback=_rotate,
         help=ROTATE_TEXT,
         short_help=ROTATE_SHORT,
-        params=[_name_argument(), _folder_option()],
+        params=[_name_argument(), _folder_option(), index_option()],
     )
 
 
-def _rotate(name: str, folder: Path) -> int:
-    keys = _open(folder)
+def _rotate(name: str, folder: Path, index: str | None) -> int:
+    keys = _open(folder, index)
     if name == BROKER_NAME:
         _print_broker_rotation(keys.rotate_broker(_now()), folder)
         click.echo("next      copy these files to their clients: old copies will fail to connect")
@@ -235,12 +247,15 @@ def _print_broker_rotation(rotation: BrokerRotation, folder: Path) -> None:
 def _revoke_command() -> click.Command:
     is_old = click.Option(["--old", "is_old"], is_flag=True, help="Keep the newest key and revoke the others.")
     return click.Command(
-        "revoke", callback=_revoke, help=REVOKE_TEXT, params=[_name_argument(), is_old, _folder_option()]
+        "revoke",
+        callback=_revoke,
+        help=REVOKE_TEXT,
+        params=[_name_argument(), is_old, _folder_option(), index_option()],
     )
 
 
-def _revoke(name: str, is_old: bool, folder: Path) -> int:
-    keys = _open(folder)
+def _revoke(name: str, is_old: bool, folder: Path, index: str | None) -> int:
+    keys = _open(folder, index)
     if name == BROKER_NAME:
         return _revoke_broker(keys, is_old=is_old)
     if is_old:
@@ -250,7 +265,8 @@ def _revoke(name: str, is_old: bool, folder: Path) -> int:
         return 0
     count = keys.revoke(name)
     click.echo(f"revoked   {counted(count, 'key')} of {name}: a running broker ends its sessions within a second")
-    click.echo(f"deleted   {folder / name}.key  if it was here")
+    if not keys.has_file(name):
+        click.echo(f"deleted   {folder / name}.key  if it was here")
     return 0
 
 

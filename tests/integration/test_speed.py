@@ -18,7 +18,9 @@ ROOT = Path(__file__).resolve().parents[2]
     [
         ("outer_step.py", "together, rda"),
         ("broker.py", "64 MiB and 8 MiB for each open upload"),
+        ("failover.py", "embedded MB/s"),
         ("learner_memory.py", "hybrid"),
+        ("device_copies.py", "reached"),
         ("wan/run.py", "Mbit/s"),
         ("regions/run.py", "heartbeat"),
     ],

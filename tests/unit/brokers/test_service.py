@@ -12,6 +12,7 @@ import pytest
 
 from isles.brokers.service import Broker, _write_address
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
 from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
 from isles.proto.client.connection import Connection
@@ -316,3 +317,18 @@ def test_run_works_until_it_is_told_to_stop(tmp_path: Path, record: RunRecord) -
         thread.join(30)
     assert not thread.is_alive()
     Store.open(tmp_path).close()
+
+
+@pytest.mark.parametrize("failure", [StoreFencedError, StoreUnavailableError])
+def test_nothing_is_answered_or_flushed_after_the_index_was_lost(house, monkeypatch, failure):
+    def fail(*_):
+        raise failure("lost")
+
+    client = house.transport.connect()
+    client.send(Channel.CONTROL, pack(AskStatus(request=1)))
+    monkeypatch.setattr(house.broker.router, "handle", fail)
+    monkeypatch.setattr(house.broker.router, "flush", lambda: pytest.fail("stale state was written"))
+    with pytest.raises(failure):
+        house.broker.work(0)
+    house.broker.close()
+    assert client.poll(0) == []

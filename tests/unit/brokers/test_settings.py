@@ -9,6 +9,7 @@ from pydantic import ValidationError
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.settings import BrokerSettings
+from isles.ops.cli.main import run
 
 
 def test_the_defaults_agree_with_each_other() -> None:
@@ -57,7 +58,7 @@ def test_a_broker_is_either_a_home_broker_or_a_relay(fields: dict[str, object], 
     [
         ({"heartbeat_seconds": 5.0}, "raise the first or lower the second"),
         ({"session_idle_seconds": 5.0}, "raise the first"),
-        ({"blob_bytes_max": 2**40}, "raise the first or lower the second"),
+        ({"blob_bytes_max": 2**40, "open_bytes_per_client_max": 2**33}, "raise the first or lower the second"),
         ({"flight_bytes_max": 1 << 20}, "raise flight_bytes_max"),
     ],
 )
@@ -73,3 +74,34 @@ def test_an_unknown_key_is_refused() -> None:
 
 def test_every_setting_is_explained() -> None:
     assert [name for name, field in BrokerSettings.model_fields.items() if not field.description] == []
+
+
+INDEX = "postgresql://me:hunter2@db.invalid/runs"
+
+
+@pytest.mark.parametrize("index", [INDEX, "postgresql://me@db.invalid/runs?password=hunter2"])
+def test_logged_settings_have_no_password(index):
+    settings = BrokerSettings(index=index, blobs="s3://bucket")
+    assert settings.index == index
+    assert settings.model_dump(mode="json")["index"] == "postgresql://me@db.invalid/runs"
+    assert "hunter2" not in repr(settings)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (["--index", INDEX], "Set both or neither"),
+        (["--index", "s3://bucket", "--blobs", INDEX], "index URL is not of the form"),
+        (["--index", INDEX, "--blobs", "s3://id:hunter2@bucket"], "AWS_ACCESS_KEY_ID"),
+        (["--set", "broker.index=me:hunter2@db.invalid", "--blobs", "s3://bucket"], "index URL is not of the form"),
+        (["--set", f"broker.indx={INDEX}"], "did you mean index"),
+        (["--index", INDEX, "--upstream", "home.invalid:1"], "only for a home broker"),
+        (["--store", INDEX], "must be a folder"),
+        ([INDEX], "unexpected extra argument"),
+    ],
+)
+def test_a_mistake_with_a_url_is_explained_without_its_password(arguments, text, capsys):
+    assert run(["broker", *arguments]) == 2
+    error = capsys.readouterr().err
+    assert text in error
+    assert "hunter2" not in error

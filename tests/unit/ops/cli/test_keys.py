@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from isles.brokers.auth import key_state
 from isles.ops.admin import key_dir
 from isles.ops.admin.key_dir import KEYS_PER_NAME_MAX, KeyFolder
 from isles.proto.auth.key_files import client_file, read_allow_list, read_broker_key, read_client_key
@@ -204,6 +205,7 @@ def test_a_new_key_that_was_cut_off_can_be_had_afterwards(
 
     with monkeypatch.context() as patch:
         patch.setattr(key_dir, write, fail)
+        patch.setattr(key_state, write, fail, raising=False)
         try:
             add(tmp_path)
         except ConfigError:

@@ -1,0 +1,117 @@
+"""Measure a broker on PostgreSQL and S3: failover time, and upload throughput against the embedded store.
+
+    .venv/bin/python -P benchmarks/failover.py [--only failover|uploads] [--short]
+
+failover  seconds from a signal to the active broker until the standby has accepted a contribution that a connected
+          learner offered at that moment
+uploads   encrypted contributions, from OFFER to ACCEPTED, in turns to a shared and an embedded store
+
+PostgreSQL and SeaweedFS must be installed. They run on this machine and share its cores and disk with the brokers, which
+use their default settings. Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+sys.path[:0] = [str(ROOT), str(ROOT / "tests")]  # neither is an installed package
+
+from benchmarks.broker import MIB, SHARE_MIN, Learner, Served, broker, manifest_of, payload_of
+from benchmarks.measure.host import announce
+from benchmarks.measure.ratios import speed_ratio
+from isles.ops.admin.key_dir import KeyFolder
+from support.broker_pair import BrokerPair
+from support.servers import S3, Postgres
+
+FAILOVER_SECONDS_MAX: Final = 10.0
+FAULTS: Final = {"stopped": signal.SIGTERM, "killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
+
+
+def start(pair: BrokerPair) -> Served:
+    for name in "ab":
+        pair.start_broker(name)
+    return Served(pair.address, KeyFolder(pair.keys.path, pair.index), pair.brokers["a"].pid, pair.folder)
+
+
+def measure_failover(pair: BrokerPair, repeats: int) -> bool:
+    """Print the failover times, and return whether all are within the target."""
+    print(f"\n{'active broker':<16}{'repeats':>8}  seconds: median (least-greatest)")
+    longest = 0.0
+    with closing(Learner(start(pair), "one", manifest_of(MIB, repeats * len(FAULTS)), payload_of(MIB, 1))) as learner:
+        learner.start_run()
+        for fault, number in FAULTS.items():
+            times = []
+            for _ in range(repeats):
+                name = pair.active()
+                begun = time.perf_counter()
+                pair.brokers[name].send_signal(number)
+                learner.contribute()
+                times.append(time.perf_counter() - begun)
+                pair.brokers["b" if name == "a" else "a"].wait_for("contribution.accepted")
+                pair.destroy(name)
+                pair.start_broker(name)
+            print(f"{fault:<16}{repeats:>8}  {statistics.median(times):.1f} ({min(times):.1f}-{max(times):.1f})")
+            longest = max(longest, *times)
+    return longest <= FAILOVER_SECONDS_MAX
+
+
+def measure_uploads(pair: BrokerPair, mebibytes: int, num_learners: int, num_pairs: int) -> bool:
+    """Print one row of upload throughputs, and return whether it meets the target."""
+    size = mebibytes * MIB
+    manifest = manifest_of(size, num_pairs + 1)
+    with ExitStack() as stack, ThreadPoolExecutor(num_learners) as pool:
+
+        def uploads(served: Served) -> Callable[[], object]:
+            learners = [
+                stack.enter_context(closing(Learner(served, f"l{number}", manifest, payload_of(size, number))))
+                for number in range(num_learners)
+            ]
+            learners[0].start_run()
+            return lambda: list(pool.map(Learner.contribute, learners))
+
+        embedded = stack.enter_context(broker(pair.folder / "embedded", has_keys=True))
+        ratio = speed_ratio(uploads(start(pair)), uploads(embedded), num_pairs=num_pairs, clock=time.perf_counter)
+    megabytes = num_learners * size / 1e6
+    speeds = f"{megabytes / ratio.seconds:>13.0f}{megabytes / ratio.reference_seconds:>15.0f}"
+    print(f"{f'{mebibytes} MiB':<10}{num_learners:>9}{speeds}  {ratio}", flush=True)
+    return ratio.median >= SHARE_MIN
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", choices=("failover", "uploads"), help="run only one of the two tables")
+    parser.add_argument("--short", action="store_true", help="smoke test: one repetition and one small payload")
+    arguments = parser.parse_args()
+    repeats, loads = (1, [(4, 2)]) if arguments.short else (5, [(16, 1), (16, 8), (128, 1)])
+    announce()
+    is_reached = True
+    with tempfile.TemporaryDirectory(prefix="isles-failover-") as scratch, Postgres() as postgres, S3() as s3:
+
+        def new_pair() -> closing[BrokerPair]:
+            return closing(BrokerPair(Path(tempfile.mkdtemp(dir=scratch)), postgres.url(), s3.url(), s3.environment))
+
+        if arguments.only != "uploads":
+            with new_pair() as pair:
+                is_reached &= measure_failover(pair, repeats)
+        if arguments.only != "failover":
+            print(f"\n{'fragment':<10}{'learners':>9}{'shared MB/s':>13}{'embedded MB/s':>15}  ratio (least-greatest)")
+            for mebibytes, num_learners in loads:
+                with new_pair() as pair:
+                    is_reached &= measure_uploads(pair, mebibytes, num_learners, repeats)
+    print(f"targets: {FAILOVER_SECONDS_MAX:g} s and a ratio of {SHARE_MIN}; {'reached' if is_reached else 'missed'}")
+    return 0 if is_reached or arguments.short else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

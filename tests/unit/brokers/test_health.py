@@ -1,0 +1,21 @@
+"""The HTTP health probe."""
+
+from __future__ import annotations
+
+import pytest
+
+from isles.brokers.health import serve_health
+from isles.proto.errors import ConfigError
+from support.broker_pair import free_ports, probe
+
+
+@pytest.mark.parametrize(("role", "status"), [("active", 200), ("standby", 503)])
+def test_both_roles_are_healthy_and_one_is_active(role, status, capsys):
+    port = free_ports()
+    with serve_health("127.0.0.1", port, lambda: role == "active"):
+        assert probe(port, "/healthz") == (200, role)
+        assert probe(port, "/active") == (status, role)
+        assert probe(port, "/other")[0] == 404
+        with pytest.raises(ConfigError, match="another --health-port"), serve_health("127.0.0.1", port, bool):
+            pass
+    assert not capsys.readouterr().err
