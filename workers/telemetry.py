@@ -177,7 +177,7 @@ class _HostCopy:
 
 
 def _record_event(device: torch.device) -> Any:
-    return getattr(torch, device.type).current_stream(device).record_event()
+    return torch.get_device_module(device).current_stream(device).record_event()
 
 
 class Reporter:
@@ -226,5 +226,6 @@ class Reporter:
 def _describe_device(model: nn.Module) -> str:
     """Name the device of the parameters, such as `NVIDIA H100` or `cpu`."""
     device = next((one.device for one in model.parameters() if not one.is_cpu), torch.device("cpu"))
-    get_name = getattr(getattr(torch, device.type, None), "get_device_name", None)
-    return str(get_name(device))[:100] if get_name else device.type
+    if device.type not in ASYNC_DEVICES:  # the others have no get_device_name
+        return device.type
+    return str(torch.get_device_module(device).get_device_name(device))[:100]

@@ -5,22 +5,31 @@ from __future__ import annotations
 import io
 import json
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from rich.console import Console
 
 from isles.ops.cli import main
-from isles.ops.cli.status import as_json, render
+from isles.ops.cli.status import as_json
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.monitor.client import running_broker
+from isles.ops.monitor.view_builder import ViewBuilder
+from isles.ops.terminal.status import render, render_screen
+from isles.proto.client.protocol import Answered
 from isles.proto.errors import UsageError
 from isles.proto.messages import (
+    LearnerActivity,
     LearnerInfo,
+    LearnerReport,
     LeaseInfo,
     RelayFacts,
     RelayInfo,
     ReportInfo,
+    Sample,
     Status,
+    Telemetry,
+    TimelineEntry,
     Totals,
     VersionInfo,
 )
@@ -52,9 +61,15 @@ def status() -> Status:
     )  # fmt: skip
 
 
+def view_of(status):
+    builder = ViewBuilder("tcp://127.0.0.1:7700")
+    builder.take(status)
+    return builder.build(status.changed(unix=1000.0))
+
+
 def text_of(status: Status, width: int = 80) -> str:
     console = Console(file=io.StringIO(), width=width)
-    for part in render(status, 1000.0, "tcp://127.0.0.1:7700"):
+    for part in render(view_of(status)):
         console.print(part)
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
@@ -131,26 +146,65 @@ def test_the_plain_values_group_learners_by_region_with_their_ages(status: Statu
     assert found["totals"]["merged"] == 14
 
 
-def test_the_newest_figures_are_asked_for(
-    status: Status, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.fixture
+def answer(monkeypatch):
+    """Replace the connection by one that gives these replies, and then none."""
+
+    def connect(*replies):
+        connection, left = mock.Mock(), iter([Answered(None, reply)] for reply in replies)
+        connection.client.is_asking.return_value = False
+        connection.poll = lambda _: next(left, [])
+        monkeypatch.setattr("isles.ops.monitor.client.BrokerEndpoint.connect", lambda _: connection)
+        return connection
+
+    return connect
+
+
+def test_the_newest_figures_are_asked_for(status, answer, capsys):
     """A broker tells so many at a time; the oldest ones would be those of the beginning of the run."""
-    asked: list[bool] = []
-
-    class Watch:
-        def wait(self, _timeout: float, *, address: str) -> Status:
-            return status.model_copy(update={"run": address[:1]})
-
-        def close(self) -> None: ...
-
-    def watch(_reach: object, *, wants_newest: bool = False) -> Watch:
-        asked.append(wants_newest)
-        return Watch()
-
-    monkeypatch.setattr("isles.ops.monitor.status_poller.watch", watch)
-    assert main.run(["status", "--broker", "tcp://127.0.0.1:7700", "--json"]) == 0
+    connection = answer(status)
+    assert main.run(["status", "--broker", "mock", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["reports"][0]["value"] == 2.5
-    assert asked == [True]
+    assert connection.ask.call_args.args[0].wants_newest
+
+
+@pytest.mark.parametrize(("flags", "text"), [([], "finished: "), (["--json"], '"verdict": "finished"')])
+def test_watching_ends_when_the_run_finishes(status, answer, capsys, flags, text):
+    answer(status, status.changed(progress=1.0))
+    assert main.run(["status", "--broker", "mock", "--watch", *flags]) == 0
+    assert text in capsys.readouterr().out.splitlines()[-1]
+
+
+@pytest.fixture
+def crowded(status):
+    """256 learners, the last one silent, with markup and control characters in all that clients can name."""
+    text, names = "[/b]\x1b[2J", [f"us-{n}" for n in range(256)]
+    report = LearnerReport(device=text, metrics={"loss": 1.25})
+    telemetry = Telemetry(
+        learners=[
+            LearnerActivity(learner=name, report=report, presence="silent" if name == "us-255" else "active")
+            for name in names
+        ],
+        samples=[Sample(seq=1, unix=1, metrics={text: 1})],
+        events=[TimelineEntry(seq=1, unix=1, level="info", event="new", fields={"text": text})],
+    )
+    return status.changed(learners=[status.learners[0].changed(learner=name) for name in names], telemetry=telemetry)
+
+
+def test_text_from_clients_is_shown_literally(crowded):
+    assert text_of(crowded.changed(learners=crowded.learners[:1])).count(r"[/b]\x1b[2J") == 3
+
+
+@pytest.mark.parametrize(("width", "height"), [(60, 24), (80, 24), (160, 50)])
+def test_the_live_screen_fits_and_shows_problems_first(crowded, width, height):
+    console = Console(file=io.StringIO(), width=width, height=height)
+    for part in render_screen(view_of(crowded), console):
+        console.print(part)
+    lines = [" ".join(line.split()) for line in console.file.getvalue().splitlines()]
+    assert len(lines) < height
+    rows = [line for line in lines if line.startswith("us us-")]
+    assert rows[0].startswith("us us-255 silent 1.25")
+    assert f"not shown: {256 - len(rows)} training" in lines
 
 
 def test_the_broker_of_a_run_folder_is_asked_only_while_it_runs(tmp_path: Path) -> None:

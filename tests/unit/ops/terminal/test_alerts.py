@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from isles.ops.cli.status import as_json, render
+from isles.ops.cli.status import as_json
+from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.live import View, progress_line
 from isles.ops.terminal.live import render as render_view
+from isles.ops.terminal.status import render
 from isles.proto.messages import LearnerInfo, RelayFacts, RelayInfo, Status, StoreInfo, WarningInfo
 from isles.proto.run_record import Budget
 
@@ -78,7 +80,7 @@ def test_a_run_on_this_machine_shows_them_in_its_display_and_its_lines(status: S
 
 def test_the_status_shows_them_to_people_and_programs(status: Status) -> None:
     console = Console(file=io.StringIO(), width=100)
-    for part in render(status, 1000.0, "tcp://127.0.0.1:7700"):
+    for part in render(ViewBuilder("here").build(status)):
         console.print(part)
     assert isinstance(console.file, io.StringIO)
     assert "learner.outdated us-1" in console.file.getvalue()
@@ -91,5 +93,5 @@ def test_a_stalled_learner_is_marked_and_does_not_count_as_required(status):
     status = status.changed(warnings=(warning("learner.stalled", "us-0"),), num_required=1)
     assert alert_lines(status)[0].startswith("learners.missing: 0 of 1")
     console = Console(file=io.StringIO(), width=100)
-    console.print(*render(status, 1000.0, "tcp://127.0.0.1:7700"))
+    console.print(*render(ViewBuilder("here").build(status)))
     assert "us us-0 stalled" in " ".join(console.file.getvalue().split())

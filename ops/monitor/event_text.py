@@ -1,0 +1,48 @@
+"""Describe timeline entries in plain sentences."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+from isles.ops.monitor.view import TimelineEvent
+from isles.proto.messages import TimelineEntry
+
+TEMPLATES: Final = {
+    "broker.started": "The broker started.",
+    "run.initialised": "{learner} created the run {run}.",
+    "client.joined": "{role} {id} joined.",
+    "client.left": "{role} {id} left.",
+    "client.refused": "{role} {id} was refused: {text}",
+    "client.revoked": "{role} {id} was disconnected because its key {key} was revoked.",
+    "learner.silent": "Learner {learner} stopped sending heartbeats.",
+    "learner.returned": "Learner {learner} is back after {silent_seconds} s of silence.",
+    "learner.expired": "Learner {learner} lost its lease after {silent_seconds} s of silence.",
+    "learner.resumed": "Learner {learner} takes steps again.",
+    "learner.caught_up": "Learner {learner} contributes in time again.",
+    "learner.accompanied": "Learner {learner} is no longer the only contributor.",
+    "learner.quarantined": "Learner {learner} is quarantined after {num_rejected} rejections: {reason}",
+    "learner.pardoned": "The quarantine of learner {learner} was ended.",
+    "loss.not_finite": "The loss of learner {learner} is NaN or infinite.",
+    "contribution.rejected": "A contribution of {learner} to fragment {fragment} was rejected: {reason}",
+    "contribution.expired": "A contribution of {learner} to fragment {fragment} came too late.",
+    "round.shared": "Rounds have several contributors again.",
+    "outer.leased": "Outer {outer} merges fragments {fragments}.",
+    "outer.fenced": "Outer {outer} no longer holds fragment {fragment}.",
+    "relay.silent": "Relay {relay} stopped sending heartbeats.",
+    "relay.returned": "Relay {relay} is back.",
+    "store.full": "The store is full, so uploads pause.",
+    "store.relieved": "The store has enough space again.",
+}
+"""Other events are described by their `text` field, or else by all their fields."""
+
+
+def describe_entry(entry: TimelineEntry) -> TimelineEvent:
+    fields = entry.fields
+    if template := TEMPLATES.get(entry.event):
+        text = template.format_map(defaultdict(lambda: "?", fields, role=str(fields.get("role")).capitalize()))
+    else:
+        text = str(fields.get("text") or " ".join([entry.event, *(f"{name}={one}" for name, one in fields.items())]))
+    learner = fields.get("id" if fields.get("role") == "worker" else "learner", "")
+    region = fields.get("region", "")
+    return TimelineEvent(entry.seq, entry.unix, entry.level, entry.event, text, str(learner), str(region), fields)

@@ -1,0 +1,122 @@
+"""Decide whether a run is healthy, and say what to do if it is not. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from isles.ops.monitor.series import Trends
+from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
+from isles.ops.terminal.format import counted, percent, seconds_text
+from isles.proto.messages import LOSS_METRIC, Status
+
+START_SECONDS: Final = 60.0
+"""Time that the other processes get to join after a broker or run has started."""
+TAKEOVER_SECONDS: Final = 1.0
+"""Time that another outer gets to take over an expired lease."""
+OVERDUE_CYCLES: Final = 5
+OVERDUE_SECONDS_MIN: Final = 60.0
+"""Rounds are overdue after `OVERDUE_CYCLES` mean cycles without one, and at least this long."""
+REJECTION_SECONDS: Final = 600.0
+"""How long a rejection is listed."""
+LEVELS: Final = ("critical", "warning", "info")
+
+
+def assess(view: RunView, status: Status, trends: Trends) -> Health:
+    """Judge a view whose own `health` is not set yet."""
+    if view.progress >= 1:
+        return Health("finished", "The run has reached its budget.")
+    if not view.is_live:
+        text = f"The run is stopped at {percent(view.progress)}."
+        remedy = "Start it again with the same folder to resume. `isles tail` shows how it ended."
+        return Health("stopped", text, (Finding("run.stopped", "info", text, remedy),))
+    if not view.run:
+        text = f"The broker at {view.place} has no run yet: the first worker starts one."
+        return Health("waiting", text, tuple(_alerts(view, status)))
+    blockers = list(_missing_processes(view, status))
+    problems = [*_learner_problems(view), *_alerts(view, status)]
+    age = min(status.uptime_seconds, view.unix - (view.started_unix or 0.0))
+    has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
+    if blockers and not problems and not has_merged and age < START_SECONDS:
+        return Health("waiting", f"The run is starting. {blockers[0].text}")
+    blockers = [*blockers, *_full_store(status)] or list(_overdue_rounds(trends))
+    findings = tuple(sorted([*blockers, *problems], key=lambda one: LEVELS.index(one.level)))
+    if findings and findings[0].level != "info":
+        return Health("critical" if blockers else "warning", findings[0].text, findings)
+    working = [region.num_working for region in view.regions if region.num_working]
+    where = f"{counted(sum(working), 'learner')} in {counted(len(working), 'region')}"
+    return Health("healthy", f"Training on {where}.", findings)
+
+
+def unreachable(text: str, remedy: str = "") -> Health:
+    return Health("unreachable", text, (Finding("broker.unreachable", "critical", text, remedy),))
+
+
+def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
+    working = sum(region.num_working for region in view.regions)
+    if working < status.num_required:
+        text = f"Rounds wait: {working} of {status.num_required} required learners are live."
+        yield Finding("learners.missing", "critical", text, "Start more workers, or lower outer.require_learners.")
+    elif not working:
+        remedy = "Start workers. If they are running, check their logs and run `isles doctor` on their machines."
+        yield Finding("learners.missing", "critical", "No learner is training.", remedy)
+    left = {lease.fragment: lease.expires_seconds for lease in status.leases}
+    # A released lease has exactly 0 s left. That is normal while outers hand fragments to each other.
+    expired = [fragment for fragment, seconds in left.items() if seconds < -TAKEOVER_SECONDS]
+    if expired or not any(left.values()):
+        which = f" {len(expired)} of the {len(left)} fragments" if 0 < len(expired) < len(left) else ""
+        remedy = "Start `isles outer`, or check its log. Learners keep their work until it is merged."
+        yield Finding("outer.missing", "critical", f"No outer is merging{which}.", remedy)
+
+
+def _full_store(status: Status) -> Iterator[Finding]:
+    if status.store is not None and status.store.disk_free_bytes < status.store.disk_free_bytes_min:
+        remedy = "Free disk space, or lower broker.versions_kept."
+        yield Finding("store.full", "critical", "The store's disk is full, so uploads pause.", remedy)
+
+
+def _overdue_rounds(trends: Trends) -> Iterator[Finding]:
+    cycle, waited = trends.cycle_seconds, trends.roundless_seconds
+    if cycle is not None and waited > max(OVERDUE_SECONDS_MIN, OVERDUE_CYCLES * cycle):
+        text = f"Nothing was merged for {seconds_text(waited)}; a cycle usually takes {seconds_text(cycle)}."
+        remedy = "Check the outer's log, and run `isles doctor` on a worker's machine to test its uploads."
+        yield Finding("rounds.overdue", "critical", text, remedy)
+
+
+def _learner_problems(view: RunView) -> Iterator[Finding]:
+    learners = view.learners
+    if silent := {one.learner: one.last_seen_seconds for one in learners if one.state == "silent"}:
+        names = tuple(silent)
+        text = f"No heartbeat from {_few(names)} for {seconds_text(min(silent.values()))}."
+        remedy = "Check the machine and its link, and restart the worker. Any other learners go on without it."
+        yield Finding("learner.silent", "warning", text, remedy, names, view.unix - max(silent.values()))
+    if names := tuple(one.learner for one in learners if one.state in WORKING_STATES and LOSS_METRIC in one.not_finite):
+        remedy = "Lower the learning rate, or check the data and the precision."
+        yield Finding("loss.not_finite", "warning", f"The loss of {_few(names)} is NaN or infinite.", remedy, names)
+    since = view.unix - REJECTION_SECONDS
+    if rejected := [one for one in view.events if one.event == "contribution.rejected" and one.unix >= since]:
+        names = tuple(sorted({one.learner for one in rejected}))
+        text = f"The outer recently rejected {counted(len(rejected), 'contribution')} of {_few(names)}."
+        remedy = f"Check the data and the learning rate there. Last reason: {rejected[-1].fields.get('reason')}"
+        yield Finding("contribution.rejected", "warning", text, remedy, names, rejected[0].unix)
+
+
+def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
+    for region in view.regions:
+        if region.relays and not any(relay.is_live for relay in region.relays):
+            text = f"No relay of region {region.region} has a link to the broker."
+            remedy = "Check the relay and its link. Its workers keep training behind it or connect directly."
+            names, since = tuple(one.relay for one in region.relays), max(one.last_seen_unix for one in region.relays)
+            yield Finding("relay.silent", "warning", text, remedy, names, since)
+    for alert in status.warnings:
+        text, stop, remedy = alert.text.partition(". ")
+        is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) == 1
+        subjects = (alert.subject,) if alert.subject else ()
+        yield Finding(
+            alert.name, "info" if is_expected else "warning", text + stop.strip(), remedy, subjects, alert.since_unix
+        )
+
+
+def _few(names: Sequence[str]) -> str:
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return f"learner{'s' if len(names) > 1 else ''} {', '.join(names[:3])}{more}"

@@ -1,0 +1,109 @@
+"""Turn a run's samples and evaluations into curves and rates. Performs no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from isles.ops.monitor.loss_curve import LOSS_NAME
+from isles.ops.monitor.view import History, Point, Series
+from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
+
+POINTS_MAX: Final = 1000
+RATE_SECONDS_MIN: Final = 10.0
+RATE_CYCLES: Final = 2
+"""Rates are taken over this many cycles, because totals jump at each round."""
+TREND_FACTOR: Final = 6
+"""Goodput and the time left use a window this many times longer."""
+GAUGES: Final = ("learners", "tokens_per_second", "blocked_fraction")
+
+
+class ThinnedSeries:
+    """Keeps every n-th point and the last one. At the limit, n doubles."""
+
+    def __init__(self) -> None:
+        self._kept: list[Point] = []
+        self._end: Series = ()
+        self._num_added = 0
+        self._every = 1
+
+    def add(self, point: Point) -> None:
+        if len(self._kept) == POINTS_MAX:
+            del self._kept[1::2]
+            self._every *= 2
+        self._end = (point,) if self._num_added % self._every else ()
+        if not self._end:
+            self._kept.append(point)
+        self._num_added += 1
+
+    @property
+    def points(self) -> Series:
+        return (*self._kept, *self._end)
+
+
+class Trends:
+    """Rates over trailing windows of a run's samples. Time in which the run was stopped does not count."""
+
+    def __init__(self, samples: Sequence[Sample], num_fragments: int) -> None:
+        self._samples = samples
+        self._times = [sample.seconds for sample in samples]
+        self.cycle_seconds: float | None = None
+        """Mean time in which every fragment is merged once."""
+        self.roundless_seconds = 0.0
+        """Time since the last round."""
+        if samples:
+            first, last = samples[0], self._reaching(samples[-1].rounds)
+            self.roundless_seconds = samples[-1].seconds - last.seconds
+            if last.rounds > first.rounds:
+                self.cycle_seconds = (last.seconds - first.seconds) * num_fragments / (last.rounds - first.rounds)
+        self._window = max(RATE_SECONDS_MIN, RATE_CYCLES * (self.cycle_seconds or 0.0))
+
+    def seconds_left(self, progress: float) -> float | None:
+        """Extrapolate the progress between recent rounds. Return None until there are two to compare."""
+        if not self._samples or not self._samples[-1].rounds:
+            return None
+        last = self._reaching(self._samples[-1].rounds)
+        first = self._reaching(max(1, self._before(last, TREND_FACTOR * self._window).rounds))
+        gained = last.progress - first.progress
+        return (1 - progress) * (last.seconds - first.seconds) / gained if gained > 0 else None
+
+    def history(self, evaluations: Mapping[str, ThinnedSeries]) -> History:
+        curves: dict[str, list[Point]] = defaultdict(list)
+        metrics: dict[str, list[Point]] = defaultdict(list)
+        for sample in self._samples:
+            for name, value in self._figures(sample):
+                curves[name].append(Point(sample.unix, sample.tokens_merged, value))
+            for name, value in sample.metrics.items():
+                metrics[name].append(Point(sample.unix, sample.tokens_merged, value))
+        curves["train_loss"] = metrics.pop(LOSS_METRIC, [])
+        curves["learning_rate"] = metrics.pop(LEARNING_RATE_METRIC, [])
+        newest = sorted(metrics, key=lambda name: -metrics[name][-1].unix)[:METRICS_MAX]
+        evaluated = {name: series.points for name, series in sorted(evaluations.items())}
+        return History(
+            validation_loss=evaluated.pop(LOSS_NAME, ()),
+            evaluations=evaluated,
+            metrics={name: tuple(metrics[name]) for name in sorted(newest)},
+            **{name: tuple(points) for name, points in curves.items()},
+        )
+
+    def _figures(self, sample: Sample) -> Iterator[tuple[str, float]]:
+        yield from ((name, sample.gauges[name]) for name in GAUGES if name in sample.gauges)
+        base = self._before(sample, self._window)
+        if (seconds := sample.seconds - base.seconds) > 0:
+            yield "bytes_up_per_second", max(0, sample.bytes_up - base.bytes_up) / seconds
+            yield "bytes_down_per_second", max(0, sample.bytes_down - base.bytes_down) / seconds
+        if sample.rounds > base.rounds:
+            yield "participation", (sample.merged - base.merged) / (sample.rounds - base.rounds)
+        base = self._before(sample, TREND_FACTOR * self._window)
+        if sample.rounds and (produced := sample.tokens_produced - base.tokens_produced) > 0:
+            yield "goodput", min(1.0, (sample.tokens_merged - base.tokens_merged) / produced)
+
+    def _reaching(self, rounds: int) -> Sample:
+        """Return the first sample with at least this many rounds."""
+        return self._samples[bisect_left(self._samples, rounds, key=lambda one: one.rounds)]
+
+    def _before(self, sample: Sample, seconds: float) -> Sample:
+        """Return the newest sample that is at least `seconds` older, or else the first."""
+        return self._samples[max(0, bisect_right(self._times, sample.seconds - seconds) - 1)]

@@ -1,0 +1,242 @@
+"""Follow a run for any number of viewers, with one thread and at most one request in flight."""
+
+from __future__ import annotations
+
+import fcntl
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Self
+
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.monitor.health import unreachable
+from isles.ops.monitor.stored_run import read_stored_run
+from isles.ops.monitor.view import Health, RunView
+from isles.ops.monitor.view_builder import ViewBuilder
+from isles.ops.terminal.format import seconds_text
+from isles.proto.client.connection import raise_if_refused
+from isles.proto.client.protocol import Answered, Notified, as_error
+from isles.proto.errors import IslesError, StoreError, UsageError, unanswered
+from isles.proto.messages import AskStatus, Status
+
+POLL_SECONDS: Final = 0.5
+"""Interval between requests. With two missed heartbeats, a dead worker shows within three seconds."""
+UNREACHABLE_SECONDS: Final = 3.0
+"""Time without a reply after which the broker is shown as unreachable."""
+SLICE_SECONDS: Final = 0.1
+"""Longest wait between checks for `close`."""
+CLOSE_SECONDS: Final = 10.0
+
+
+class RunSource:
+    """The latest view of a run. Thread-safe; use it as a context manager.
+
+    Args:
+        target: A broker, or a run folder or store. A folder is read through its broker while one runs, wherever that
+            listens, and from its files otherwise.
+        key: Operator key file to use instead of the folder's.
+        wants_newest: Skip all but the newest few thousand evaluations, for a quick first view.
+
+    Raises:
+        UsageError: If the folder does not exist.
+        ConfigError: If the address or key file is invalid.
+    """
+
+    def __init__(self, target: Path | BrokerEndpoint, key: Path | None = None, *, wants_newest: bool = False) -> None:
+        self._place = str(target) if isinstance(target, Path) else target.address
+        self._wants_newest = wants_newest
+        self._folder = _Folder(target, key) if isinstance(target, Path) else None
+        self._link = None if isinstance(target, Path) else _Link(target, self._place, wants_newest=wants_newest)
+        self.view = RunView(self._place, Health("waiting", f"Connecting to {self._place}."))
+        self.error: IslesError | None = None
+        """Why there is no current view, if waiting is unlikely to help: a refused key or an unreadable store."""
+        self._changed = threading.Condition()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="run-source", daemon=True)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop polling. Idempotent."""
+        self._closed.set()
+        if self._thread.ident is None:
+            self._disconnect()
+        else:
+            self._thread.join(CLOSE_SECONDS)
+
+    def wait(self, after_revision: int, timeout_seconds: float) -> RunView:
+        """Return the latest view once it is newer than `after_revision`, or on timeout."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.view.revision > after_revision, timeout_seconds)
+            return self.view
+
+    def first(self, timeout_seconds: float) -> RunView:
+        """Wait for a view with figures. Raises `error`, or UnreachableError if the broker is silent for the timeout."""
+        began = time.monotonic()
+        while (view := self.view).status is None:
+            if self.error is not None:
+                raise self.error
+            link = self._link
+            is_reading = self._folder is not None and not self._folder.is_running and self._thread.is_alive()
+            if not is_reading and time.monotonic() - max(began, link.heard_at if link else began) >= timeout_seconds:
+                raise unanswered(link.endpoint.address if link else self._place, timeout_seconds)
+            self.wait(view.revision, SLICE_SECONDS)
+        return view
+
+    def _run(self) -> None:
+        try:
+            while not self._closed.is_set():
+                due = time.monotonic() + POLL_SECONDS
+                try:
+                    self._refresh(due)
+                except IslesError as error:
+                    self._fail(error)
+                self._closed.wait(max(0.0, due - time.monotonic()))
+        except BaseException:  # viewers must not keep seeing the last view as current
+            self._fail(IslesError("The thread that follows the run died. See the traceback, and start again."))
+            raise
+        finally:
+            self._disconnect()
+
+    def _refresh(self, due: float) -> None:
+        if self._folder is not None:
+            self._follow(self._folder)
+        if (link := self._link) is None:
+            return
+        while not self._closed.is_set():
+            if view := link.poll(SLICE_SECONDS):
+                self._publish(view)
+                return
+            if time.monotonic() >= due:
+                break
+        if (silent := time.monotonic() - link.heard_at) >= UNREACHABLE_SECONDS:
+            text = f"The broker at {link.endpoint.address} has not answered for {seconds_text(silent)}."
+            remedy = "Check that it is running, or run `isles doctor`. Learners keep training without it."
+            health = self.view.health if self.view.health.verdict == "finished" else unreachable(text, remedy)
+            self._publish(replace(self.view, health=health, is_live=False, eta_seconds=None))
+
+    def _follow(self, folder: _Folder) -> None:
+        if not folder.poll():
+            return
+        endpoint = folder.endpoint() if folder.is_running else None
+        if self._link is not None and self._link.endpoint != endpoint:
+            self._disconnect()
+        if not folder.is_running:
+            self._publish(read_stored_run(folder.path))
+        elif endpoint is not None and self._link is None:
+            self._link = _Link(endpoint, self._place, wants_newest=self._wants_newest)
+
+    def _fail(self, error: IslesError) -> None:
+        self._publish(replace(self.view, health=unreachable(str(error)), is_live=False, eta_seconds=None), error)
+
+    def _publish(self, view: RunView, error: IslesError | None = None) -> None:
+        with self._changed:
+            self.error, self.view = error, replace(view, revision=self.view.revision + 1)
+            self._changed.notify_all()
+
+    def _disconnect(self) -> None:
+        link, self._link = self._link, None
+        if link is not None:
+            link.connection.close()
+
+
+class _Link:
+    """Reads one broker incrementally."""
+
+    def __init__(self, endpoint: BrokerEndpoint, place: str, *, wants_newest: bool) -> None:
+        self.endpoint = endpoint
+        self.connection = endpoint.connect()
+        self.heard_at = time.monotonic()
+        self._place = place
+        self._wants_newest = wants_newest
+        self._builder = ViewBuilder(place)
+        self._incarnation = self._notifier = ""
+
+    def poll(self, timeout_seconds: float) -> RunView | None:
+        """Ask unless a request is in flight, and return a view if the last page has arrived."""
+        if not self.connection.client.is_asking(AskStatus):
+            self.connection.ask(self._builder.request().changed(wants_newest=self._wants_newest))
+        for event in self.connection.poll(timeout_seconds):
+            raise_if_refused(event, self.endpoint.address)
+            if isinstance(event, Answered):
+                self.heard_at = time.monotonic()
+                if not isinstance(event.reply, Status):
+                    text = as_error(event.reply).text
+                    raise StoreError(f"The broker at {self.endpoint.address} cannot report its status: {text}")
+                return self._take(event.reply)
+            if isinstance(event, Notified) and self._notifier not in ("", event.hint.broker_incarnation):
+                self._notifier = event.hint.broker_incarnation
+                self.connection.resend_status_request()  # it was lost in a restart, and retries are seconds apart
+        return None
+
+    def _take(self, status: Status) -> RunView | None:
+        is_restarted = self._incarnation not in ("", status.broker_incarnation)
+        self._incarnation = self._notifier = status.broker_incarnation
+        if is_restarted:  # read everything again: this may be another run, or a restored backup
+            self._builder = ViewBuilder(self._place)
+            return None
+        return self._builder.build(status) if self._builder.take(status) else None
+
+
+class _Folder:
+    """Tells whether a run folder or store is in use, and where its broker listens."""
+
+    def __init__(self, path: Path, key: Path | None) -> None:
+        if path.is_file():
+            raise UsageError(f"{path} is a file, not a run folder; if it came from a glob, quote the glob.")
+        if not path.is_dir():
+            raise UsageError(
+                f"There is no folder {path}. Pass the run folder of `isles up`, or an address with --broker."
+            )
+        self.path = path
+        self.is_running = False
+        self._key = key
+        self._stamps: list[int] | None = None
+
+    def poll(self) -> bool:
+        """Update `is_running`. Return False if the run is still stopped and unchanged.
+
+        Testing a free lock takes it for a moment, which could fail a start. So it is tested only after a file changed.
+        """
+        stamps = []
+        for path in (self.path / "state.json", self._store / "lock", self._store / "address"):
+            with suppress(OSError):
+                stamps.append(path.stat().st_mtime_ns)
+        if not self.is_running and stamps == self._stamps:
+            return False
+        self._stamps = stamps
+        self.is_running = _is_locked(self.path / "lock") or _is_locked(self._store / "lock")
+        return True
+
+    def endpoint(self) -> BrokerEndpoint | None:
+        """Return the running broker, or None if its address is not written yet."""
+        address = RunFolder(self.path).read_state().address if _is_locked(self.path / "lock") else ""
+        with suppress(OSError):
+            address = address or (self._store / "address").read_text(encoding="utf-8").strip()
+        key = self._key or key_in(self.path) or key_in(self._store.parent)
+        return BrokerEndpoint(address, key) if address else None
+
+    @property
+    def _store(self) -> Path:
+        inner = RunFolder(self.path).store
+        return self.path if (self.path / "address").exists() else inner
+
+
+def _is_locked(path: Path) -> bool:
+    with suppress(OSError), path.open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False

@@ -1,0 +1,81 @@
+"""Build the view of a run that has no broker from its store, without changing any file."""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+from typing import Final
+
+from isles.brokers.core import ledger
+from isles.brokers.monitoring.recorder import read_telemetry, start_time
+from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, measure_progress
+from isles.brokers.store.index import DamagedEntryError, Index
+from isles.brokers.store.places import read_store
+from isles.ops.monitor.view import RunView
+from isles.ops.monitor.view_builder import ViewBuilder
+from isles.proto.errors import StoreError
+from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Status, Telemetry
+
+NO_BROKER: Final = "0" * 16
+"""The broker incarnation in the status of a stored run."""
+
+
+def read_stored_run(folder: Path) -> RunView:
+    """Read a run folder or store. Raises UsageError if it is neither, or StoreError if it is damaged."""
+    with read_store(folder) as store:
+        try:
+            return view_of_index(store.index, str(folder))
+        except (sqlite3.Error, DamagedEntryError, ValueError) as error:
+            raise StoreError(
+                f"Cannot read the index of {folder} ({type(error).__name__}). Run `isles check` on it, or restore it "
+                "from a backup; nothing in it was changed."
+            ) from error
+
+
+def view_of_index(index: Index, place: str) -> RunView:
+    builder, stored = ViewBuilder(place), read_telemetry(index)
+    builder.add_telemetry(stored.samples, stored.events)
+    times = [0.0, *(one.unix for one in stored.samples[-1:]), *(one.unix for one in stored.events[-1:])]
+    while reports := index.reports(builder.request().reports_after, REPORTS_MAX, REPORTS_BYTES_MAX):
+        builder.add_reports(reports)
+        times.append(reports[-1].unix)
+    record, heads, learners = ledger.run_record(index), index.heads(), _learners(index)
+    accepted = index.tokens_accepted([one.learner for one in learners])
+    produced = index.dormant_tokens() + sum(max(one.tokens, accepted.get(one.learner, 0)) for one in learners)
+    totals, progress = measure_progress(index, record, heads, min(COUNT_MAX, produced))
+    status = Status(
+        run="" if record is None else record.run,
+        broker_incarnation=NO_BROKER,
+        uptime_seconds=0.0,
+        progress=progress,
+        num_parameters=int(index.value(ledger.NUM_PARAMETERS) or b"0"),
+        settings_epoch=0 if record is None else len(record.past_sync),
+        learners=learners[:LEARNERS_MAX],
+        fragments=tuple(heads),
+        num_pending=index.num_pending(),
+        totals=totals,
+        unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
+        telemetry=Telemetry(
+            store=(index.value(ledger.STORE_NAME) or b"").decode(),
+            started_unix=start_time(index),
+            learners=stored.learners,
+        ),
+    )
+    return builder.build(status, is_live=False)
+
+
+def _learners(index: Index) -> tuple[LearnerInfo, ...]:
+    return tuple(
+        LearnerInfo(
+            learner=one.learner,
+            region=one.region,
+            incarnation=one.incarnation,
+            is_live=False,
+            last_seen_unix=one.last_seen_unix,
+            tokens=min(COUNT_MAX, one.tokens),
+            steps=min(COUNT_MAX, one.steps),
+            tokens_per_second=max(0.0, one.tokens_per_second),
+            step_seconds=one.step_seconds,
+        )
+        for one in index.active_learners()
+    )

@@ -1,0 +1,187 @@
+"""An immutable view of a run, shared by the terminal, the dashboard and the exporters.
+
+Every number is finite, and None means unknown. Times are Unix seconds on the broker's clock. Metric names, device names
+and event texts come from clients, so show them as plain text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple
+
+from isles.proto.messages import RelayInfo, Status, Totals
+
+Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "stopped", "unreachable"]
+"""`warning`: the run advances, but needs attention. `critical`: it does not advance. `waiting`: it has not begun."""
+
+LearnerState = Literal["starting", "training", "draining", "stalled", "silent", "quarantined", "left", "gone"]
+"""`stalled`: heartbeats without steps. `silent`: no heartbeats. `left`: a clean exit. `gone`: silent for a long time,
+or absent for an unknown reason.
+"""
+WORKING_STATES: Final[frozenset[LearnerState]] = frozenset({"starting", "training", "draining"})
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One reason why a run is not healthy."""
+
+    name: str
+    """Stable identifier, such as `learner.silent`."""
+    level: Literal["info", "warning", "critical"]
+    text: str
+    remedy: str = ""
+    subjects: tuple[str, ...] = ()
+    """The affected learners or relays."""
+    since_unix: float | None = None
+
+
+@dataclass(frozen=True)
+class Health:
+    verdict: Verdict
+    summary: str
+    """One sentence for a headline."""
+    findings: tuple[Finding, ...] = ()
+    """Most severe first."""
+
+
+@dataclass(frozen=True)
+class LearnerView:
+    learner: str
+    region: str
+    state: LearnerState
+    last_seen_seconds: float = 0.0
+    last_contribution_seconds: float | None = None
+    """Age of its last accepted contribution."""
+    steps: int = 0
+    tokens: int = 0
+    tokens_per_second: float = 0.0
+    """0 unless it is training."""
+    step_seconds: float = 0.0
+    num_shards: int = 0
+    device: str = ""
+    loss: float | None = None
+    learning_rate: float | None = None
+    blocked_seconds: float | None = None
+    """Time that its training thread has spent in isles since its process started."""
+    blocked_fraction: float | None = None
+    """The same as a share of recent wall time."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """Latest custom metrics."""
+    not_finite: tuple[str, ...] = ()
+    """Metrics, including `loss`, whose latest values were NaN or infinite."""
+
+
+@dataclass(frozen=True)
+class RegionView:
+    region: str
+    learners: tuple[LearnerView, ...] = ()
+    relays: tuple[RelayInfo, ...] = ()
+
+    @property
+    def num_working(self) -> int:
+        return sum(one.state in WORKING_STATES for one in self.learners)
+
+    @property
+    def tokens_per_second(self) -> float:
+        return sum(one.tokens_per_second for one in self.learners)
+
+
+class Point(NamedTuple):
+    unix: float
+    tokens: float
+    """Tokens merged by then."""
+    value: float
+
+
+Series = tuple[Point, ...]
+"""Oldest first, about 1,000 points at most. New points are appended, and old ones are averaged or thinned out."""
+
+
+@dataclass(frozen=True)
+class History:
+    """The run's curves. Successive views share one object until a curve changes."""
+
+    train_loss: Series = ()
+    validation_loss: Series = ()
+    learning_rate: Series = ()
+    tokens_per_second: Series = ()
+    """Tokens trained per second, over all learners."""
+    learners: Series = ()
+    """Learners that were training."""
+    participation: Series = ()
+    """Contributions per round."""
+    goodput: Series = ()
+    """From 0 to 1, like `RunView.goodput`."""
+    blocked_fraction: Series = ()
+    bytes_up_per_second: Series = ()
+    bytes_down_per_second: Series = ()
+    metrics: Mapping[str, Series] = field(default_factory=dict)
+    """Custom metrics, averaged over the learners."""
+    evaluations: Mapping[str, Series] = field(default_factory=dict)
+    """The evaluator's other metrics, such as `validation_accuracy`."""
+
+
+@dataclass(frozen=True)
+class TimelineEvent:
+    """A broker log event that is kept in the store."""
+
+    seq: int
+    """Increases over the whole run, across broker restarts. Evicted events leave gaps."""
+    unix: float
+    level: str
+    """`info`, `warning` or `error`."""
+    event: str
+    text: str = ""
+    """The event as a sentence."""
+    learner: str = ""
+    region: str = ""
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    """The log event's fields."""
+
+
+@dataclass(frozen=True)
+class RunView:
+    """Everything known about a run at one moment. While the broker is unreachable, the last figures are kept."""
+
+    place: str
+    """The broker address or run folder, for messages."""
+    health: Health
+    revision: int = 0
+    """Increases with every view of one source."""
+    is_live: bool = False
+    """Whether a broker is answering."""
+    run: str = ""
+    """Empty until the first worker creates the run."""
+    store: str = ""
+    """Random store ID. If it changes, this is another run, and event sequence numbers start again."""
+    unix: float = 0.0
+    """Time of the figures. For a stopped run, its last activity."""
+    started_unix: float | None = None
+    progress: float = 0.0
+    eta_seconds: float | None = None
+    """Time left at the recent rate of progress."""
+    num_parameters: int = 0
+    totals: Totals = field(default_factory=Totals)
+    tokens_per_second: float = 0.0
+    train_loss: float | None = None
+    validation_loss: float | None = None
+    participation: float | None = None
+    """Recent contributions per round. For a run that has ended, the mean."""
+    goodput: float | None = None
+    """Share of all trained tokens that have been merged."""
+    bytes_up_per_second: float = 0.0
+    bytes_down_per_second: float = 0.0
+    last_round_seconds: float | None = None
+    """Age of the newest merged version."""
+    regions: tuple[RegionView, ...] = ()
+    history: History = field(default_factory=History)
+    events: tuple[TimelineEvent, ...] = ()
+    """Oldest first, 1,000 at most."""
+    status: Status | None = None
+    """The broker's reply, for fragments, leases and store usage. None before the first one."""
+
+    @property
+    def learners(self) -> tuple[LearnerView, ...]:
+        """All learners, by region and name."""
+        return tuple(learner for region in self.regions for learner in region.learners)

@@ -1,0 +1,195 @@
+"""Accumulate a broker's incremental replies, and build views from them. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from isles.brokers.monitoring.history import add_sample
+from isles.brokers.monitoring.status import REPORTS_MAX
+from isles.brokers.monitoring.timeline import add_entries
+from isles.ops.monitor.event_text import describe_entry
+from isles.ops.monitor.health import assess
+from isles.ops.monitor.loss_curve import LOSS_NAME, LossCurve
+from isles.ops.monitor.series import ThinnedSeries, Trends
+from isles.ops.monitor.view import (
+    Health,
+    History,
+    LearnerState,
+    LearnerView,
+    Point,
+    RegionView,
+    RunView,
+    Series,
+    TimelineEvent,
+)
+from isles.proto.messages import (
+    LEARNING_RATE_METRIC,
+    LOSS_METRIC,
+    METRICS_MAX,
+    TELEMETRY_PAGE,
+    AskStatus,
+    LearnerActivity,
+    LearnerInfo,
+    ReportInfo,
+    Sample,
+    Status,
+    Telemetry,
+    TimelineEntry,
+)
+
+GONE_SECONDS: Final = 900.0
+"""Silence after which a learner counts as gone for good, like a reclaimed spot instance, and stops being a fault."""
+REPORTS_PAGE_MIN: Final = 32
+"""A reply with this many reports may have been cut short by its size limit."""
+
+
+class ViewBuilder:
+    """The curves and events of one run, as far as they have been read. Not thread-safe."""
+
+    def __init__(self, place: str) -> None:
+        self._place = place
+        self._samples: list[Sample] = []
+        self._entries: list[TimelineEntry] = []
+        self._events: tuple[TimelineEvent, ...] = ()
+        self._reports: tuple[ReportInfo, ...] = ()
+        self._evaluations = {LOSS_NAME: ThinnedSeries()}
+        self._losses = LossCurve()
+        self._history: History | None = None
+
+    def request(self) -> AskStatus:
+        """Ask for what is new."""
+        return AskStatus(
+            reports_after=_last_seq(self._reports), telemetry_after=(_last_seq(self._samples), _last_seq(self._entries))
+        )
+
+    def take(self, status: Status) -> bool:
+        """Add the reply to `request`, and return whether it was the last page."""
+        page = status.telemetry or Telemetry()
+        self.add_telemetry(page.samples, page.events)
+        self.add_reports(status.reports)
+        return max(len(page.samples), len(page.events)) < TELEMETRY_PAGE and len(status.reports) < REPORTS_PAGE_MIN
+
+    def add_telemetry(self, samples: Iterable[Sample], entries: Sequence[TimelineEntry]) -> None:
+        for sample in samples:
+            add_sample(self._samples, sample)
+            self._history = None
+        if entries:
+            add_entries(self._entries, entries)
+            known = {event.seq: event for event in self._events}
+            self._events = tuple(known.get(entry.seq) or describe_entry(entry) for entry in self._entries)
+
+    def add_reports(self, reports: Sequence[ReportInfo]) -> None:
+        self._reports = (*self._reports, *reports)[-REPORTS_MAX:]
+        self._losses.take(reports)
+        for report in reports:
+            if report.name in self._evaluations or len(self._evaluations) < METRICS_MAX:
+                series = self._evaluations.setdefault(report.name, ThinnedSeries())
+                series.add(Point(report.unix, report.tokens, report.value))
+                self._history = None
+
+    def build(self, status: Status, *, is_live: bool = True) -> RunView:
+        """Build the view at the time of `status`, whose own reports, samples and events have been added."""
+        trends, totals, page = Trends(self._samples, len(status.fragments)), status.totals, status.telemetry
+        history = self._history = self._history or trends.history(self._evaluations)
+        regions = _regions(status, is_live=is_live)
+        is_active = status.progress < 1 and any(region.num_working for region in regions)
+        merged_unix = max((head.committed_unix for head in status.fragments if head.version), default=None)
+        view = RunView(
+            place=self._place,
+            health=Health("waiting", ""),
+            is_live=is_live,
+            run=status.run,
+            store=page.store if page else "",
+            unix=status.unix,
+            started_unix=page.started_unix if page else None,
+            progress=status.progress,
+            num_parameters=status.num_parameters,
+            totals=totals,
+            tokens_per_second=sum(region.tokens_per_second for region in regions),
+            train_loss=_last(history.train_loss),
+            validation_loss=self._losses.last,
+            participation=(is_active and _last(history.participation)) or totals.participation_mean or None,
+            goodput=min(1.0, totals.tokens_merged / max(1, totals.tokens_produced)) if totals.merged else None,
+            bytes_up_per_second=(is_active and _last(history.bytes_up_per_second)) or 0.0,
+            bytes_down_per_second=(is_active and _last(history.bytes_down_per_second)) or 0.0,
+            last_round_seconds=_age(status, merged_unix),
+            regions=regions,
+            history=history,
+            events=self._events,
+            status=status.changed(reports=self._reports),
+        )
+        health = assess(view, status, trends)
+        is_advancing = health.verdict in ("healthy", "warning")
+        return replace(view, health=health, eta_seconds=trends.seconds_left(view.progress) if is_advancing else None)
+
+
+def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:
+    activity = {one.learner: one for one in status.telemetry.learners} if status.telemetry else {}
+    alerts = {(one.name, one.subject) for one in status.warnings}
+    members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays}
+    for info in sorted(status.learners, key=lambda one: (len(one.learner), one.learner)):
+        known = activity.get(info.learner)
+        presence = known.presence if known else ""
+        state: LearnerState = "left" if presence == "left" else "gone"
+        if is_live:
+            state = _state(info, presence, alerts, status)
+        members.setdefault(info.region, []).append(_learner(info, known, state, status))
+    return tuple(
+        RegionView(name, tuple(learners), tuple(relay for relay in status.relays if relay.facts.region == name))
+        for name, learners in sorted(members.items())
+    )
+
+
+def _state(info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]], status: Status) -> LearnerState:
+    if ("learner.quarantined", info.learner) in alerts:
+        return "quarantined"
+    if presence == "silent" or not info.is_live:
+        if presence == "left" or (info.is_draining and status.progress >= 1):  # its LEAVE may have been lost
+            return "left"
+        if status.unix - info.last_seen_unix > GONE_SECONDS or presence not in ("silent", "joined"):
+            return "gone"
+        return "silent" if presence == "silent" else "starting"  # heartbeats begin once the model is loaded
+    if ("learner.stalled", info.learner) in alerts:
+        return "stalled"
+    if info.is_draining:
+        return "draining"
+    return "training" if info.steps and presence != "joined" else "starting"
+
+
+def _learner(info: LearnerInfo, known: LearnerActivity | None, state: LearnerState, status: Status) -> LearnerView:
+    report = known.report if known else None
+    reported = report.metrics if report else {}
+    finite = {name: value for name, value in reported.items() if value is not None}
+    return LearnerView(
+        learner=info.learner,
+        region=info.region,
+        state=state,
+        last_seen_seconds=_age(status, info.last_seen_unix) or 0.0,
+        last_contribution_seconds=_age(status, known.contributed_unix if known else None),
+        steps=info.steps,
+        tokens=info.tokens,
+        tokens_per_second=info.tokens_per_second if state == "training" else 0.0,
+        step_seconds=info.step_seconds,
+        num_shards=info.num_shards,
+        device=report.device if report else "",
+        loss=finite.pop(LOSS_METRIC, None),
+        learning_rate=finite.pop(LEARNING_RATE_METRIC, None),
+        blocked_seconds=report.blocked_seconds if report else None,
+        blocked_fraction=report.blocked_fraction if report else None,
+        metrics=finite,
+        not_finite=tuple(name for name, value in reported.items() if value is None),
+    )
+
+
+def _age(status: Status, unix: float | None) -> float | None:
+    return None if unix is None else max(0.0, status.unix - unix)
+
+
+def _last(series: Series) -> float | None:
+    return series[-1].value if series else None
+
+
+def _last_seq(items: Sequence[Sample | TimelineEntry | ReportInfo]) -> int:
+    return items[-1].seq if items else 0

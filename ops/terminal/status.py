@@ -1,0 +1,250 @@
+"""Draw a run view in the terminal: in full for `isles status`, and as one screen for `--watch`."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from rich.console import Console, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
+from isles.ops.terminal.format import (
+    amount,
+    brief,
+    bytes_text,
+    counted,
+    make_table,
+    percent,
+    rate,
+    seconds_text,
+    sparkline,
+)
+from isles.proto.messages import LOSS_METRIC, Status
+
+METRICS_SHOWN: Final = 5
+EVENTS_SHOWN: Final = 5
+FINDINGS_ON_SCREEN: Final = 3
+TABLE_HEAD_LINES: Final = 4
+"""Lines of a table besides its rows."""
+STYLES: Final = {
+    **dict.fromkeys(("healthy", "finished", "training"), "green"),
+    **dict.fromkeys(("warning", "stalled", "stopped"), "yellow"),
+    **dict.fromkeys(("critical", "error", "unreachable", "silent", "quarantined"), "red"),
+    **dict.fromkeys(("left", "gone"), "dim"),
+}
+STATE_ORDER: Final = {"silent": -1, "stalled": -1, "quarantined": -1, "left": 1, "gone": 1}
+"""Puts learners with a problem first on a screen that may not fit all."""
+COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
+    "region": lambda one: one.region,
+    "learner": lambda one: one.learner,
+    "state": lambda one: one.state,
+    "device": lambda one: one.device,
+    "steps": lambda one: amount(one.steps),
+    "tokens": lambda one: amount(one.tokens),
+    "tokens/s": lambda one: rate(one.tokens_per_second) if one.state == "training" else "",
+    "s/step": lambda one: f"{one.step_seconds:.3g}",
+    "shards": lambda one: str(one.num_shards),
+    "last seen": lambda one: seconds_text(one.last_seen_seconds),
+    "loss": lambda one: "not finite" if LOSS_METRIC in one.not_finite else _known(one.loss, _number),
+    "lr": lambda one: _known(one.learning_rate, "{:.3g}".format),
+    "blocked": lambda one: _known(one.blocked_fraction, percent),
+    "contributed": lambda one: _known(one.last_contribution_seconds, seconds_text),
+}
+NAME_COLUMNS: Final = ("region", "learner", "state")
+SCREEN_COLUMNS: Final = ("tokens/s", "loss", "contributed", "steps", "blocked", "device", "lr", "s/step")
+"""A narrow terminal drops these from the end."""
+
+
+def render(view: RunView) -> list[RenderableType]:
+    """Draw everything that is known."""
+    status = view.status
+    if status is None or not view.run:
+        return [_plain(view.health.summary)]
+    parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_figures(view)]
+    parts += [_finding(one, view) for one in view.health.findings]
+    counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
+    parts.append(
+        _learner_table(view.learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step"))
+    )
+    if reporting := [one for one in view.learners if one.device]:
+        parts.append(_learner_table(reporting, ("learner", "device"), ("loss", "lr", "blocked", "contributed")))
+    if status.relays:
+        parts.append(_relay_table(status, view.unix))
+    parts.append(_fragment_table(status, view.unix))
+    for report in status.reports[-METRICS_SHOWN:]:
+        age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
+        where = f"at {amount(report.tokens)} tokens, by {report.reporter}"
+        parts.append(_plain(f"{report.name} {report.value:.4f} {where}{age}"))
+    if view.events:
+        parts += ["", *map(_event, view.events[-EVENTS_SHOWN:])]
+    return parts
+
+
+def render_screen(view: RunView, console: Console) -> list[RenderableType]:
+    """Draw what matters most within the console's width and height."""
+    findings = [_finding(one, view) for one in view.health.findings[:FINDINGS_ON_SCREEN]]
+    if not view.run:
+        return [*findings] or [_plain(view.health.summary)]
+    top = [*_headline(view), *_one_line(_figures(view)), *findings]
+    room = console.height - TABLE_HEAD_LINES - 1 - sum(len(console.render_lines(part)) for part in top)
+    num_events = min(len(view.events), max(room // 3, room - len(view.learners), 0))
+    learners = sorted(view.learners, key=lambda one: STATE_ORDER.get(one.state, 0))
+    bottom = list(map(_event, view.events[len(view.events) - num_events :]))
+    if len(learners) > room - num_events:
+        num_shown = max(0, room - num_events - 1)
+        learners, hidden = learners[:num_shown], Counter(one.state for one in learners[num_shown:])
+        bottom.insert(0, Text("not shown: " + ", ".join(f"{num} {state}" for state, num in hidden.items()), "dim"))
+    return [*top, _widest_table(learners, console), *_one_line(bottom)]
+
+
+def _widest_table(learners: Sequence[LearnerView], console: Console) -> Table:
+    for num_columns in range(len(SCREEN_COLUMNS), 0, -1):
+        table = _learner_table(learners, NAME_COLUMNS, SCREEN_COLUMNS[:num_columns])
+        if console.measure(table, options=console.options.update_width(2 * console.width)).maximum <= console.width:
+            return table
+    return _learner_table(learners, NAME_COLUMNS, ())
+
+
+def render_line(view: RunView) -> Text:
+    """Summarise a view in one line, for files and pipes."""
+    figures = [_progress(view), f"{rate(view.tokens_per_second)} tokens/s"] if view.run else []
+    figures += [] if view.train_loss is None else [f"loss {_number(view.train_loss)}"]
+    return _plain(f"{time.strftime('%X')} {view.health.verdict}: {view.health.summary} {', '.join(figures)}".strip())
+
+
+def _headline(view: RunView) -> list[Text]:
+    totals, verdict = view.totals, view.health.verdict
+    as_of = "" if view.is_live else f", as of {_clock_text(view.unix)}"
+    return [
+        Text.assemble((f"run {view.run}", "bold"), _plain(f" at {view.place}{as_of}")),
+        Text.assemble((verdict, f"bold {STYLES.get(verdict, '')}"), ": ", _plain(view.health.summary)),
+        Text(
+            f"{_progress(view)}: {amount(totals.tokens_merged)} tokens merged in "
+            f"{counted(totals.rounds_committed, 'round')}, {amount(totals.tokens_produced)} learned"
+        ),
+    ]
+
+
+def _progress(view: RunView) -> str:
+    return f"{percent(view.progress)} done" + _known(view.eta_seconds, lambda left: f", {seconds_text(left)} left")
+
+
+def _totals(status: Status, *, is_live: bool) -> Text:
+    totals, learners = status.totals, counted(len(status.learners), "learner")
+    if is_live:
+        learners = f"{sum(learner.is_live for learner in status.learners)} of {learners} live"
+    uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if is_live else ""
+    return Text(
+        f"{learners}, {amount(status.num_parameters)} parameters{uptime}\n"
+        f"{_settings_line(status.settings_epoch)}"
+        f"{counted(totals.merged, 'contribution')} merged, {sum(status.num_pending.values())} pending, "
+        f"{totals.rejected} rejected, {totals.expired} expired\n"
+        f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down"
+    )
+
+
+def _settings_line(epoch: int) -> str:
+    times = "once" if epoch == 1 else f"{epoch} times"
+    return f"settings were changed {times}; `isles history` says how\n" if epoch else ""
+
+
+def _figures(view: RunView) -> list[Text]:
+    history, lines = view.history, []
+    if view.tokens_per_second:
+        up, down = bytes_text(view.bytes_up_per_second), bytes_text(view.bytes_down_per_second)
+        lines.append(f"{rate(view.tokens_per_second)} tokens/s, {up}/s up, {down}/s down")
+    if view.goodput is not None and view.participation is not None:
+        lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round")
+    for name, last, series in (
+        ("training loss", view.train_loss, history.train_loss),
+        ("validation loss", view.validation_loss, history.validation_loss),
+    ):
+        if last is not None:
+            lines.append(f"{name:<16}{_number(last):<9}{sparkline([point.value for point in series], 40)}")
+    if history.metrics:
+        lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in history.metrics.items()))
+    return [_plain(line) for line in lines]
+
+
+def _finding(finding: Finding, view: RunView) -> Text:
+    subject = f" {finding.subjects[0]}" if len(finding.subjects) == 1 else ""
+    age = _known(finding.since_unix, lambda since: f" for {seconds_text(max(0.0, view.unix - since))}")
+    is_headline = finding.remedy and view.run and finding.text == view.health.summary
+    text = finding.remedy if is_headline else f"{finding.text} {finding.remedy}"
+    return _plain(f"{finding.name}{subject}{age}: {text}", finding.level)
+
+
+def _event(event: TimelineEvent) -> Text:
+    return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(event.text, event.level))
+
+
+def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str]) -> Table:
+    table = make_table(left, right)
+    for one in learners:
+        table.add_row(*(_plain(COLUMNS[name](one), one.state if name == "state" else "") for name in (*left, *right)))
+    return table
+
+
+def _relay_table(status: Status, unix: float) -> Table:
+    table = make_table(("region", "relay", "state"), ("clients", "round trip", "holds", "cache", "last seen"))
+    for one in sorted(status.relays, key=lambda one: (one.facts.region, one.relay)):
+        stats = one.facts
+        table.add_row(
+            stats.region,
+            one.relay,
+            "[green]linked[/]" if one.is_live else "[yellow]no link[/]",
+            amount(stats.num_clients),
+            brief(stats.round_trip_seconds) if stats.round_trip_seconds and one.is_live else "",
+            f"{amount(stats.num_waiting)}, {bytes_text(stats.waiting_bytes)}" if stats.num_waiting else "nothing",
+            bytes_text(stats.cache_bytes),
+            seconds_text(max(0.0, unix - one.last_seen_unix)),
+        )
+    return table
+
+
+def _fragment_table(status: Status, unix: float) -> Table:
+    holders = {lease.fragment: lease for lease in status.leases}
+    table = make_table(("fragment",), ("version", "tokens", "merged", "pending", "committed"))
+    table.add_column("outer", no_wrap=True)
+    table.add_column("epoch", justify="right")
+    for fragment in status.fragments:
+        lease = holders.get(fragment.fragment)
+        is_held = lease is not None and lease.expires_seconds >= 0
+        table.add_row(
+            str(fragment.fragment),
+            str(fragment.version),
+            amount(fragment.tokens_total),
+            str(fragment.num_participants),
+            str(status.num_pending.get(fragment.fragment, 0)),
+            seconds_text(max(0.0, unix - fragment.committed_unix)) if fragment.committed_unix else "",
+            "" if lease is None else lease.holder if is_held else f"[dim]{lease.holder}, expired[/]",
+            "" if lease is None else str(lease.epoch),
+        )
+    return table
+
+
+def _plain(text: str, kind: str = "") -> Text:
+    """Show text from clients literally, with neither markup nor terminal control characters."""
+    return Text("".join(one if one.isprintable() else ascii(one)[1:-1] for one in text), STYLES.get(kind, ""))
+
+
+def _one_line(texts: list[Text]) -> list[Text]:
+    for text in texts:
+        text.no_wrap, text.overflow = True, "ellipsis"
+    return texts
+
+
+def _known(value: float | None, formatter: Callable[[float], str]) -> str:
+    return "" if value is None else formatter(value)
+
+
+def _number(value: float) -> str:
+    return f"{value:.4g}"
+
+
+def _clock_text(unix: float) -> str:
+    return time.strftime("%b %d %X", time.localtime(unix))

@@ -1,0 +1,42 @@
+"""Watch a real run whose worker is behind a relay."""
+
+import os
+import signal
+
+import pytest
+
+from isles.ops.monitor.source import RunSource
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_run):
+    up = small_run.begin("--workers=us=1", "--relays", "--no-evaluator", "--tokens=1G", "--step-seconds=0.1")
+    small_run.wait_for(up, lambda: small_run.count("broker", "broker.started"), "the start")
+    with RunSource(small_run.run_dir) as source:
+
+        def wait(what, is_there):
+            small_run.wait_for(up, lambda: is_there(source.view), what)
+            return source.view
+
+        before = wait("curves", lambda view: view.eta_seconds and len(view.history.train_loss) > 1)
+        [learner] = before.learners
+        assert 0 < learner.loss < 6
+        assert learner.learning_rate > 0
+        assert learner.metrics["gradient_norm"] > 0
+        os.kill(small_run.pid("us-0"), signal.SIGSTOP)
+        try:
+            wait("silence", lambda view: view.learners[0].state == "silent")
+        finally:
+            os.kill(small_run.pid("us-0"), signal.SIGCONT)
+        os.kill(small_run.pid("broker"), signal.SIGKILL)
+        wait("the restart", lambda view: sum(one.event == "broker.started" for one in view.events) == 2)
+        rounds = source.view.totals.rounds_committed
+        wait("more rounds", lambda view: view.totals.rounds_committed > rounds + 2)
+        up.terminate()
+        up.communicate(timeout=120)
+    with RunSource(small_run.run_dir) as source:
+        after = source.first(60)
+    assert (after.health.verdict, after.learners[0].state) == ("stopped", "left")
+    assert after.events[: len(before.events)] == before.events
+    assert set(before.history.train_loss) <= set(after.history.train_loss)

@@ -1,0 +1,247 @@
+"""What a broker records about a run, as its viewers see it."""
+
+import pytest
+
+from isles.brokers.monitoring import history, timeline
+from isles.ops.monitor.stored_run import view_of_index
+from isles.ops.monitor.view_builder import ViewBuilder
+from isles.proto.messages import (
+    AskStatus,
+    Committed,
+    LearnerReport,
+    Lease,
+    Leave,
+    Progress,
+    Rejection,
+    RelayBeat,
+    Sample,
+    Settle,
+    Upload,
+    pack,
+    unpack,
+)
+from support.broker_harness import blob_of
+
+
+class Run:
+    """Lets time pass with heartbeats, and follows the broker as a viewer does."""
+
+    def __init__(self, stage, worker, outer):
+        self.stage, self.outer, self.steps = stage, outer, 0
+        self.peer = stage.member("worker", "founder")
+        self.peer.join()
+        self.losses = {"founder": 1.0, "us-1": 3.0}
+        self.workers = [self.peer, worker]
+        self.builder = ViewBuilder("here")
+
+    def go(self, seconds, *, steps=1, step_seconds=1.0):
+        for _ in range(seconds):
+            self.steps += steps
+            for one in self.workers:
+                report = LearnerReport(device="H100", metrics={"loss": self.losses[one.id], "<b>": 1e38})
+                one.ask(Progress(steps=self.steps, tokens=10 * self.steps, step_seconds=step_seconds, telemetry=report))
+            if self.outer:
+                self.outer.ask(Lease(fragments=(0, 1)))
+            for _ in range(4):
+                self.stage.advance(0.25)
+        return self.view()
+
+    def view(self, builder=None):
+        builder = builder or self.builder
+        while not builder.take(status := unpack(pack(self.stage.member("operator", "x").ask(builder.request())))):
+            pass
+        return builder.build(status)
+
+    def state(self):
+        return self.view().learners[-1].state
+
+
+@pytest.fixture
+def run(stage, worker, outer):
+    return Run(stage, worker, outer)
+
+
+@pytest.fixture
+def merge(outer, offered, commit_of):
+    def cycle(base):
+        for fragment in (0, 1):
+            contribution = offered(base, fragment=fragment)
+            outer.send(Upload(blob=blob_of(b"update")), b"update")
+            commit = commit_of([contribution], base=base, fragment=fragment, commit_id=f"{base:015}{fragment}")
+            assert isinstance(outer.ask(commit), Committed)
+
+    return cycle
+
+
+def findings(view):
+    return [view.health.verdict, *(one.name for one in view.health.findings if one.name != "round.alone")]
+
+
+def events(view):
+    return [one.event for one in view.events]
+
+
+def test_reports_become_figures_and_curves(run):
+    view = run.go(6)
+    assert view.health.summary == "Training on 2 learners in 2 regions."
+    assert [(one.device, one.loss, one.metrics) for one in view.learners] == [
+        ("H100", loss, {"<b>": 1e38}) for loss in (1, 3)
+    ]
+    assert [point.value for point in view.history.train_loss] == [2, 2, 2]
+    assert view.tokens_per_second == view.history.tokens_per_second[-1].value == 20
+    assert ("Worker us-1 joined.", "us-1", "us") in [(one.text, one.learner, one.region) for one in view.events]
+    again = run.view()
+    assert again.history is view.history
+    assert again.status.telemetry.samples == again.status.telemetry.events == ()
+
+
+def test_rates_and_time_left_ignore_the_time_without_a_broker(run, stage, merge, payload, worker):
+    for base in range(8):
+        if base == 6:
+            stage.now += 86_400
+            stage.restart()
+            for client in (*run.workers, run.outer):
+                client.join()
+        merge(base)
+        view = run.go(10)
+    assert view.eta_seconds == pytest.approx(20)
+    assert view.goodput == 0.5
+    assert view.history.goodput[-1].value == 700 / 1480, "gains since the first sample"
+    assert view.participation == 1
+    assert view.bytes_up_per_second == 2 * len(payload(worker, 0)) / 10
+    assert [one.last_contribution_seconds for one in view.learners if one.learner == "us-1"] == [10]
+    assert findings(run.go(60)) == ["critical", "rounds.overdue"]
+    assert run.view().eta_seconds is None
+    merge(8)
+    merge(9)
+    assert findings(run.view()) == ["finished"]
+
+
+def test_a_dead_worker_is_silent_after_two_heartbeats_and_later_gone(run, stage):
+    run.go(3)
+    run.workers.pop()
+    assert findings(run.go(1)) == ["healthy"]
+    stage.advance(0.25)
+    view = run.view()
+    assert (run.state(), findings(view), view.tokens_per_second) == ("silent", ["warning", "learner.silent"], 10)
+    assert view.status.learners[-1].is_live, "the lease is not affected"
+    assert events(run.go(10))[-2:] == ["learner.silent", "learner.expired"]
+    assert (run.state(), run.view().train_loss) == ("silent", 1)
+    stage.now += 900
+    assert (findings(run.go(1)), run.state()) == (["healthy"], "gone")
+
+
+def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, stage):
+    run.go(1, step_seconds=60)
+    run.go(30, steps=0, step_seconds=60)
+    stage.advance(5)
+    stage.member("worker", "loading").join()
+    run.workers.pop().ask(Leave())
+    view = run.go(5)
+    assert [one.state for one in view.learners] == ["training", "starting", "left"]
+    assert "learner.silent" not in events(view)
+
+
+def test_a_congested_link_raises_one_alarm(run, worker):
+    for _ in range(4):
+        run.go(1)
+        run.workers.remove(worker)
+        run.go(3)
+        run.workers.append(worker)
+    assert [one for one in events(run.view()) if one.startswith("learner.")] == ["learner.silent", "learner.returned"]
+
+
+def test_each_fault_has_a_finding_with_a_remedy(run, stage, offered):
+    relay = stage.member("relay", "relay-1")
+    relay.join()
+    relay.ask(RelayBeat())
+    run.losses["us-1"] = None
+    run.outer.ask(Settle(fragment=0, epoch=1, rejections=(Rejection(id=offered(0).id, reason="too large"),)))
+    view, faults = run.go(12), ["loss.not_finite", "contribution.rejected", "relay.silent"]
+    assert findings(view) == ["warning", *faults]
+    assert sorted(one.event for one in view.events if one.level == "warning") == sorted(faults)
+    assert (view.train_loss, view.learners[-1].not_finite) == (1, ("loss",))
+    run.outer, run.workers = None, []
+    view = run.go(5)
+    assert findings(view)[:3] == ["critical", "learners.missing", "outer.missing"]
+    assert all(one.remedy for one in view.health.findings)
+
+
+def test_a_new_run_waits_for_its_outer_for_a_minute(stage, worker):
+    run = Run(stage, worker, outer=None)
+    assert findings(run.go(5)) == ["waiting"]
+    assert findings(run.go(60)) == ["critical", "outer.missing"]
+
+
+def test_everything_survives_a_crash_and_is_readable_without_a_broker(run, stage, merge):
+    merge(0)
+    run.go(4)
+    run.workers.pop().ask(Leave())
+    before = run.go(2)
+    stored = view_of_index(stage.index, "folder")
+    assert (stored.history, stored.events, stored.totals) == (before.history, before.events, before.totals)
+    assert stored.health.verdict == "stopped"
+    stage.restart()
+    stage.advance(0.25)
+    after = run.view(ViewBuilder("here"))
+    assert (after.history, after.events[:-1]) == (before.history, before.events)
+    assert (after.events[-1].event, after.events[-1].seq) == ("broker.started", before.events[-1].seq + 1)
+    assert (after.learners[-1].state, after.learners[-1].loss) == ("left", 3)
+
+
+def test_a_damaged_row_costs_only_itself(run, stage):
+    run.go(6)
+    with stage.index.transaction():
+        stage.index.put_telemetry([("sample", 1, b"\xc1"), ("event", 1, b"\x01"), ("learners", 0, b"")])
+    stage.restart()
+    assert len(run.view(ViewBuilder("here")).history.train_loss) == 2
+
+
+def test_an_idle_run_adds_no_samples(run):
+    run.go(4)
+    while run.workers:
+        run.workers.pop().ask(Leave())
+    idle = run.go(2).history
+    assert idle.learners[-1].value == 0
+    assert run.go(10).history is idle
+
+
+def test_a_flood_of_one_event_is_bounded_and_keeps_the_others(run, stage):
+    before = events(run.go(1))
+    for _ in range(timeline.EVENTS_MAX + 50):
+        stage.member("worker", "stray").join(run="another")
+    view = run.go(1)
+    assert (events(view)[: len(before)], len(view.events)) == (before, timeline.EVENTS_MAX)
+    assert view_of_index(stage.index, "folder").events == view.events
+
+
+@pytest.fixture
+def short_history(monkeypatch):
+    monkeypatch.setattr(history, "SAMPLES_MAX", 20)
+    monkeypatch.setattr(history, "RECENT_SAMPLES", 5)
+
+
+def test_old_samples_are_averaged_evenly(short_history):
+    samples = []
+    for seq in range(1, 2001):
+        history.add_sample(samples, Sample(seq=seq, unix=seq, metrics={"loss": seq, f"only{seq}": 1}))
+    assert (len(samples), samples[0].seq, sum(one.weight for one in samples)) == (20, 1, 2000)
+    assert [one.seq for one in samples[-5:]] == list(range(1996, 2001))
+    assert max(one.weight for one in samples) <= 2 * 2000 / 14
+    for one in samples:
+        assert Sample(**one.model_dump()).metrics["loss"] == pytest.approx(one.seq - (one.weight - 1) / 2)
+
+
+def test_the_store_and_a_viewer_downsample_alike(run, stage, short_history):
+    for loss in range(40):
+        run.losses["us-1"] = loss
+        view = run.go(2)
+    assert sum(kind == "sample" for kind, _, _ in stage.index.telemetry()) == 20
+    assert view_of_index(stage.index, "folder").history == view.history
+
+
+def test_a_reply_without_telemetry_still_gives_a_view(run):
+    run.go(2)
+    status = run.peer.ask(AskStatus())
+    assert status.telemetry is None
+    assert findings(ViewBuilder("an older broker").build(status)) == ["healthy"]

@@ -1,0 +1,103 @@
+"""Following run folders and brokers."""
+
+import json
+import tarfile
+import threading
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from isles.brokers.service import serve
+from isles.brokers.settings import BrokerSettings
+from isles.ops.cli import main
+from isles.ops.launcher.run_dir import choose_address, ports_of
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.series import POINTS_MAX, ThinnedSeries
+from isles.ops.monitor.source import RunSource
+from isles.ops.monitor.view import Point
+from isles.proto.observability.logs import SilentLogger
+from support.releases import ARCHIVES
+
+
+@pytest.fixture
+def released(tmp_path):
+    """A run that a release stopped half-way."""
+    with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / "run"
+
+
+@contextmanager
+def broker(store, address, **settings):
+    stop = threading.Event()
+    settings = BrokerSettings(store=store, port=address.control_port, **settings)
+    thread = threading.Thread(target=lambda: serve(settings, logger=SilentLogger(), should_stop=stop))
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join(60)
+
+
+def until(source, is_there):
+    view, deadline = source.view, time.monotonic() + 60
+    while not is_there(view):
+        assert time.monotonic() < deadline, view.health
+        view = source.wait(view.revision, 1)
+    return view
+
+
+@pytest.mark.parametrize("part", ["", "store"])
+def test_the_stopped_run_of_a_release_is_shown_and_left_unchanged(released, part, capsys):
+    def files():
+        return {path: (path.stat().st_mtime_ns, path.read_bytes()) for path in released.rglob("*") if path.is_file()}
+
+    before, summary = files(), json.loads((released / "summary.json").read_text())
+    assert main.run(["status", str(released / part), "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    for key in ("tokens_produced", "tokens_merged", "rounds_committed"):
+        assert shown["totals"][key] == summary[key]
+    assert shown["validation_loss"] == pytest.approx(summary["val_loss_last"], abs=1e-4)
+    assert main.run(["status", str(released / part)]) == 0
+    assert "stopped: The run is stopped at" in capsys.readouterr().out
+    assert files() == before
+
+
+def test_a_folder_without_a_run_is_refused(tmp_path, capsys):
+    for folder, text in ((tmp_path, "not a run folder"), (tmp_path / "none", "There is no folder")):
+        assert main.run(["status", str(folder)]) == 2
+        assert text in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_folder_is_followed_through_stops_and_new_addresses(released):
+    first = choose_address("")
+    with RunSource(released) as source:
+        stored = source.first(60)
+        for count, address in enumerate((first, choose_address("", taken=set(ports_of(first)))), 1):
+            with broker(released / "store", address, keys=released / "keys"):
+                view = until(source, lambda view, count=count: view.is_live and len(view.events) >= count)
+                assert (view.totals, view.history.validation_loss) == (stored.totals, stored.history.validation_loss)
+            view = until(source, lambda view: view.health.verdict == "stopped")
+    assert [(one.seq, one.event) for one in view.events] == [(1, "broker.started"), (2, "broker.started")]
+
+
+@pytest.mark.slow
+def test_figures_outlast_an_outage_but_not_a_change_of_the_run(released, tmp_path):
+    address = choose_address("")
+    with RunSource(BrokerEndpoint(str(address))) as source:
+        with broker(released / "store", address):
+            assert (losses := source.first(60).history.validation_loss)
+        view = until(source, lambda view: view.health.verdict == "unreachable")
+        assert (view.is_live, view.history.validation_loss) == (False, losses)
+        with broker(tmp_path / "empty", address):
+            assert until(source, lambda view: view.is_live and not view.run).history.validation_loss == ()
+
+
+def test_evaluations_are_thinned_evenly_and_keep_both_ends():
+    series = ThinnedSeries()
+    for at in range(3 * POINTS_MAX):
+        series.add(Point(at, at, at))
+    assert [one.value for one in series.points] == [*range(0, 3 * POINTS_MAX, 4), 3 * POINTS_MAX - 1]
