@@ -219,6 +219,9 @@ class Index(Protocol):
         """Return the unreferenced blobs, each with whether it was referenced since it was last put."""
 
     def delete_blob(self, *digests: str) -> None: ...
+    def blobs(self) -> list[BlobRef]:
+        """Return all blobs, oldest first."""
+
     def digests(self) -> set[str]: ...
     def stored_bytes(self) -> int: ...
 

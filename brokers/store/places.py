@@ -66,3 +66,11 @@ def lock_store(place: Place) -> Iterator[Store]:
     else:
         with closing(Store.open(place)) as store:
             yield store
+
+
+def is_leased(url: IndexUrl) -> bool:
+    """Return whether a process holds the lease of a shared store."""
+    from isles.brokers.store.shared import SharedStore
+
+    with closing(SharedStore(url)) as shared:
+        return shared.lease().seconds_left > 0

@@ -90,7 +90,9 @@ class SharedStore:
         if self._run("SELECT 1 FROM bucket WHERE url = ''"):
             self._bucket().mark()
             self._run("UPDATE bucket SET url = ? WHERE url = ''", str(self._blobs))
-        self._bucket().check()
+        bucket = self._bucket()
+        bucket.check()
+        self._run("UPDATE bucket SET url = ?", str(bucket.url))  # commands follow a changed endpoint
 
     def open(self, epoch: int | None, folder: Path | None = None, *, is_copying: bool = False) -> Store:
         """Open the store as the holder of `epoch`, or as a read-only snapshot if it is None. Sends nothing to S3.

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.brokers.core.ledger import RUN_RECORD, run_record
-from isles.brokers.store.store import INDEX_NAME, Store
+from isles.brokers.store.places import Place, lock_store
+from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
@@ -98,30 +99,26 @@ def format_changes(changes: Changes) -> str:
 # ------------------------------------------------------------------------------------------------------------ the store
 
 
-def read_record(store: Path) -> RunRecord | None:
+def read_record(store: Place) -> RunRecord | None:
     """Read the run record from a stopped broker's store. Return None if there is no store or no record.
 
     Raises StoreLockedError if a broker is using the store, or StoreError if it is unreadable.
     """
-    if not (store / INDEX_NAME).is_file():
+    if isinstance(store, Path) and not (store / INDEX_NAME).is_file() and not (store / INCOMPLETE).exists():
         return None
-    opened = Store.open(store)
-    try:
-        return run_record(opened.index)
-    except ValueError as error:
-        raise StoreError(f"The run record in {store} is damaged. Restore the store folder from a backup.") from error
-    finally:
-        opened.close()
+    with lock_store(store) as opened:
+        try:
+            return run_record(opened.index)
+        except ValueError as error:
+            raise StoreError(
+                f"The run record in {store} is damaged. Restore the store folder from a backup."
+            ) from error
 
 
-def write_record(store: Path, record: RunRecord) -> None:
+def write_record(store: Place, record: RunRecord) -> None:
     """Replace the run record in a stopped broker's store, in one transaction. Raises like `read_record`.
 
     A larger budget changes the learning rate immediately, because the schedule follows the fraction completed.
     """
-    opened = Store.open(store)
-    try:
-        with opened.index.transaction():
-            opened.index.put_value(RUN_RECORD, record.model_dump_json().encode())
-    finally:
-        opened.close()
+    with lock_store(store) as opened:
+        opened.index.put_value(RUN_RECORD, record.model_dump_json().encode())

@@ -7,6 +7,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from isles.brokers.store.errors import StoreUnavailableError
+from isles.brokers.store.places import Place, is_leased
+from isles.brokers.store.urls import IndexUrl
 from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, ReplayOutcome, StatusEntry, VersionEntry
 from isles.ops.cli.history import pages
 from isles.ops.launcher.run_dir import RunFolder
@@ -19,7 +22,7 @@ from isles.ops.monitor.history_reader import (
     open_history,
 )
 from isles.ops.monitor.logs import Line, LogReader
-from isles.proto.errors import IslesError, StoreError, UsageError
+from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Row
 
@@ -33,7 +36,7 @@ NO_ROWS: Final = "a broker does not serve contribution status rows: pass its run
 
 @contextmanager
 def collect_evidence(
-    run: Path | None,
+    run: Place | None,
     endpoint: BrokerEndpoint | None,
     timeout_seconds: float,
     *,
@@ -53,17 +56,17 @@ def collect_evidence(
     Raises UsageError if there is no such run, StoreError if its index is damaged, or UnreachableError if its broker
     does not answer.
     """
-    folder = RunFolder(run) if run is not None and (run / "logs").is_dir() else None
+    folder = RunFolder(run) if isinstance(run, Path) and (run / "logs").is_dir() else None
     if lines is not None:
         from_logs = logged_in(lines)
     else:
         from_logs = logged(folder) if folder is not None else {"missing": _missing_logs()}
-    if run is not None:
+    if isinstance(run, Path):
         check_index(run)
     with ExitStack() as stack:
         place = folder.store if folder is not None and is_ended else run
         reader = stack.enter_context(open_history(place, endpoint, timeout_seconds, key))
-        is_going_on = isinstance(reader, BrokerHistoryReader)
+        is_going_on = is_leased(run) if isinstance(run, IndexUrl) else isinstance(reader, BrokerHistoryReader)
         versions, rows, unread = _versions_and_rows(reader, run, stack)
         is_deterministic = reader.record.sync.is_deterministic
         num_averaged = sum(not fragment.is_buffers for fragment in _manifest(reader).fragments)
@@ -85,12 +88,14 @@ def collect_evidence(
 
 
 def _versions_and_rows(
-    reader: StoreHistoryReader | BrokerHistoryReader, run: Path | None, stack: ExitStack
+    reader: StoreHistoryReader | BrokerHistoryReader, run: Place | None, stack: ExitStack
 ) -> tuple[dict[int, Iterable[VersionEntry]], list[Row] | None, str]:
     """Return the versions by fragment, the status rows, and the reason if rows are unavailable.
 
-    Both come from one snapshot if the store is local.
+    Both come from one snapshot if the store is local or shared.
     """
+    if isinstance(run, IndexUrl):  # the replay may move `reader` to a newer snapshot
+        reader = stack.enter_context(index_snapshot(run))
     if isinstance(reader, StoreHistoryReader):
         return _versions_on(reader), reader.rows(), ""
     if run is None:
@@ -128,6 +133,8 @@ def _replay(reader: StoreHistoryReader | BrokerHistoryReader) -> tuple[list[Repl
         results = replay_run(reader, [head.fragment for head in reader.heads()], None, is_silent=True)
     except ImportError:
         return None, "numpy is not installed here: replay needs it, although the broker does not"
+    except (ConfigError, StoreUnavailableError):
+        raise  # S3 could not be read, which says nothing about the run
     except UsageError as error:
         return None, str(error)
     except IslesError as error:
@@ -178,7 +185,7 @@ def logged_in(lines: Sequence[Line]) -> dict[str, Any]:
     Debug-level `version.applied` lines are ignored, because they cannot be attributed to a process start.
     """
     missing = {"the log of `isles up`": NO_UP}
-    broker = [line for line in lines if line.get("process") == "broker"]
+    broker = _in_epoch_order([line for line in lines if line.get("process") == "broker"])
     learners: dict[str, list[Line]] = {}
     for line in lines:
         if line["event"] in ("learner.joined", "learner.progressed"):
@@ -189,6 +196,13 @@ def logged_in(lines: Sequence[Line]) -> dict[str, Any]:
         "relayed": _relayed(lines, missing),
         "missing": missing,
     }
+
+
+def _in_epoch_order(lines: Sequence[Line]) -> list[Line]:
+    """Order the lines of brokers that took turns on a shared store. A woken broker logs late, so time would not do."""
+    shared = (line for line in lines if isinstance(line.get("broker_epoch"), int))
+    ordered = iter(sorted(shared, key=lambda line: line["broker_epoch"]))
+    return [next(ordered) if isinstance(line.get("broker_epoch"), int) else line for line in lines]
 
 
 def _of_broker(lines: Sequence[Line], missing: dict[str, str], why: str) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from typing import Final
 import click
 from pydantic import BaseModel
 
+from isles.brokers.store.places import Place
 from isles.ops.admin.reconfigure import (
     changed,
     check_budget,
@@ -27,6 +28,7 @@ from isles.ops.cli.options import (
     settings_command,
     shared_options,
 )
+from isles.ops.cli.store_options import PLACE
 from isles.ops.settings import LogSettings
 from isles.proto.config.loader import Override, RunSettings, from_assignment, resolve
 from isles.proto.errors import ConfigError, UsageError
@@ -47,12 +49,12 @@ For a run of `isles up`, pass the new settings to `isles up` instead.
 def build(name: str) -> click.Command:
     parameters: list[click.Parameter] = [
         HeadedOption(
-            ["--store"],
+            ["--store", "--index", "store"],
             heading="Store",
             required=True,
-            type=click.Path(path_type=Path),
-            metavar="DIR",
-            help="The store folder of the stopped broker.",
+            type=PLACE,
+            metavar="DIR|URL",
+            help="The store folder or index URL of the stopped broker.",
         ),
         *setting_options("run", "Run", own="change", only=("tokens", "rounds")),
         *setting_options("sync", "Synchronisation", own="change"),
@@ -62,12 +64,12 @@ def build(name: str) -> click.Command:
     return settings_command(name, TEXT, parameters, _change, example="sync.interval_steps")
 
 
-def _change(*, stated: Sequence[Override], config_file: Path | None, assignments: Sequence[str], store: Path) -> int:
+def _change(*, stated: Sequence[Override], config_file: Path | None, assignments: Sequence[str], store: Place) -> int:
     requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
     _check_changeable(assignments)
     record = read_record(store)
     if record is None:
-        raise UsageError(f"No run found in {store}. Pass the broker's store folder as --store.")
+        raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
     requested = replace(requested, stated={key: one for key, one in requested.stated.items() if key != "run.epochs"})
     check_budget(record, requested)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}

@@ -12,13 +12,14 @@ from isles.ops.cli.history import broker_endpoint, history_options
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
+    from isles.brokers.store.places import Place
     from isles.ops.monitor.logs import Line
 
 EXIT_CHECK_FAILED: Final = 1
 
 TEXT: Final = """Check that a run lost no work.
 
-RUN is a folder of `isles up` or a broker's store, running or stopped. Checks that versions are contiguous, epochs and
+RUN is a run folder, store folder or index URL, running or stopped. Checks that versions are contiguous, epochs and
 learners never go back, every accepted contribution is merged once, rejected or pending, tokens and restarts add up, and
 the history replays bit for bit. A live run is checked at one instant, and checks that need its end are listed. Exits
 with 1 if a check fails.
@@ -40,7 +41,7 @@ def build(name: str) -> click.Command:
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of a table.")
     def check(
-        run: Path | None,
+        run: Place | None,
         broker: str | None,
         key: Path | None,
         timeout: float,
@@ -55,7 +56,7 @@ def build(name: str) -> click.Command:
         from isles.ops.terminal.format import show
 
         lines = None if log is None else read_lines(log)
-        damaged = digests_in(run / REPORT_NAME) if run is not None else []
+        damaged = digests_in(run / REPORT_NAME) if isinstance(run, Path) else []
         endpoint = broker_endpoint(broker, key)
         with collect_evidence(
             run, endpoint, timeout, key=key, damaged_on_purpose=damaged, has_replay=has_replay, lines=lines

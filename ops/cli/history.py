@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from isles.ops.cli.options import Number, Timeout
+from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.terminal.format import amount, seconds_text, show
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.table import Table
 
+    from isles.brokers.store.places import Place
     from isles.ops.monitor.history_reader import HistoryReader
     from isles.proto.messages import Recipe, VersionInfo
     from isles.proto.run_record import RunRecord
@@ -33,7 +35,7 @@ TIMEOUT_SECONDS: Final = 30.0
 
 TEXT: Final = """List the newest versions of each fragment, and rejected contributions.
 
-RUN is a folder of `isles up` or a broker's store, running or stopped. `waited` is the time from the first contribution
+RUN is a run folder, store folder or index URL, running or stopped. `waited` is the time from the first contribution
 to the merge. `stale` is the mean age of the contributions' base, in versions. `kept` is `inputs` if `isles replay` can
 recompute the version, and `checkpoint` if its full state is stored.
 """
@@ -42,7 +44,7 @@ recompute the version, and `checkpoint` if its full state is stored.
 def history_options(command: click.Command) -> click.Command:
     """Add RUN, --broker, --key and --timeout to a command that reads the version history."""
     parameters: list[click.Parameter] = [
-        click.Argument(["run"], required=False, type=click.Path(path_type=Path), metavar="[RUN]"),
+        click.Argument(["run"], required=False, type=PLACE, metavar="[RUN]"),
         click.Option(["--broker"], metavar="ADDRESS", help="Read from this broker instead of a folder."),
         key_option(),
         click.Option(
@@ -75,7 +77,7 @@ def build(name: str) -> click.Command:
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of tables.")
     def history(
-        run: Path | None,
+        run: Place | None,
         broker: str | None,
         key: Path | None,
         timeout: float,
@@ -89,7 +91,10 @@ def build(name: str) -> click.Command:
         with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
             shown = chosen_fragments(reader, fragment)
             versions = {one: newest(reader, one, last if last or is_json else LAST_SHOWN) for one in shown}
-            num_rejected, rejections = reader.num_rejected, find_rejections(reader, run)
+            num_rejected, rejections = (
+                reader.num_rejected,
+                find_rejections(reader, run if isinstance(run, Path) else None),
+            )
         described = {one: [describe(reader.record, info) for info in infos] for one, infos in versions.items()}
         found = as_json(reader.record, described, num_rejected, rejections)
         if is_json:

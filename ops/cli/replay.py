@@ -16,6 +16,7 @@ from isles.ops.cli.options import Number
 from isles.proto.errors import RemoteDataError, StoreError, UsageError
 
 if TYPE_CHECKING:
+    from isles.brokers.store.places import Place
     from isles.ops.monitor.history_reader import HistoryReader
     from isles.outer.state.replay import Kind, Replayed, VersionRange
 
@@ -29,7 +30,7 @@ MESSAGES: Final[dict[Kind, str]] = {
 
 TEXT: Final = """Recompute the versions of a run and compare them with the committed ones.
 
-RUN is a folder of `isles up` or a broker's store, running or stopped. Replay starts at the oldest stored checkpoint
+RUN is a run folder, store folder or index URL, running or stopped. Replay starts at the oldest stored checkpoint
 (see broker.versions_kept and `isles up --keep-history`). Updates, parameters, momentum and residuals must match bit for
 bit, which needs the build of zstd that produced the run. A run started under protocol 3.0 also needs the same kind of
 processor and build of numpy.
@@ -46,7 +47,7 @@ def build(name: str) -> click.Command:
     @click.option("--to", type=Number(0), default=None, metavar="VERSION", help="Stop at this version.")
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
     def replay(
-        run: Path | None,
+        run: Place | None,
         broker: str | None,
         key: Path | None,
         timeout: float,

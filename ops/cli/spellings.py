@@ -78,9 +78,9 @@ def _add_run_folder_alias(command: click.Command, declared: click.Parameter) -> 
         context, folder = click.get_current_context(), values.pop(ALIAS)
         if folder is not None:
             is_given = context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
-            if is_given and Path(values[name]) != Path(folder):
+            if is_given and Path(str(values[name])) != Path(str(folder)):
                 raise click.UsageError(f"got two run folders, {values[name]} and {folder}: give only one")
-            if Path(folder).is_file():  # typically the second match of a glob that the shell expanded
+            if Path(str(folder)).is_file():  # typically the second match of a glob that the shell expanded
                 raise click.UsageError(f"{folder} is a file, not a run folder; if it came from a glob, quote the glob")
             values[name] = folder
         if is_required and values[name] is None:

@@ -1,24 +1,25 @@
 """Read a run's version history: its record, versions and blobs.
 
 A stopped run is read from its store, under the store lock and without modifying it. A live run is read through its
-broker, or from a copy of the index if a consistent snapshot is needed.
+broker, or from a copy of the index if a consistent snapshot is needed. A shared store is always read directly.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final, Protocol, TypeVar
 
 from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
 from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.local.lock import refuse_remote_holder
-from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
+from isles.brokers.store.places import Place, lock_store, read_store, store_of
+from isles.brokers.store.sqlite.snapshot import connect_read_only
+from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME
+from isles.brokers.store.urls import IndexUrl
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.proto.client.connection import Connection
@@ -83,19 +84,21 @@ class HistoryReader(Protocol):
 
 
 class StoreHistoryReader:
-    """Reads a stopped run from its store. Not thread-safe. Holds the store lock until `close`."""
+    """Reads a run from its store. Not thread-safe."""
 
-    def __init__(self, folder: Path) -> None:
-        """Open the store.
+    def __init__(self, place: Place, *, is_snapshot: bool = False) -> None:
+        """Open a snapshot of the store, or else lock it until `close`.
 
-        Raises StoreLockedError if a broker is using it, StoreError or UsageError if it has no run.
+        Raises StoreLockedError if a broker has the lock, StoreError or UsageError if the store has no run.
         """
-        self.place = str(folder)
-        self._store = Store.open(folder)
+        self.place = str(place)
+        self._source = place
+        self._opened = ExitStack()
+        self._store = self._opened.enter_context(read_store(place) if is_snapshot else lock_store(place))
         try:
             record = self._entry("the run record", lambda: run_record(self._store.index))
             if record is None:
-                raise UsageError(f"The store {folder} {NO_RUN}")
+                raise UsageError(f"The store {place} {NO_RUN}")
         except BaseException:
             self.close()
             raise
@@ -146,11 +149,17 @@ class StoreHistoryReader:
         try:
             return self._store.blobs.read(stored, 0, stored.size_bytes)
         except MissingBlobError as error:
-            raise PayloadError(f"blob {blob.digest[:12]} is missing in {Path(self.place, BLOBS_NAME)}") from error
+            where = self._source
+            if isinstance(where, IndexUrl):  # a newer snapshot shows the caller whether the blob was pruned
+                self._opened.close()
+                self._store = self._opened.enter_context(read_store(where))
+            else:
+                where /= BLOBS_NAME
+            raise PayloadError(f"blob {blob.digest[:12]} is missing in {where}") from error
 
     def close(self) -> None:
         """Release the store. Idempotent."""
-        self._store.close()
+        self._opened.close()
 
     def _entry(self, what: str, read: Callable[[], _Result]) -> _Result:
         try:
@@ -207,7 +216,7 @@ class BrokerHistoryReader:
 
 @contextmanager
 def open_history(
-    run: Path | None, endpoint: BrokerEndpoint | None, timeout_seconds: float, key: Path | None = None
+    run: Place | None, endpoint: BrokerEndpoint | None, timeout_seconds: float, key: Path | None = None
 ) -> Iterator[StoreHistoryReader | BrokerHistoryReader]:
     """Open the history of either a run folder or store (`run`), or a broker.
 
@@ -219,7 +228,7 @@ def open_history(
     reader = (
         _ask_broker(endpoint, timeout_seconds)
         if endpoint is not None
-        else _open_folder(run or Path(), timeout_seconds, key)
+        else _open_place(run or Path(), timeout_seconds, key)
     )
     try:
         yield reader
@@ -228,31 +237,14 @@ def open_history(
 
 
 @contextmanager
-def index_snapshot(run: Path) -> Iterator[StoreHistoryReader]:
-    """Open a consistent snapshot of a run's index, without blobs, even while a broker is writing.
+def index_snapshot(run: Place) -> Iterator[StoreHistoryReader]:
+    """Open a consistent snapshot of a run's index, even while a broker is writing.
 
     The index is copied in one read transaction, which does not block the broker. Raises UsageError if there is no store
     or its index cannot be read or copied.
     """
-    store = store_of(run)
-    with TemporaryDirectory(prefix="isles-") as folder:
-        try:
-            with (
-                closing(_connect_read_only(store)) as source,
-                closing(sqlite3.connect(Path(folder, INDEX_NAME))) as copy,
-            ):
-                source.backup(copy)
-        except sqlite3.Error as error:
-            raise UsageError(
-                f"The index of {store} cannot be copied to {folder} ({error}). Run this as the broker's user and "
-                "check the free disk space."
-            ) from error
-        reader = StoreHistoryReader(Path(folder))
-        reader.place = str(store)
-        try:
-            yield reader
-        finally:
-            reader.close()
+    with closing(StoreHistoryReader(run if isinstance(run, IndexUrl) else store_of(run), is_snapshot=True)) as reader:
+        yield reader
 
 
 def check_index(run: Path) -> None:
@@ -260,7 +252,7 @@ def check_index(run: Path) -> None:
     store = store_of(run)
     path = (store / INDEX_NAME).resolve()
     try:
-        with closing(_connect_read_only(store)) as database:
+        with closing(connect_read_only(path)) as database:
             found = str(database.execute("PRAGMA integrity_check(1)").fetchone()[0])
     except sqlite3.OperationalError:
         return  # cannot be opened or read: the next reader reports a more specific error
@@ -273,22 +265,9 @@ def check_index(run: Path) -> None:
         )
 
 
-def _connect_read_only(store: Path) -> sqlite3.Connection:
-    refuse_remote_holder(store)
-    return sqlite3.connect(f"{(store / INDEX_NAME).resolve().as_uri()}?mode=ro", uri=True)
-
-
-def store_of(run: Path) -> Path:
-    """Return the store of a run folder, or `run` itself if it is a store. Raises UsageError if it is neither."""
-    for folder in (run / "store", run):
-        if (folder / INDEX_NAME).is_file():
-            return folder
-    raise UsageError(
-        f"{run} is not a run folder: it has no store. Pass the --run-dir of `isles up`, or a broker's --store."
-    )
-
-
-def _open_folder(run: Path, timeout_seconds: float, key: Path | None) -> StoreHistoryReader | BrokerHistoryReader:
+def _open_place(run: Place, timeout_seconds: float, key: Path | None) -> StoreHistoryReader | BrokerHistoryReader:
+    if isinstance(run, IndexUrl):
+        return StoreHistoryReader(run, is_snapshot=True)
     store = store_of(run)
     try:
         # Never lock the store while `isles up` runs: a restarting broker must find it unlocked.

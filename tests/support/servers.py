@@ -131,6 +131,7 @@ class S3(Server):
     """SeaweedFS with one bucket."""
 
     bucket = "runs"
+    parts = ("s3", "master", "volume", "filer")
 
     def create(self):
         self.ports = free_ports(8)
@@ -146,8 +147,13 @@ class S3(Server):
         identity = {"name": "isles", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
         (self.folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
 
+    def stop(self):
+        super().stop()
+        for part, port in zip(self.parts, self.ports[1::2], strict=True):
+            Path(f"/tmp/seaweedfs-{part}-grpc-{port}.sock").unlink(missing_ok=True)  # no flag moves these
+
     def command(self):
-        names = [f"{part}.port{kind}" for part in ("s3", "master", "volume", "filer") for kind in ("", ".grpc")]
+        names = [f"{part}.port{kind}" for part in self.parts for kind in ("", ".grpc")]
         flags = (
             f"server -dir=. -ip={HOST} -ip.bind={HOST} -master.telemetry=false -master.peers=none -s3 "
             f"-s3.ip.bind={HOST} -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock "

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,15 +41,19 @@ class Bucket:
 
     def __init__(self, url: BlobsUrl, store_id: str) -> None:
         self.url = url
-        config = client_config(url)
-        with self._errors():
-            self._store = S3Store(
-                url.bucket,
-                prefix=f"{url.prefix}/{store_id}".lstrip("/"),
-                client_options={"allow_http": config.get("endpoint", "").startswith("http:")},
-                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=5)},
-                **config,
-            )
+        self._prefix = f"{url.prefix}/{store_id}".lstrip("/")
+
+    @cached_property
+    def _store(self) -> S3Store:
+        """The client, made on first use so that reading only the index needs no credentials."""
+        config = client_config(self.url)
+        return S3Store(
+            self.url.bucket,
+            prefix=self._prefix,
+            client_options={"allow_http": config.get("endpoint", "").startswith("http:")},
+            retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=5)},
+            **config,
+        )
 
     def mark(self) -> None:
         with self._errors():

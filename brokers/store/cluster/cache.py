@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import tempfile
 import threading
@@ -16,6 +17,8 @@ from isles.proto.messages import BlobRef
 PREFIX: Final = "isles-cache-"
 DISK_SHARE: Final = 0.25
 """Share of the available disk space for cached blobs. Uploads in progress need the rest."""
+TEMPORARY_BLOBS_MAX: Final = 8
+"""Blobs in a command's cache: one for each thread that copies. A command reads most blobs once."""
 
 
 class _UnsyncedFiles(DiskFiles):
@@ -35,12 +38,12 @@ class BlobCache(FolderBlobs):
     """A new folder of blobs. Only blobs passed to `touch` are evicted."""
 
     def __init__(self, parent: Path | None) -> None:
-        """Replace earlier caches in the locked folder `parent`. With None, keep one blob in a temporary folder."""
+        """Replace earlier caches in the locked folder `parent`. With None, use a temporary folder."""
         for old in parent.glob(f"{PREFIX}*") if parent else ():
             shutil.rmtree(old, ignore_errors=True)
         self.folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
         super().__init__(self.folder, _UnsyncedFiles())
-        self._share = DISK_SHARE if parent else 0.0
+        self._num_max = math.inf if parent else TEMPORARY_BLOBS_MAX
         self._lock = threading.Lock()
         self._sizes: OrderedDict[str, int] = OrderedDict()
         self._num_bytes = 0
@@ -50,8 +53,8 @@ class BlobCache(FolderBlobs):
         with self._lock:
             self._num_bytes += blob.size_bytes - self._sizes.pop(blob.digest, 0)
             self._sizes[blob.digest] = blob.size_bytes
-            bytes_max = self._share * (self.free_bytes() + self._num_bytes)
-            while self._num_bytes > bytes_max and len(self._sizes) > 1:
+            bytes_max = DISK_SHARE * (self.free_bytes() + self._num_bytes)
+            while len(self._sizes) > (1 if self._num_bytes > bytes_max else self._num_max):
                 digest, size_bytes = self._sizes.popitem(last=False)
                 self._num_bytes -= size_bytes
                 super().delete(digest)

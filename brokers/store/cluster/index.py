@@ -119,10 +119,16 @@ class PostgresIndex(SqlIndex):
         """Digest -> names of its S3 objects, newest last. `S3Blobs` updates it, and `put_blob` stores the newest."""
 
     def put_blob(self, blob: BlobRef, stored_unix: float) -> None:
-        sql = "INSERT INTO objects VALUES (?, ?) ON CONFLICT (digest) DO UPDATE SET name = excluded.name"
         super().put_blob(blob, stored_unix)
-        if names := self.objects.get(blob.digest):
-            self._do(sql, blob.digest, names[-1])
+        self._put_objects([blob.digest])
+
+    def load(self, source: SqlIndex) -> None:
+        super().load(source)
+        self._put_objects(source.digests())
+
+    def _put_objects(self, digests: Iterable[str]) -> None:
+        sql = "INSERT INTO objects VALUES (?, ?) ON CONFLICT (digest) DO UPDATE SET name = excluded.name"
+        self._do_for_each(sql, [(digest, names[-1]) for digest in digests if (names := self.objects.get(digest))])
 
     def _read(self, sql: str, *arguments: Any) -> Iterable[Any]:
         return self._database.read(sql, arguments)

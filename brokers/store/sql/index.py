@@ -270,6 +270,11 @@ class SqlIndex(LearnerTables):
         if digests:
             self._do("DELETE FROM blobs WHERE digest IN ?", list(digests))
 
+    def blobs(self) -> list[BlobRef]:
+        return [
+            blob_ref(*found) for found in self._all("SELECT digest, size_bytes FROM blobs ORDER BY stored_unix, digest")
+        ]
+
     def digests(self) -> set[str]:
         return {found[0] for found in self._all("SELECT digest FROM blobs")}
 

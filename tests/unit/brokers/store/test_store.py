@@ -18,13 +18,12 @@ from isles.brokers.core.events import (
     ReadFailed,
 )
 from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MemoryBlobs, MissingBlobError
-from isles.brokers.store.errors import StoreIntegrityError, is_full
-from isles.brokers.store.index import CommitStats, StoredLease
+from isles.brokers.store.errors import is_full
+from isles.brokers.store.index import StoredLease
 from isles.brokers.store.io_pool import perform
-from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
+from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.brokers.store.store import Store
 from isles.proto.errors import PayloadError, StoreError, StoreLockedError, UsageError
-from isles.proto.messages import VersionInfo
 from support.broker_harness import blob_of
 
 DATA = bytes(range(256)) * 64
@@ -43,37 +42,6 @@ def put(blobs: BlobStore, data: bytes, transfer: int = 1) -> None:
 
 
 # --------------------------------------------------------------------------------------------------------------- blobs
-
-
-def test_a_blob_is_read_back_in_pieces(blobs: BlobStore) -> None:
-    put(blobs, DATA)
-    assert blobs.read(blob_of(DATA), 0, 100) + blobs.read(blob_of(DATA), 100, len(DATA) - 100) == DATA
-
-
-def test_a_partial_blob_is_no_blob(blobs: BlobStore) -> None:
-    blobs.write(1, 0, DATA)
-    with pytest.raises(MissingBlobError):
-        blobs.read(blob_of(DATA), 0, 1)
-    blobs.abandon(1)
-    blobs.abandon(1)
-    put(blobs, DATA, transfer=1)
-
-
-@pytest.mark.parametrize("sent", [DATA[:-1], DATA[:-1] + b"x", DATA + b"x", b""])
-def test_other_bytes_than_announced_are_refused_and_forgotten(blobs: BlobStore, sent: bytes) -> None:
-    if sent:
-        blobs.write(1, 0, sent)
-    with pytest.raises(PayloadError, match="Send it again"):
-        blobs.finish(1, blob_of(DATA))
-    put(blobs, DATA)
-
-
-def test_a_deleted_blob_is_missing_and_deleting_again_is_fine(blobs: BlobStore) -> None:
-    put(blobs, DATA)
-    blobs.delete(blob_of(DATA).digest)
-    blobs.delete(blob_of(DATA).digest)
-    with pytest.raises(MissingBlobError):
-        blobs.read(blob_of(DATA), 0, 1)
 
 
 def test_a_sweep_leaves_what_is_known(blobs: BlobStore) -> None:
@@ -317,38 +285,11 @@ def test_an_index_of_another_format_is_refused_and_left_alone(tmp_path: Path, fo
 # --------------------------------------------------------------------------------------------------------------- index
 
 
-@pytest.fixture
-def index() -> Iterator[SqliteIndex]:
-    index = SqliteIndex(IN_MEMORY)
-    yield index
-    index.close()
-
-
 def test_the_index_syncs_every_commit_and_writes_ahead(tmp_path: Path) -> None:
     index = SqliteIndex(tmp_path / "index.sqlite")
     assert index._one("PRAGMA journal_mode")[0] == "wal"
     assert index._one("PRAGMA synchronous")[0] == 2
     index.close()
-
-
-def fail_after_writing(index: SqliteIndex, key: str) -> None:
-    def fail() -> None:
-        with index.transaction():
-            index.put_value(key, b"1")
-            raise KeyError(key)
-
-    with pytest.raises(KeyError):
-        fail()
-
-
-def test_a_transaction_is_all_or_nothing_and_an_inner_one_rolls_back_alone(index: SqliteIndex) -> None:
-    with index.transaction():
-        index.put_value("kept", b"1")
-        fail_after_writing(index, "lost")
-        with index.transaction():
-            index.put_value("too", b"1")
-    fail_after_writing(index, "gone")
-    assert [index.value(key) is not None for key in ("kept", "lost", "too", "gone")] == [True, False, True, False]
 
 
 def test_what_was_committed_is_there_after_opening_again(tmp_path: Path) -> None:
@@ -362,25 +303,3 @@ def test_what_was_committed_is_there_after_opening_again(tmp_path: Path) -> None
     assert again.leases() == {3: StoredLease("outer-1", "ab" * 8, 4)}
     assert again.counter("rounds") == 5
     again.close()
-
-
-def test_one_version_of_a_fragment_cannot_be_written_twice(index: SqliteIndex) -> None:
-    info = VersionInfo(fragment=0, version=1, parameters_digest="0" * 64)
-    index.put_version(info, CommitStats("c0" * 8, 1, 1, 1.0, 0))
-    with pytest.raises(StoreIntegrityError):
-        index.put_version(info, CommitStats("c1" * 8, 1, 1, 1.0, 0))
-    with pytest.raises(StoreIntegrityError):
-        index.put_version(info.model_copy(update={"version": 2}), CommitStats("c0" * 8, 1, 1, 1.0, 0))
-
-
-def test_a_blob_is_unused_when_its_last_reference_is_dropped(index: SqliteIndex) -> None:
-    blob = blob_of(DATA)
-    index.put_blob(blob, 1000.0)
-    assert index.unused_blobs() == [(blob, False)], "a message may still refer to it"
-    index.add_reference(blob.digest, "row/a/0")
-    index.add_reference(blob.digest, "version/0/1")
-    index.move_references(["row/a/0"], "version/0/2")
-    index.drop_references("version/0/1")
-    assert index.unused_blobs() == []
-    index.drop_references("version/0/2")
-    assert index.unused_blobs() == [(blob, True)], "it was used, so nothing new will refer to it"

@@ -1,0 +1,77 @@
+"""A run stored by a release moves to PostgreSQL and S3, finishes there, and moves back."""
+
+import json
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from isles.ops.cli.main import run
+from isles.ops.launcher.run_dir import choose_address
+from support.releases import ARCHIVES, ISLES
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monkeypatch, capsys):
+    def isles(*arguments, code=0):
+        result = run(arguments)
+        printed = capsys.readouterr()
+        with Path("printed").open("a") as file:
+            file.write(printed.out + printed.err)
+        assert result == code, printed
+        return printed.out
+
+    def start(*arguments):
+        with Path("log").open("a") as log:
+            processes.append(subprocess.Popen([*ISLES, *arguments], stderr=log))
+        return processes[-1]
+
+    def weights(file):
+        return {name: values.tobytes() for name, values in load_file(file).items()}
+
+    with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="tar")
+    monkeypatch.chdir(tmp_path)
+    index, blobs, before, processes = postgres.url(), s3.url(), files("run"), []
+    isles("store", "copy", "run", index, "--blobs", blobs)
+    assert files("run") == before
+    assert isles("history", index, "--json") == isles("history", "run/store", "--json")
+    isles("export", index, "--output=half.safetensors")
+    assert weights("half.safetensors") == weights("run/model.safetensors")
+    assert "6000 -> 7000" in isles("change", "--store", index, "--tokens=7000")
+
+    address = choose_address("")
+    Path("log").write_text(Path("run/logs/broker.jsonl").read_text())
+    try:
+        start("broker", f"--index={index}", f"--blobs={blobs}", f"--port={address.control_port}", "--keys=run/keys")
+        start("outer", f"--broker={address}", "--key=run/keys/outer.key")
+        flags = (
+            "--id=us-0 --key=run/keys/us-0.key --checkpoint-dir=run/workers --task.corpus=corpus --step-seconds=0.02"
+        )
+        assert start("worker", f"--broker={address}", *flags.split()).wait(300) == 0, Path("log").read_text()[-3000:]
+        status = json.loads(isles("status", f"--broker={address}", "--key=run/keys/operator.key", "--json"))
+        assert status["progress"] == 1
+        assert status["totals"]["tokens_merged"] >= 7000
+        isles("store", "copy", index, "backup")
+        isles("check", index)
+    finally:
+        for process in reversed(processes):
+            process.terminate()
+            process.wait(60)
+
+    for place, output in ((index, "shared.safetensors"), ("backup", "backup.safetensors")):
+        isles("history", place)
+        isles("check", place, "--log=log")
+        assert isles("replay", place).count("recomputed, bit-equal") == 2
+        isles("export", place, f"--output={output}")
+    assert weights("shared.safetensors") == weights("backup.safetensors") != weights("half.safetensors")
+    isles("store", "copy", "backup", index, "--blobs", blobs, code=2)
+    secrets = [secret.encode() for secret in (postgres.password, s3.key, s3.secret)]
+    assert [path for path, data in files(".").items() if any(secret in data for secret in secrets)] == []
