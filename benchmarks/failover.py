@@ -6,8 +6,8 @@ failover  seconds from a signal to the active broker until the standby has accep
           learner offered at that moment
 uploads   encrypted contributions, from OFFER to ACCEPTED, in turns to a shared and an embedded store
 
-PostgreSQL and SeaweedFS must be installed. They run on this machine and share its cores and disk with the brokers, which
-use their default settings. Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
+PostgreSQL and SeaweedFS must be installed. They run on this machine and share its cores and disk with the brokers,
+which use default settings. Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]  # neither is an installed package
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
+sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from benchmarks.broker import MIB, SHARE_MIN, Learner, Served, broker, manifest_of, payload_of
 from benchmarks.measure.host import announce

@@ -9,14 +9,11 @@ from __future__ import annotations
 import ipaddress
 import re
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Final, Self
+from typing import Annotated, Final, Self
 
 from pydantic import AfterValidator, Field
 
 from isles.proto.errors import ConfigError
-
-if TYPE_CHECKING:
-    from isles.proto.messages import Channel
 
 _PATTERN: Final = re.compile(r"^(?i:tcp://)?(?P<host>\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+):(?P<ports>\d+(?:,\d+,\d+)?)$")
 _SEPARATOR: Final = re.compile(r",(?!\d+\s*(?:,|$))")
@@ -84,8 +81,8 @@ class Address:
     def events(self) -> str:
         return f"tcp://{self.host}:{self.events_port}"
 
-    def of(self, channel: Channel) -> str:
-        """Return the endpoint of a channel."""
+    def of(self, channel: str) -> str:
+        """Return the endpoint of a `Channel`."""
         return {"control": self.control, "bulk": self.bulk, "events": self.events}[channel]
 
     def from_here(self) -> Address:

@@ -106,6 +106,13 @@ def test_a_home_broker_that_was_restarted_is_joined_again_by_all(world: Any, off
     assert [type(answer) for answer in worker.answers()] == [Alive, Accepted]
 
 
+def test_the_relay_rejoins_as_soon_as_a_worker_has_found_a_new_home_broker(world: Any) -> None:
+    worker = world.speaker().join()
+    world.home.restart()
+    worker.ask(Progress(steps=1))
+    assert len({line["broker_incarnation"] for line in world.said("link.joined")}) == 2
+
+
 def test_what_is_asked_while_the_link_is_down_is_answered_after_it(world: Any) -> None:
     worker = world.speaker().join()
     world.is_link_up = False
