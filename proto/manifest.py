@@ -256,6 +256,10 @@ class Manifest:
             start += spec.num_values
         return tuple(slices)
 
+    def mismatch(self, specs: Iterable[TensorSpec], aliases: Mapping[str, str]) -> str | None:
+        """Describe how a local model's tensors differ from these, or return None if it can adopt this partition."""
+        return Manifest.build(specs, aliases, 1).difference(Manifest.build(self.tensors, self.aliases, 1))
+
     def difference(self, other: Manifest) -> str | None:
         """Describe the first difference from `other`, in tensor name order. Return None if they are equal."""
         for name in sorted(self._by_name.keys() | other._by_name.keys()):

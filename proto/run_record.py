@@ -14,6 +14,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    ModelWrapValidatorHandler,
     SerializerFunctionWrapHandler,
     StringConstraints,
     model_serializer,
@@ -78,7 +79,9 @@ FIXED_ORDER_SUMS: Final = "fixed-order-sums"
 """Feature: the outer's arithmetic does not depend on the processor."""
 ABSOLUTE_BUFFERS: Final = "absolute-buffers"
 """Feature: contributions carry the values of averaged buffers instead of their deltas."""
-FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS)
+SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
+"""Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
+FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS)
 """The features that this release implements. Protocol 3.0 has none."""
 
 Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
@@ -104,7 +107,9 @@ class SyncSettings(BaseModel):
         description="Scale each learner's interval by its speed, so that all contribute equally often.",
     )
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(
-        default=4, description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn."
+        default=4,
+        description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn. If unset, a new "
+        "run uses more for a model above 268 million parameters, and fewer for one with fewer tensors.",
     )
     codec_up: CodecName = Field(default="step1.5", description="Codec for the deltas that learners send.")
     codec_down: CodecName = Field(default="step1.5", description="Codec for the updates that the outer publishes.")
@@ -174,6 +179,19 @@ class SyncSettings(BaseModel):
         """Fill unset values from the preset. An invalid preset is left to field validation."""
         preset = given.get("preset") if isinstance(given, dict) else None
         return {**PRESETS[preset], **given} if isinstance(preset, str) and preset in PRESETS else given
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _keep_fragments_unset(cls, given: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
+        settings = handler(given)
+        if isinstance(given, dict) and "num_fragments" not in given:
+            settings.model_fields_set.discard("num_fragments")
+        return settings
+
+    @property
+    def has_explicit_fragments(self) -> bool:
+        """Whether `num_fragments` was given or stored. A default or preset value may be adapted to the model."""
+        return "num_fragments" in self.model_fields_set
 
     @model_serializer(mode="wrap")
     def _write_out(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Self
+from typing import Annotated, Final, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from isles.proto.config.timeouts import timeout_errors, times_of
-from isles.proto.messages import LEARNERS_MAX, SHARDS_MAX, Limits, Role
+from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, SHARDS_MAX, Limits, Role
+from isles.proto.sizing import STATE_PARTS, ModelSize, blob_bytes_bound
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Bytes = Annotated[int, Field(ge=1, lt=2**53)]
 
 VERSIONS_KEPT_MIN: Final = 2
 """Lets a learner that is slightly behind fetch one update instead of the full state."""
+
+BLOB_BYTES: Final = 4 << 30
+UNUSED_BYTES: Final = 64 << 30
+"""The lowest values of the limits that follow the model."""
+
+
+class SizeLimits(NamedTuple):
+    """The effective values, in bytes, of the settings that follow the model."""
+
+    blob: int
+    open_per_client: int
+    unused_per_key: int
 
 
 class RoutingSettings(BaseModel):
@@ -49,7 +62,10 @@ class RoutingSettings(BaseModel):
     credit_chunks: Annotated[int, Field(ge=1, le=1024)] = Field(
         default=4, description="Maximum number of chunks in flight per transfer."
     )
-    blob_bytes_max: Bytes = Field(default=4 << 30, description="Maximum size of one payload, in bytes.")
+    blob_bytes_max: Bytes | None = Field(
+        default=None,
+        description="Maximum size of one payload, in bytes. If unset, the run's largest fragment, and at least 4 GiB.",
+    )
     stored_bytes_max: Bytes | None = Field(
         default=None,
         description="Maximum total size of stored payloads, in bytes. The last 5 % is reserved for outers. If "
@@ -61,8 +77,10 @@ class RoutingSettings(BaseModel):
     uploads_per_client_max: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=32, description="Maximum number of open uploads per client."
     )
-    open_bytes_per_client_max: Bytes = Field(
-        default=8 << 30, description="Maximum total size of one client's open uploads, in bytes."
+    open_bytes_per_client_max: Bytes | None = Field(
+        default=None,
+        description="Maximum total size of one client's open uploads, in bytes. If unset, twice the payload limit, "
+        "and at least 8 GiB.",
     )
     downloads_per_client_max: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=64, description="Maximum number of open downloads per client."
@@ -93,9 +111,10 @@ class RoutingSettings(BaseModel):
     downloads_per_key_max: Annotated[int, Field(ge=1, le=1 << 20)] = Field(
         default=16_384, description="Maximum number of open downloads per key name."
     )
-    unused_bytes_per_key_max: Bytes = Field(
-        default=64 << 30,
-        description="Maximum size of not yet referenced payloads, such as initial weights, per key name, in bytes.",
+    unused_bytes_per_key_max: Bytes | None = Field(
+        default=None,
+        description="Maximum size of not yet referenced payloads, such as initial weights, per key name, in bytes. "
+        "If unset, four times the run's parameters, and at least 64 GiB.",
     )
     unused_blobs_per_key_max: Annotated[int, Field(ge=1, le=1 << 20)] = Field(
         default=16_384,
@@ -129,7 +148,9 @@ class RoutingSettings(BaseModel):
         default=60.0, description="Idle time after which an upload is dropped, in seconds."
     )
     unused_blob_seconds: Seconds = Field(
-        default=600.0, description="Time after which an uploaded but unreferenced blob is deleted, in seconds."
+        default=600.0,
+        description="Time after which an uploaded but unreferenced blob is deleted, in seconds. It does not run while "
+        "the rest of version 0 or of the same checkpoint arrives.",
     )
     retry_seconds: Annotated[float, Field(gt=0, le=3600)] = Field(
         default=1.0, description="Delay before a client may retry a deferred request, in seconds."
@@ -139,10 +160,11 @@ class RoutingSettings(BaseModel):
     def _check(self) -> Self:
         if wrong := timeout_errors(times_of("broker", self)):
             raise ValueError(wrong[0])
-        if self.open_bytes_per_client_max < self.blob_bytes_max:
+        blob_bytes = self.blob_bytes_max or BLOB_BYTES
+        if self.open_bytes_per_client_max is not None and self.open_bytes_per_client_max < blob_bytes:
             raise ValueError(
                 f"open_bytes_per_client_max = {self.open_bytes_per_client_max} is under blob_bytes_max = "
-                f"{self.blob_bytes_max}, so the largest payload could not be uploaded: raise the first or lower the "
+                f"{blob_bytes}, so the largest payload could not be uploaded: raise the first or lower the "
                 "second"
             )
         if self.flight_bytes_max < 4 * self.credit_chunks * self.chunk_bytes:
@@ -152,9 +174,25 @@ class RoutingSettings(BaseModel):
             )
         return self
 
+    def size_limits(self, size: ModelSize | None) -> SizeLimits:
+        """Fill in the unset limits. Until a run gives the model's size, only the store's space bounds version 0."""
+        blob = unused = COUNT_MAX
+        if size is not None:
+            blob = max(BLOB_BYTES, size.blob_bytes)
+            unused = max(UNUSED_BYTES, (STATE_PARTS + 1) * blob_bytes_bound(size.num_values))  # checkpoints, updates
+        blob = self.blob_bytes_max or blob
+        return SizeLimits(
+            blob, self.open_bytes_per_client_max or 2 * max(BLOB_BYTES, blob), self.unused_bytes_per_key_max or unused
+        )
+
     def times(self, role: Role) -> int:
         """Return the multiplier on per-client and per-key limits for this role."""
         return self.relay_limit_factor if role == "relay" else 1
+
+    @property
+    def has_object_store(self) -> bool:
+        """Whether the broker's disk only caches the payloads."""
+        return False
 
     @property
     def limits(self) -> Limits:
@@ -165,4 +203,7 @@ class RoutingSettings(BaseModel):
             heartbeat_seconds=self.heartbeat_seconds,
             learner_lease_seconds=self.learner_lease_seconds,
             outer_lease_seconds=self.outer_lease_seconds,
+            has_object_store=self.has_object_store,
+            blob_bytes_max=self.blob_bytes_max or 0,
+            unused_bytes_max=self.unused_bytes_per_key_max or 0,
         )

@@ -26,10 +26,12 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
+from isles.proto.sizing import ModelSize
 
 
 def handle_offer(state: State, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:
     """Handle OFFER: reply with GRANT if the payload is needed, or else with the ledger's result."""
+    _follow_model(state)
     contribution = message.contribution
     name = contribution.id
     if error := _ownership_error(state, session, message):
@@ -82,18 +84,39 @@ def _signer(session: Session, offer: Offer | Upload) -> str:
 
 def handle_upload(state: State, session: Session, arrival: MessageArrived, message: Upload) -> list[Instruction]:
     """Handle UPLOAD: reply with GRANT, or with STORED if the blob exists."""
+    _follow_model(state)
     blob = message.blob
     if state.index.blob(blob.digest) == blob and blob.digest not in state.damaged:
         state.index.put_blob(blob, state.unix)
         state.unused_since[blob.digest] = state.now
+        _keep_related(state, message.earlier_parts)
         return reply(arrival, Stored(digest=blob.digest))
     upload = state.uploads.find(session.owner, blob)
     if upload is not None:
         return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
     if session.key_name and (limit := _unused_limit(state, session, blob.size_bytes)):
         text = f"the key {session.key_name} has stored too much unreferenced data ({limit})"
-        return reply(arrival, RetryAfter(seconds=state.settings.retry_seconds, reason=text))
+        alert = _checkpoint_alert(state, session.role, message.checkpoint_of, text)
+        return [*reply(arrival, RetryAfter(seconds=state.settings.retry_seconds, reason=text)), *alert]
     return _open_upload(state, session, arrival, message)
+
+
+def _follow_model(state: State) -> None:
+    if state.uploads.size is None and state.record is not None:
+        sizes = state.fragment_sizes
+        state.uploads.size = ModelSize(sum(sizes), max(sizes), len(sizes))
+
+
+def _keep_related(state: State, earlier_parts: tuple[str, ...]) -> None:
+    """Restart the expiry of the blobs that a progressing upload belongs with. Before INIT, that may be any."""
+    related = state.unused_since if state.record is None else earlier_parts
+    state.unused_since.update(dict.fromkeys(related, state.now))
+
+
+def _checkpoint_alert(state: State, role: str, fragment: int | None, fault: str) -> list[Instruction]:
+    if role != "outer" or fragment is None:
+        return []
+    return [*state.alerts.record_checkpoint(fragment, fault, state.unix)]
 
 
 def _unused_limit(state: State, session: Session, num_bytes: int) -> str:
@@ -102,7 +125,7 @@ def _unused_limit(state: State, session: Session, num_bytes: int) -> str:
     num_open, bytes_open = state.uploads.unused_of_key(key_name)
     if state.unused.num(key_name) + num_open >= times * state.settings.unused_blobs_per_key_max:
         return "unused_blobs_per_key_max"
-    if state.unused.num_bytes(key_name) + bytes_open + num_bytes > times * state.settings.unused_bytes_per_key_max:
+    if state.unused.num_bytes(key_name) + bytes_open + num_bytes > times * state.uploads.limits.unused_per_key:
         return "unused_bytes_per_key_max"
     return ""
 
@@ -112,10 +135,18 @@ def _open_upload(state: State, session: Session, arrival: MessageArrived, messag
     blob = message.contribution.blob if isinstance(message, Offer) else message.blob
     if (refusal := state.uploads.refusal(session.owner, blob, state.index.stored_bytes)) is not None:
         answer = respond(arrival, refusal)
+        is_queued = isinstance(refusal, RetryAfter) and not state.uploads.lacks_space
+        text = refusal.reason if isinstance(refusal, RetryAfter) else refusal.text
         if isinstance(refusal, RetryAfter):
-            answer.append(refusal_log("retry-after", refusal.reason))
+            size = state.uploads.size  # a draining learner offers all fragments at once
+            is_usual = is_queued and size is not None and size.num_fragments > state.settings.uploads_per_client_max
+            answer.append(refusal_log("retry-after", text, level="debug" if is_usual else "warning"))
+        if isinstance(message, Upload) and not is_queued:
+            answer += _checkpoint_alert(state, session.role, message.checkpoint_of, text)
         return answer
     upload = state.uploads.open(session, blob, contribution, state.now)
+    if isinstance(message, Upload) and session.role == "outer":
+        upload.checkpoint_of, upload.earlier_parts = message.checkpoint_of, message.earlier_parts
     upload.signer = _signer(session, message)
     return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
 
@@ -131,6 +162,7 @@ def chunk_written(state: State, event: ChunkWritten) -> list[Instruction]:
     if written is None:
         return granted
     upload, credit = written
+    _keep_related(state, upload.earlier_parts)
     return [*state.send(upload.session, Channel.BULK, credit), *granted]
 
 
@@ -191,7 +223,8 @@ def upload_failed(state: State, event: UploadFailed) -> list[Instruction]:
     if event.code == "full":
         later = RetryAfter(request=upload.request, seconds=DISK_FULL_RETRY_SECONDS, reason=event.text)
         logged = log("error", "store.full", bytes=state.uploads.disk_free_bytes, limit_bytes=upload.blob.size_bytes)
-        return [*state.send(upload.session, Channel.CONTROL, later), logged, *granted]
+        alert = _checkpoint_alert(state, upload.owner.role, upload.checkpoint_of, event.text)
+        return [*state.send(upload.session, Channel.CONTROL, later), logged, *alert, *granted]
     error = Error(request=upload.request, code="damaged", text=event.text)
     logged = refusal_log("damaged", event.text)
     if upload.contribution is not None:

@@ -29,8 +29,10 @@ def handle_fetch(state: RelayState, session: Session, arrival: MessageArrived, m
         return [*respond(arrival, result)] if isinstance(result, Message) else [*result]
     if (refusal := _refusal(state, session, message)) is not None:
         return [*respond(arrival, refusal)]
+    num_asked = state.fetches.num_asked(session.token)
     state.fetches.ask(session.token, message, BlobRef(digest=message.digest, size_bytes=message.size_bytes))
-    return fetch_next(state)
+    progress = state.progress_reply() if state.fetches.num_asked(session.token) == num_asked else None
+    return [*(respond(arrival, progress) if progress else ()), *fetch_next(state)]
 
 
 def _refusal(state: RelayState, session: Session, message: Fetch) -> Message | None:
@@ -39,8 +41,8 @@ def _refusal(state: RelayState, session: Session, message: Fetch) -> Message | N
     if message.size_bytes == 0:
         text = f"{which} is not in the cache of this relay, and FETCH gives no size: ask for the version again"
         return Error(code="not-found", text=text)
-    if message.size_bytes > settings.blob_bytes_max:
-        text = f"{which} has {message.size_bytes} bytes; the limit is {settings.blob_bytes_max} (blob_bytes_max)"
+    if message.size_bytes > (bytes_max := state.uploads.limits.blob):
+        text = f"{which} has {message.size_bytes} bytes; the limit is {bytes_max} (blob_bytes_max)"
         return Error(code="too-large", text=text)
     if state.fetches.num_asked(session.token) >= settings.downloads_per_client_max:
         text = f"{session.role} {session.id} has too many fetches open (downloads_per_client_max)"
@@ -53,7 +55,7 @@ def fetch_next(state: RelayState) -> list[Instruction]:
     instructions: list[Instruction] = []
     while (found := state.fetches.take_next(len(state.links.clients))) is not None:
         pending, link = found
-        sent, events = state.links.fetch(link, pending.blob, state.now, state.settings.blob_bytes_max)
+        sent, events = state.links.fetch(link, pending.blob, state.now, pending.blob.size_bytes)
         assert not events
         instructions += sent
     return instructions

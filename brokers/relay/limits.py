@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
 from isles.brokers.core.limits import Bytes, RoutingSettings
 from isles.proto.ids import Name, NameOrNone
+
+OUTBOX_BYTES: Final = 4 << 30
+CACHE_BYTES: Final = 8 << 30
+"""The lowest values of the limits that follow the model."""
 
 
 class RelayingSettings(RoutingSettings):
@@ -24,12 +28,15 @@ class RelayingSettings(RoutingSettings):
         "for an earlier receipt from the relay, which avoids resending. Either way, a contribution "
         "stays open until the home broker has it.",
     )
-    outbox_bytes_max: Bytes = Field(
-        default=4 << 30,
-        description="Maximum size of a relay's undelivered contributions, in bytes. At the limit, workers wait.",
+    outbox_bytes_max: Bytes | None = Field(
+        default=None,
+        description="Maximum size of a relay's undelivered contributions, in bytes. At the limit, workers wait. If "
+        "unset, the size of the run's parameters, and at least 4 GiB.",
     )
-    cache_bytes_max: Bytes = Field(
-        default=8 << 30, description="Maximum size of a relay's LRU payload cache, in bytes."
+    cache_bytes_max: Bytes | None = Field(
+        default=None,
+        description="Maximum size of a relay's LRU payload cache, in bytes. If unset, twice the size of the run's "
+        "parameters, and at least 8 GiB.",
     )
     upstream_connections: Annotated[int, Field(ge=1, le=32)] = Field(
         default=1,

@@ -12,7 +12,7 @@ from isles.brokers.core.replies import log
 from isles.brokers.core.sessions import Session, Sessions
 from isles.brokers.relay.cache import Cache
 from isles.brokers.relay.events import Instruction
-from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.relay.limits import CACHE_BYTES, OUTBOX_BYTES, RelayingSettings
 from isles.brokers.relay.outbox import Outbox, Requester
 from isles.brokers.relay.pending_fetches import PendingFetches
 from isles.brokers.relay.proxy import RequestProxy
@@ -21,8 +21,13 @@ from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates
 from isles.brokers.transfer.uploads import Upload, Uploads
 from isles.proto.ids import Name, Token
-from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
+from isles.proto.manifest import Manifest
+from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive, RetryAfter
+from isles.proto.run_record import RunRecord
+from isles.proto.sizing import ModelSize, blob_bytes_bound
 
+PROGRESS_SECONDS: Final = 5.0
+"""Interval at which a client asks again while its payload is on the link to the home broker."""
 FETCHED_FROM: Final = 1 << 60
 """First transfer number for writing fetched blobs, far above the numbers of uploads."""
 
@@ -76,9 +81,28 @@ class RelayState:
         self.downloads = Downloads(settings, MemoryQuota.per_direction(settings))
         self.offers = OfferRates(settings.offers_per_minute_max)
         self.links = make_links(self.name, self.incarnation, settings.region, settings.upstream_connections)
-        self.outbox = Outbox(settings.outbox_bytes_max)
-        self.cache = Cache(settings.cache_bytes_max)
+        self.outbox = Outbox(settings.outbox_bytes_max or OUTBOX_BYTES)
+        self.cache = Cache(settings.cache_bytes_max or CACHE_BYTES)
         self.fetches = PendingFetches(settings.flight_bytes_max // 2, FETCHED_FROM)
+
+    def follow_model(self, record: RunRecord | None) -> None:
+        """Fit the unset limits to the run's model, so that a region downloads it once."""
+        if record is None or self.uploads.size is not None:
+            return
+        self.uploads.size = size = ModelSize.of(Manifest.from_text(record.manifest))
+        whole = blob_bytes_bound(size.num_values)
+        self.outbox.bytes_max = self.settings.outbox_bytes_max or max(OUTBOX_BYTES, whole)
+        self.cache.bytes_max = self.settings.cache_bytes_max or max(CACHE_BYTES, 2 * whole)
+
+    def progress_reply(self) -> RetryAfter | None:
+        """Return the reply to a repeated request while payloads are under way, which its client cannot see."""
+        if not any(client.is_transferring for client in self.links.clients):
+            return None
+        return RetryAfter(
+            seconds=PROGRESS_SECONDS,
+            reason="the payload is on the link between this relay and the home broker",
+            bytes_relayed=sum(client.traffic.moved() for client in self.links.clients),
+        )
 
     @property
     def has_allow_list(self) -> bool:

@@ -33,13 +33,18 @@ def handle_offer(state: RelayState, session: Session, arrival: MessageArrived, m
         return [*refuse(arrival, Error(code="conflict", text=text))]
     if entry is not None:
         entry.requesters = {requester_of(session): message.request}
-        return _receipt(state, entry)
+        return [*_receipt(state, entry), *_progress(state, arrival)]
     if (answer := state.outbox.answer_to(name)) is not None:
         return [*reply(arrival, answer)]
     if upload is not None and is_in_flight:
         state.offered[upload.transfer] = message
         return [*reply(arrival, state.uploads.grant(upload, session, message.request, state.now))]
     return _open_upload(state, session, arrival, message)
+
+
+def _progress(state: RelayState, arrival: MessageArrived) -> list[Instruction]:
+    progress = state.progress_reply()
+    return [] if progress is None else [*reply(arrival, progress)]
 
 
 def _receipt(state: RelayState, entry: OutboxEntry) -> list[Instruction]:
@@ -57,7 +62,7 @@ def handle_upload(state: RelayState, session: Session, arrival: MessageArrived, 
         entry = state.outbox.put(Upload(blob=blob), "waiting")
     if entry is not None and entry.blob == blob:
         entry.requesters[requester_of(session)] = message.request
-        return forward(state)
+        return [*_progress(state, arrival), *forward(state)]
     upload = state.uploads.find(session.owner, blob)
     if upload is not None:
         return [*reply(arrival, state.uploads.grant(upload, session, message.request, state.now))]
@@ -74,7 +79,8 @@ def _open_upload(
         refused = respond(arrival, refusal)
         if isinstance(refusal, RetryAfter):
             refused.append(refusal_log("retry-after", refusal.reason))
-        return [*refused]
+        lacks_space, state.uploads.lacks_space = state.uploads.lacks_space, False
+        return [*refused, *state.delete(state.cache.shrink(state.is_pinned, blob.size_bytes if lacks_space else 0))]
     held_bytes, bytes_max, limit = _usage(state, message)
     if held_bytes + blob.size_bytes > bytes_max:
         state.is_full, was_full = True, state.is_full
@@ -97,7 +103,9 @@ def _usage(state: RelayState, message: Offer | Upload) -> tuple[int, int, str]:
         held_bytes = state.outbox.waiting_bytes + state.uploads.open_bytes(is_contribution=True)
         return held_bytes, state.outbox.bytes_max, "outbox_bytes_max"
     held_bytes = state.outbox.upload_bytes + state.uploads.open_bytes(is_contribution=False)
-    return held_bytes, state.cache.bytes_max, "cache_bytes_max"
+    # Version 0 arrives before the model's size is known.
+    bytes_max = state.settings.cache_bytes_max or max(state.cache.bytes_max, message.blob.size_bytes)
+    return held_bytes, bytes_max, "cache_bytes_max"
 
 
 def handle_chunk(state: RelayState, session: Session, arrival: MessageArrived, message: Chunk) -> list[Instruction]:

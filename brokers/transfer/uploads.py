@@ -16,11 +16,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from isles.brokers.core.events import AbandonUpload, Bytes, FinishUpload, Instruction, Send, WriteChunk
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.limits import RoutingSettings, SizeLimits
 from isles.brokers.core.sessions import Owner, Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.ids import ContributionId
-from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, Message, RetryAfter
+from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, RetryAfter
+from isles.proto.sizing import ModelSize
 
 OUTER_RESERVE_FRACTION: Final = 0.05
 """Fraction of `stored_bytes_max` reserved for outers, whose uploads allow older payloads to be pruned. Outers may
@@ -53,6 +54,9 @@ class Upload:
     """The sender was revoked or quarantined too late to cancel the write."""
     signer: str = ""
     """For a relayed contribution, the learner's proved public key (Z85)."""
+    checkpoint_of: int | None = None
+    earlier_parts: tuple[str, ...] = ()
+    """As in the UPLOAD message."""
 
     @property
     def learner(self) -> str:
@@ -77,6 +81,9 @@ class Uploads:
     disk_free_bytes: int = 2**53
     lacks_space: bool = False
     """Set when an upload is deferred because the store is full. The router clears it when it prunes."""
+    size: ModelSize | None = None
+    """The size of the run's model, once it is known."""
+    bytes_received: int = 0
     _open: dict[int, Upload] = field(default_factory=dict)
     _num_opened: int = 0
     _starved: dict[int, None] = field(default_factory=dict)
@@ -85,6 +92,10 @@ class Uploads:
 
     def __post_init__(self) -> None:
         self._queue = DiskQueue(self.memory)
+
+    @property
+    def limits(self) -> SizeLimits:
+        return self.settings.size_limits(self.size)
 
     def find(self, owner: Owner, blob: BlobRef) -> Upload | None:
         """Return the client's open upload of this blob, excluding contributions."""
@@ -120,11 +131,11 @@ class Uploads:
     def _of(self, owner: Owner) -> Iterator[Upload]:
         return (upload for upload in self._open.values() if upload.owner == owner)
 
-    def refusal(self, owner: Owner, blob: BlobRef, stored_bytes: Callable[[], int]) -> Message | None:
+    def refusal(self, owner: Owner, blob: BlobRef, stored_bytes: Callable[[], int]) -> Error | RetryAfter | None:
         """Return an error or RETRY_AFTER if the upload exceeds a limit. `stored_bytes` is called only if needed."""
-        settings = self.settings
-        if blob.size_bytes > settings.blob_bytes_max:
-            limit = f"the limit is {settings.blob_bytes_max} (blob_bytes_max)"
+        settings, limits = self.settings, self.limits
+        if blob.size_bytes > limits.blob:
+            limit = f"the limit is {limits.blob} (blob_bytes_max)"
             return Error(code="too-large", text=f"blob {blob.digest[:12]} has {blob.size_bytes} bytes; {limit}")
         if blob.size_bytes == 0:
             return Error(code="broken-rule", text="a blob must have at least one byte")
@@ -132,7 +143,7 @@ class Uploads:
         sizes = [upload.blob.size_bytes for upload in self._of(owner)]
         if len(sizes) >= times * settings.uploads_per_client_max:
             return self._later(f"{owner} has {len(sizes)} uploads open (uploads_per_client_max)")
-        if sum(sizes) + blob.size_bytes > times * settings.open_bytes_per_client_max:
+        if sum(sizes) + blob.size_bytes > times * limits.open_per_client:
             return self._later(f"{owner} has {sum(sizes)} bytes in flight (open_bytes_per_client_max)")
         if owner.key_name and self._num_of_key(owner.key_name) >= times * settings.uploads_per_key_max:
             return self._later(f"the key {owner.key_name} has too many uploads open (uploads_per_key_max)")
@@ -213,6 +224,7 @@ class Uploads:
             return []
         self._queue.put(upload.transfer, upload.owner.key_name, len(payload))
         upload.received += len(payload)
+        self.bytes_received += len(payload)
         instructions: list[Instruction] = [WriteChunk(upload.transfer, upload.blob, chunk.offset, payload)]
         return [*instructions, FinishUpload(upload.transfer, upload.blob)] if upload.is_complete else instructions
 

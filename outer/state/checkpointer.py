@@ -133,8 +133,9 @@ class Checkpointer:
         if encoded is None:
             self._store_next(attempt, parts[1:])
             return
+        earlier = tuple(blob.digest for blob in attempt.blobs.values())
         attempt.blobs[parts[0]] = encoded.blob
-        upload = Upload(blob=encoded.blob)
+        upload = Upload(blob=encoded.blob, checkpoint_of=self._fragment, earlier_parts=earlier)
         self._context.ask(upload, partial(self._handle_stored, attempt, parts), encoded.payload)
 
     def _handle_stored(self, attempt: _Attempt, parts: list[str], reply: Message) -> None:

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from isles.proto.client.progress import Traffic
 from isles.proto.client.transfers import Download, Uploads
 from isles.proto.errors import PayloadError
 from isles.proto.messages import (
@@ -162,6 +163,7 @@ class Client:
     limits: Limits = field(default_factory=Limits)
     heard_at: float | None = None
     """Time of the last message from the broker."""
+    traffic: Traffic = field(default_factory=Traffic)
     _asked: dict[int, _PendingRequest] = field(default_factory=dict)
     _downloads: dict[int, Download] = field(default_factory=dict)
     _uploads: Uploads = field(default_factory=Uploads)
@@ -222,6 +224,13 @@ class Client:
         return any(isinstance(asked.message, kind) for asked in self._asked.values())
 
     @property
+    def is_transferring(self) -> bool:
+        """Whether an upload or a download has moved its first bytes and is not finished."""
+        return any(download.received for download in self._downloads.values()) or any(
+            self._uploads.offset_taken(asked.transfer) for asked in self._asked.values()
+        )
+
+    @property
     def next_deadline(self) -> float | None:
         """Time at which `tick` is next due, if any."""
         deadlines = [asked.deadline for asked in self._asked.values()] if self.session else []
@@ -273,6 +282,9 @@ class Client:
 
     def _handle_failure(self, message: Message, now: float) -> list[Instruction] | None:
         """Handle a failure of the client, session or transfer. Return None if it is an ordinary reply."""
+        if isinstance(message, RetryAfter):
+            self.traffic.deferral = message.reason
+            self.traffic.relayed = message.bytes_relayed or self.traffic.relayed
         is_about_hello = message.request == self._hello_request and self._hello_deadline is not None
         match message:
             case Error(code="denied" | "quarantined") if not self._is_about_offer(message):
@@ -417,7 +429,10 @@ class Client:
         return instructions
 
     def _handle_credit(self, credit: Credit, now: float) -> list[Instruction]:
+        before = self._uploads.offset_taken(credit.transfer)
         if self._uploads.credit(credit, now):
+            self.traffic.sent += self._uploads.offset_taken(credit.transfer) - before
+            self.traffic.deferral = ""
             for asked in self._asked.values():
                 if asked.transfer == credit.transfer:
                     asked.deadline = now + STALL_SECONDS
@@ -427,6 +442,7 @@ class Client:
         download = self._downloads.get(chunk.transfer)
         if download is None:
             return []
+        before = len(download.received)
         try:
             credit = download.take(chunk, payload)
         except PayloadError as error:
@@ -434,6 +450,8 @@ class Client:
         if credit is None:
             return []
         download.deadline = now + STALL_SECONDS
+        self.traffic.received += len(download.received) - before
+        self.traffic.deferral = ""
         if not download.is_complete:
             return self._send(Channel.BULK, credit)
         if not download.has_digest():

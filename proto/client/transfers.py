@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from isles.proto.client.window import Piece, Window
-from isles.proto.digests import digest_of
+from isles.proto.digests import Digesting, begin_digest
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef, Chunk, Credit, Fetch, Grant
 
@@ -78,6 +78,11 @@ class Uploads:
             credit_chunks = max(1, grant.credit_chunks)
             self._open[grant.transfer] = Upload(payload, grant.transfer, chunk_bytes, credit_chunks, offset, offset)
 
+    def offset_taken(self, transfer: int) -> int:
+        """Return the acknowledged bytes of an upload, or 0 if it is not open."""
+        upload = self._open.get(transfer)
+        return 0 if upload is None else upload.offset_taken
+
     def credit(self, credit: Credit, now: float) -> bool:
         """Apply an acknowledgement and return whether it belongs to an open upload."""
         upload = self._open.get(credit.transfer)
@@ -125,6 +130,8 @@ class Download:
     deadline: float
     num_restarts: int = 0
     received: bytearray = field(default_factory=bytearray)
+    _digest: Digesting = field(default_factory=begin_digest)
+    """Updated per chunk, since hashing gigabytes at once would delay heartbeats and lease renewals."""
 
     def fetch(self) -> Fetch:
         """Build a FETCH for the missing bytes."""
@@ -149,7 +156,9 @@ class Download:
             raise PayloadError(
                 f"Blob {self.blob.digest[:12]} exceeds its declared size of {self.blob.size_bytes} bytes"
             )
-        self.received += memoryview(payload)[len(self.received) - chunk.offset :]
+        new = memoryview(payload)[len(self.received) - chunk.offset :]
+        self.received += new
+        self._digest.update(new)
         return Credit(transfer=self.transfer, offset=len(self.received))
 
     @property
@@ -158,10 +167,10 @@ class Download:
 
     def has_digest(self) -> bool:
         """Check the received bytes against the blob's digest."""
-        return digest_of(self.received) == self.blob.digest
+        return self._digest.hexdigest() == self.blob.digest
 
     def restart(self) -> bool:
         """Discard the received bytes. Return False once RESTARTS_MAX is exceeded."""
         self.num_restarts += 1
-        self.received = bytearray()
+        self.received, self._digest = bytearray(), begin_digest()
         return self.num_restarts <= RESTARTS_MAX

@@ -1,0 +1,144 @@
+"""Choose a model's fragment count, and estimate the memory and disk that its run needs. Pure.
+
+The start-up checks, the broker's limits and `isles plan` share these formulas. A size is a number of values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from isles.proto.codec_names import step_hundredths
+from isles.proto.manifest import Manifest
+from isles.proto.run_record import SyncSettings
+
+FRAGMENT_VALUES: Final = 1 << 26
+"""Target fragment size, 256 MiB in float32. Working memory and the latency of a round grow with it."""
+FRAGMENTS_TARGET: Final = 256
+"""Fragments grow rather than exceed this count, since each one adds to every heartbeat and to the outer's polling."""
+UNSPLIT_FRAGMENTS: Final = 4
+"""A model of up to this many target fragments keeps its preset's count, even if that is 1."""
+
+VALUE_BYTES: Final = 4
+STATE_PARTS: Final = 3
+"""The outer's vectors per fragment: parameters, momentum and downlink residual."""
+STATE_BYTES_PER_VALUE: Final = STATE_PARTS * VALUE_BYTES
+MERGE_BYTES_PER_VALUE: Final = 30
+"""The outer's working memory per value of the fragment that it merges."""
+BUFFERED_BYTES: Final = 256 << 20
+"""Downloads that a learner or an outer holds in memory."""
+
+MEASURED_BITS: Final[dict[str, float]] = {"fp32": 27.1, "bf16": 11.0, "int8": 7.67, "int4": 3.55}
+"""Codec -> bits per Gaussian value, including zstd."""
+STEP_BITS: Final[tuple[tuple[int, float], ...]] = (
+    (50, 3.07), (75, 2.46), (100, 2.04), (125, 1.65), (150, 1.35), (175, 1.11), (200, 0.86), (225, 0.60), (250, 0.42),
+)  # fmt: skip
+"""Pairs of 100 S and the bits per value of `step<S>`, interpolated linearly."""
+
+
+def bits_of(codec: str) -> float:
+    """Return the typical bits per value of a valid codec."""
+    hundredths = step_hundredths(codec)
+    if hundredths is None:
+        return MEASURED_BITS[codec]
+    for (low, more), (high, fewer) in pairwise(STEP_BITS):
+        if hundredths <= high:
+            return more + (fewer - more) * (hundredths - low) / (high - low)
+    return STEP_BITS[-1][1]
+
+
+def blob_bytes_bound(num_values: int) -> int:
+    """Return an upper bound on any payload of a fragment: float32, zstd's worst case, the header and padding."""
+    return VALUE_BYTES * num_values + num_values // 64 + 1024
+
+
+def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int:
+    """Return the fragment count of a new run whose trainable tensors have these sizes.
+
+    An explicit count wins. Otherwise a tensor of at least the target size gets its own fragment, and the others fill
+    fragments of about that size. The result is at least the preset's count, if there are that many tensors.
+    """
+    if sync.has_explicit_fragments:
+        return sync.num_fragments
+    total, count = sum(tensor_sizes), sync.num_fragments
+    if total > UNSPLIT_FRAGMENTS * FRAGMENT_VALUES:
+        target = max(FRAGMENT_VALUES, math.ceil(total / FRAGMENTS_TARGET))
+        count = max(count, math.ceil(sum(min(size, target) for size in tensor_sizes) / target))
+    return max(1, min(count, len(tensor_sizes)))
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSize:
+    """The number of values in all fragments and in the largest, and the resulting needs in bytes."""
+
+    num_values: int
+    largest_values: int
+    num_fragments: int
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> ModelSize:
+        sizes = [fragment.num_values for fragment in manifest.fragments]
+        return cls(sum(sizes), max(sizes), len(sizes))
+
+    @property
+    def blob_bytes(self) -> int:
+        """Upper bound on one payload. Checkpoints come close to it even if version 0 compresses well."""
+        return blob_bytes_bound(self.largest_values)
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """Typical size of the full parameters in the store, which is what a late joiner downloads."""
+        return self.payload_bytes("fp32")
+
+    @property
+    def state_bytes(self) -> int:
+        """The outer's state of all fragments, in memory or in its scratch file."""
+        return STATE_BYTES_PER_VALUE * self.num_values
+
+    def payload_bytes(self, codec: str) -> int:
+        """Return the typical size of one payload of every fragment."""
+        return math.ceil(self.num_values * bits_of(codec) / 8)
+
+    def store_bytes_min(self, sync: SyncSettings) -> int:
+        """Return the size of version 0 and one checkpoint. A smaller store can never prune."""
+        num_parts = 1 + (sync.outer_momentum > 0) + (sync.codec_down != "fp32")
+        return (1 + num_parts) * self.snapshot_bytes
+
+    def store_bytes(self, sync: SyncSettings, num_learners: int, num_versions: int = 24) -> int:
+        """Return the store's peak: version 0, two checkpoints and the payloads of `num_versions` versions.
+
+        `num_versions` is `outer.checkpoint_versions` plus `broker.versions_kept`.
+        """
+        version = num_learners * self.payload_bytes(sync.codec_up) + self.payload_bytes(sync.codec_down)
+        return 2 * self.store_bytes_min(sync) - self.snapshot_bytes + num_versions * version
+
+    def learner_memory_bytes(self, sync: SyncSettings) -> int:
+        """Return a learner's host memory for anchors, payloads and two fragments.
+
+        The model, its optimizer, 16-bit rounding residuals and the copy for a checkpoint come on top.
+        """
+        num_copies = 1 if sync.apply_rule == "rebase" else 2
+        vectors = VALUE_BYTES * (num_copies * self.num_values + 2 * self.largest_values)
+        return vectors + self.payload_bytes(sync.codec_up) + min(BUFFERED_BYTES, self.snapshot_bytes)
+
+    def outer_memory_bytes(self, state_cache_bytes: int, payload_cache_bytes: int, num_outers: int = 1) -> int:
+        """Return the memory of one outer."""
+        cached = min(self.state_bytes // num_outers, state_cache_bytes)
+        payloads = min(payload_cache_bytes + BUFFERED_BYTES, self.state_bytes)
+        return cached + payloads + MERGE_BYTES_PER_VALUE * self.largest_values
+
+    def outer_scratch_bytes(self, state_cache_bytes: int, num_outers: int = 1) -> int:
+        """Return the scratch file of one outer. A merge and a checkpoint each keep a superseded state for a while."""
+        superseded = 2 * STATE_BYTES_PER_VALUE * self.largest_values
+        return max(0, self.state_bytes // num_outers + superseded - state_cache_bytes)
+
+
+def bytes_text(num_bytes: float) -> str:
+    """Format a byte count for a message, such as `3.4 GB`."""
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if num_bytes >= factor:
+            return f"{num_bytes / factor:.1f} {unit}"
+    return f"{num_bytes:.0f} bytes"
