@@ -1,6 +1,6 @@
 // Fetch the run's state, timeline and history, and keep the page up to date.
 
-import { redrawCharts, showCharts } from "./charts.js";
+import { loadLibrary, redrawCharts, showCharts } from "./charts.js";
 import { byId } from "./dom.js";
 import { showLearners } from "./learners.js";
 import { showOverview } from "./overview.js";
@@ -9,7 +9,7 @@ import { showTimeline } from "./timeline.js";
 const STATE_TIMEOUT_MS = 10_000; // well above the server's long poll
 const DOWNLOAD_TIMEOUT_MS = 60_000;
 const RETRY_MS = 1000;
-const HIDDEN_MS = 10_000; // a background tab updates only its title
+const HIDDEN_MS = 5000; // a background tab stays current too, since `isles up` stops serving when its run ends
 
 let state = {};
 
@@ -37,7 +37,7 @@ function loader(path, show) {
     if (isBusy || version === loaded) return;
     isBusy = true;
     try {
-      await show(await get(path, DOWNLOAD_TIMEOUT_MS, "no-cache"));
+      show(await get(path, DOWNLOAD_TIMEOUT_MS, "no-cache"));
       loaded = version;
     } catch (error) {
       console.warn(error); // the next state retries it
@@ -52,6 +52,7 @@ const loadHistory = loader("api/history", showCharts);
 
 function showDetails() {
   showLearners(state);
+  loadLibrary();
   loadTimeline(`${state.store} ${state.last_event}`);
   // The curves of a run that is hours old move by less than a pixel in 30 s.
   const seconds = state.unix - (state.started_unix ?? state.unix) > 4 * 3600 ? 30 : 2;
@@ -72,8 +73,8 @@ async function follow() {
       state = await get(`api/state?after=${after}`, STATE_TIMEOUT_MS, "no-store");
       after = state.revision;
       showOverview(state);
+      if (state.run) showDetails();
       if (document.hidden) await pause(HIDDEN_MS);
-      else if (state.run) showDetails();
     } catch (error) {
       console.warn(error);
       after = "";

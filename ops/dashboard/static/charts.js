@@ -46,7 +46,7 @@ function describe(history) {
   };
 }
 
-export async function showCharts(history) {
+export function showCharts(history) {
   newestUnix = Math.max(...Object.values(history).map((curve) => (Array.isArray(curve.unix) && curve.unix.at(-1)) || 0));
   const unused = new Set(charts.keys());
   for (const [section, specs] of Object.entries(describe(history))) {
@@ -60,7 +60,6 @@ export async function showCharts(history) {
     charts.get(key).remove();
     charts.delete(key);
   }
-  await (library ??= loadLibrary());
   redrawCharts();
 }
 
@@ -68,18 +67,12 @@ export function redrawCharts() {
   for (const chart of charts.values()) chart.invalidate();
 }
 
-/** Load Plotly, which is large, only after the rest of the page is shown. */
-function loadLibrary() {
-  return new Promise((resolve, reject) => {
-    const script = h("script", { src: "static/plotly.min.js" });
-    script.onload = resolve;
-    script.onerror = () => {
-      library = undefined;
-      script.remove();
-      reject(new Error("Plotly did not load"));
-    };
-    document.head.append(script);
-  });
+/** Load Plotly once, or again after a failure. It is large, so call this after the rest of the page is shown. */
+export function loadLibrary() {
+  if (library?.isConnected) return;
+  library = document.head.appendChild(h("script", { src: "static/plotly.min.js" }));
+  library.onload = redrawCharts;
+  library.onerror = () => library.remove();
 }
 
 /** Resolve the theme's CSS variables to colours that Plotly can parse. */
