@@ -1,7 +1,8 @@
 """Measure one sync cycle of a large model: every fragment gets a version, which a real learner applies.
 
-The broker and outer are normal processes; `roles.py` defines the others. With a quorum of K and no grace window, each
-version has exactly K contributions. The cycle runs from the first OFFER until the learner applies the last version.
+The broker and outer are normal processes; `roles.py` defines the others. All settings are the defaults, so a
+contribution that misses the grace window gets a round of its own, and the outer checkpoints only while it stops. The
+cycle runs from the first OFFER until the learner applies the last version. `isles export` follows.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,13 +23,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks.scale.processes import GIB, STOP_SECONDS, Watch, broker_and_outer, folder_bytes
-from benchmarks.scale.synthetic import make_manifest
-from isles.ops.launcher.child_process import child_environment
+from benchmarks.scale.processes import GIB, Watch, broker_and_outer, folder_bytes, tail
+from isles.ops.launcher.child_process import ChildProcess, child_environment
 
-LEASE_SECONDS: Final = 120.0
-"""A synthetic learner whose process is busy must stay live, or the quorum would sink."""
-MEMORY_BYTES_PER_PARAMETER: Final = 14
+MEMORY_BYTES_PER_PARAMETER: Final = 17
 """Memory for all processes: the learner's parameters and anchors, and the outer's and system's caches."""
 MEMORY_BYTES_BASE: Final = 1 << 30
 DISK_BYTES_PER_PARAMETER: Final = 32
@@ -56,24 +55,35 @@ def run_cycle(arguments: argparse.Namespace, contributions: int, scratch: Path) 
     """One broker, one outer, one cycle with so many contributions to each fragment."""
     folder = scratch / f"cycle-{contributions}"
     cycle = Cycle(contributions)
-    with cycle.watch as watch:
-        broker = ["--learner-lease-seconds", str(LEASE_SECONDS), "--session-idle-seconds", str(2 * LEASE_SECONDS)]
-        outer = [*arguments.outer_flags, "--stop-seconds", str(STOP_SECONDS)]
-        with broker_and_outer(folder, watch, broker=broker, outer=outer) as address:
-            common = _command(arguments, address, contributions, folder)
-            cycle.seconds["initialise"] = _result(_start("initialise", common, watch), arguments)["seconds"]
-            learner = _start("learner", common, watch)
-            try:
-                _wait_for_join(folder, learner, arguments)
-                contributors = _result(_start("contributors", common, watch), arguments)
-                followed = _result(learner, arguments)
-            finally:
-                learner.kill()
-                learner.wait()
-            watch.look()
-            cycle.store_bytes = folder_bytes(folder / "store")
+    with cycle.watch as watch, broker_and_outer(folder, watch, outer=arguments.outer_flags) as address:
+        common = _command(arguments, address, contributions, folder)
+        cycle.seconds["initialise"] = _result(_start("initialise", common, watch), arguments)["seconds"]
+        learner = _start("learner", common, watch)
+        try:
+            _wait_for_join(folder, learner, arguments)
+            contributors = _result(_start("contributors", common, watch), arguments)
+            followed = _result(learner, arguments)
+        finally:
+            learner.kill()
+            learner.wait()
+        cycle.seconds["export"] = _export(address, folder, watch, arguments.timeout_seconds)
+        watch.look()
+        cycle.store_bytes = folder_bytes(folder / "store")
     _fill(cycle, contributors, followed, folder)
     return cycle
+
+
+def _export(address: str, folder: Path, watch: Watch, timeout_seconds: float) -> float:
+    begun = time.monotonic()
+    command = ["export", "--broker", address, "--output", str(folder / "export"), "--shard-bytes", "1e9"]
+    child = ChildProcess(command, output=folder / "export.err", environment=child_environment(2))
+    watch.add("export", child.pid)
+    child.wait(timeout_seconds)
+    code = child.poll()
+    child.close()
+    if code != 0:
+        raise SystemExit(f"the export failed: {tail(folder, 'export')}")
+    return time.monotonic() - begun
 
 
 def _fill(cycle: Cycle, contributors: dict[str, Any], followed: dict[str, Any], folder: Path) -> None:
@@ -84,6 +94,9 @@ def _fill(cycle: Cycle, contributors: dict[str, Any], followed: dict[str, Any], 
     cycle.seconds["after the last offer"] = followed["applied_unix"] - contributors["accepted_unix"]
     cycle.payload_bytes, cycle.update_bytes = contributors["payload_bytes"], contributors["update_bytes"]
     cycle.figures = followed | read_latencies(folder)
+    lines = [json.loads(line) for path in folder.glob("*.jsonl") for line in path.read_bytes().splitlines()]
+    cycle.figures["checkpoints"] = sum(line["event"] == "version.checkpointed" for line in lines)
+    cycle.figures["warnings"] = dict(Counter(line["event"] for line in lines if line["level"] in ("warning", "error")))
 
 
 def read_latencies(folder: Path) -> dict[str, float]:
@@ -99,7 +112,7 @@ def read_latencies(folder: Path) -> dict[str, float]:
             committed[fields["fragment"]] = _unix(fields)
     for line in (folder / "learner.jsonl").read_text(encoding="utf-8").splitlines():
         fields = json.loads(line)
-        if fields["event"] == "version.applied" and fields["version"] == 1:
+        if fields["event"] == "version.applied" and fields["version"] >= 1:
             applied[fields["fragment"]] = _unix(fields)
     found = {}
     for name, early, late in (("commit", accepted, committed), ("apply", committed, applied)):
@@ -173,14 +186,15 @@ def check_room(arguments: argparse.Namespace, scratch: Path) -> None:
 def compare_cycles(arguments: argparse.Namespace, scratch: Path) -> bool:
     """Run a cycle per contribution count, print the table and return whether the memory target is met."""
     check_room(arguments, scratch)
-    num_values = make_manifest(arguments.size, arguments.fragments).num_values
     cycles = []
     for contributions in arguments.contributions_each:
         cycles.append(run_cycle(arguments, contributions, scratch))
         if not arguments.keep:
             shutil.rmtree(scratch / f"cycle-{contributions}", ignore_errors=True)
-    print(f"\nmodel: {num_values} parameters in {arguments.fragments} fragments, seed {arguments.seed}")
+    num_values, num_fragments = cycles[0].figures["parameters"], cycles[0].figures["fragments"]
+    print(f"\nmodel: {num_values} parameters in {num_fragments} fragments, seed {arguments.seed}")
     _print_rows(cycles)
+    print("warnings:", *(cycle.figures["warnings"] or "none" for cycle in cycles))
     peak = max(cost.peak_bytes for cycle in cycles for cost in cycle.watch.costs.values())
     print(f"largest process: {peak / GIB:.2f} GiB (bar: {arguments.memory_gib:g})")
     return bool(peak <= arguments.memory_gib * GIB)
@@ -191,7 +205,9 @@ def _print_rows(cycles: list[Cycle]) -> None:
         print(f"{name:<44}" + "".join(f"{value:>12}" for value in values))
 
     row("contributions to each fragment", [str(cycle.contributions) for cycle in cycles])
-    for name in ("initialise", "join", "cycle", "after the last offer"):
+    for name in ("rounds", "checkpoints"):
+        row(name, [str(cycle.figures[name]) for cycle in cycles])
+    for name in ("initialise", "join", "cycle", "after the last offer", "export"):
         row(f"wall seconds: {name}", [f"{cycle.seconds[name]:.1f}" for cycle in cycles])
     for name in ("generate", "encode", "send"):
         row(f"wall seconds, sum: {name}", [f"{cycle.seconds[name]:.1f}" for cycle in cycles])
@@ -201,7 +217,7 @@ def _print_rows(cycles: list[Cycle]) -> None:
     row("MB up", [f"{cycle.payload_bytes / 1e6:.0f}" for cycle in cycles])
     row("MB of updates", [f"{cycle.update_bytes / 1e6:.0f}" for cycle in cycles])
     row("MB in the store", [f"{cycle.store_bytes / 1e6:.0f}" for cycle in cycles])
-    for role in ("broker", "outer", "learner", "contributors", "initialise"):
+    for role in ("broker", "outer", "learner", "contributors", "initialise", "export"):
         row(f"peak GiB: {role}", [f"{cycle.watch.costs[role].peak_bytes / GIB:.2f}" for cycle in cycles])
         row(f"CPU seconds: {role}", [f"{cycle.watch.costs[role].cpu_seconds:.1f}" for cycle in cycles])
     row("peak GiB: all at one time", [f"{cycle.watch.total_peak_bytes / GIB:.2f}" for cycle in cycles])

@@ -1,6 +1,6 @@
 """Roles of the large-model cycle, each run in its own process.
 
-initialise    writes the run record and version 0, generated fragment by fragment
+initialise    a real `Learner` that starts the run with default settings, and leaves
 contributors  K synthetic learners that generate, encode, offer and upload deltas until the versions are published
 learner       a real `Learner` that never trains, but joins, applies every version and verifies its digests
 """
@@ -8,6 +8,7 @@ learner       a real `Learner` that never trains, but joins, applies every versi
 from __future__ import annotations
 
 import argparse
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,39 +17,60 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.scale.crowd import Crowd, Member, expect
-from benchmarks.scale.synthetic import ASK_SECONDS, block_shapes, contribution, delta, make_manifest, start_run
+from benchmarks.scale.synthetic import ASK_SECONDS, PARAMETER_SCALE, Vector, block_shapes, contribution, delta, draw
 from isles.proto.ids import ContributionId
-from isles.proto.messages import Accepted, AskHistory, Contribution, History, Leave, Offer
-from isles.proto.run_record import SyncSettings
+from isles.proto.manifest import Manifest
+from isles.proto.messages import Accepted, AskStatus, Contribution, Leave, Offer, Status
+from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.runtime.atomic_files import atomic_write
 
 LOOK_SECONDS: Final = 1.0
 """Interval between polls for a new version."""
 STEP_SECONDS: Final = 0.02
 """Length of an inner step of the learner that does not train."""
 ANSWER_SECONDS: Final = 30.0
-CHECKED_FRAGMENTS: Final = 3
+NUM_BLOCKS: Final = 48
+MERGED_FILE: Final = "merged.json"
+"""Tells the learner the versions that hold all contributions."""
+
+
+def make_learner(arguments: argparse.Namespace, name: str, *, is_first: bool) -> Any:
+    """Build the model and its `Learner`. Only the first one has the weights, so the other must download them."""
+    import torch
+    from torch import nn
+
+    from isles.proto.observability.logs import make_logger
+    from isles.workers.learner import Learner
+
+    shapes = block_shapes(arguments.size, NUM_BLOCKS).values()
+    model = nn.ParameterList(torch.zeros(shape) for shape in shapes)
+    for number, parameter in enumerate(model if is_first else ()):
+        draw((arguments.seed, 0, number), parameter.detach().numpy().reshape(-1), PARAMETER_SCALE)
+    return Learner(
+        model,
+        torch.optim.SGD(model.parameters(), lr=0.1),
+        broker=arguments.broker,
+        learner=name,
+        budget=Budget(tokens=10**12),
+        sync=SyncSettings(num_fragments=arguments.fragments) if arguments.fragments else None,
+        log=make_logger("worker", name, file=Path(arguments.folder) / f"{name}.jsonl", level="debug"),
+    )
 
 
 def initialise(arguments: argparse.Namespace) -> dict[str, float]:
-    """Writes version 0 of every fragment and the run's record."""
+    """Start the run."""
+    learner = make_learner(arguments, "starter", is_first=True)
     begun = time.monotonic()
-    crowd = Crowd(arguments.broker, 1)
-    crowd.join(ASK_SECONDS)
-    manifest = make_manifest(arguments.size, arguments.fragments)
-    start_run(crowd, manifest, arguments.seed, arguments.contributions)
-    crowd.ask(crowd.members[0], Leave(), ASK_SECONDS)
-    crowd.close()
-    return {"seconds": time.monotonic() - begun}
+    with learner:
+        return {"seconds": time.monotonic() - begun}
 
 
 class Contributors:
-    """K learners that submit one contribution per fragment, generating the next while one uploads."""
+    """K learners that submit one contribution per fragment, generating the next fragment's meanwhile."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._manifest = make_manifest(arguments.size, arguments.fragments)
         self._codec = SyncSettings().codec_up
-        self._values = np.empty(max(fragment.num_values for fragment in self._manifest.fragments), np.float32)
         self.seconds = {"generate": 0.0, "encode": 0.0, "send": 0.0}
         self.payload_bytes = 0
         self.accepted_unix = 0.0
@@ -58,19 +80,25 @@ class Contributors:
         crowd = Crowd(arguments.broker, arguments.contributions)
         crowd.join(ASK_SECONDS)
         first_unix = 0.0
-        jobs = [
-            (fragment, number) for fragment in range(arguments.fragments) for number in range(arguments.contributions)
-        ]
+        record = _status(crowd).run_record
+        assert record is not None
+        sizes = [fragment.num_values for fragment in Manifest.from_text(record.manifest).fragments]
+        values = np.empty(max(sizes), np.float32)
+
+        def make(fragment: int) -> list[tuple[Contribution, bytes]]:
+            part = values[: sizes[fragment]]
+            return [self._make(member, fragment, number, part) for number, member in enumerate(crowd.members)]
+
         with ThreadPoolExecutor(max_workers=1) as maker:
-            made = maker.submit(self._make, crowd.members, *jobs[0])
-            for job, following in zip(jobs, [*jobs[1:], None], strict=True):
+            made = maker.submit(make, 0)
+            for following in range(1, len(sizes) + 1):
                 while not made.done():
                     _drain(crowd)
-                books, payload = made.result()
-                first_unix = first_unix or time.time()
-                if following is not None:
-                    made = maker.submit(self._make, crowd.members, *following)
-                self._send(crowd, crowd.members[job[1]], books, payload)
+                offers, first_unix = made.result(), first_unix or time.time()
+                if following < len(sizes):
+                    made = maker.submit(make, following)
+                for member, (books, payload) in zip(crowd.members, offers, strict=True):
+                    self._send(crowd, member, books, payload)
         self.accepted_unix = time.time()
         update_bytes = self._wait_for_versions(crowd)
         for member in crowd.members:
@@ -79,10 +107,8 @@ class Contributors:
         figures = {"payload_bytes": self.payload_bytes, "update_bytes": update_bytes}
         return {"seconds": self.seconds, "first_unix": first_unix, "accepted_unix": self.accepted_unix, **figures}
 
-    def _make(self, members: list[Member], fragment: int, number: int) -> tuple[Contribution, bytes]:
+    def _make(self, member: Member, fragment: int, number: int, values: Vector) -> tuple[Contribution, bytes]:
         begun = time.monotonic()
-        member = members[number]
-        values = self._values[: self._manifest.fragments[fragment].num_values]
         delta(self._arguments.seed, number, fragment, 0, values)
         drawn = time.monotonic()
         name = ContributionId(member.name, fragment, member.incarnation, fragment)
@@ -99,22 +125,23 @@ class Contributors:
         self.payload_bytes += len(payload)
 
     def _wait_for_versions(self, crowd: Crowd) -> int:
-        """Wait for every fragment's version and durable checkpoint, and return the total update bytes."""
+        """Wait until every contribution is merged, and return the total update bytes."""
         deadline = time.monotonic() + self._arguments.timeout_seconds
-        asker, updates = crowd.members[0], dict.fromkeys(range(self._arguments.fragments), 0)
-        for fragment in updates:
-            while True:
-                reply = crowd.ask(asker, AskHistory(fragment=fragment, first=1, num_max=1), ASK_SECONDS)
-                if isinstance(reply, History) and reply.versions and reply.versions[0].parameters is not None:
-                    info = reply.versions[0]
-                    updates[fragment] = 0 if info.update is None else info.update.size_bytes
-                    break
-                if time.monotonic() >= deadline:
-                    raise SystemExit(f"fragment {fragment} had no checkpointed version in time: see the outer's log")
-                until = time.monotonic() + LOOK_SECONDS
-                while time.monotonic() < until:
-                    _drain(crowd)
-        return sum(updates.values())
+        while (status := _status(crowd)).totals.merged < len(status.fragments) * len(crowd.members):
+            if status.totals.rejected or time.monotonic() >= deadline:
+                raise SystemExit(f"only {status.totals.merged} contributions were merged: see the outer's log")
+            until = time.monotonic() + LOOK_SECONDS
+            while time.monotonic() < until:
+                _drain(crowd)
+        versions = [head.version for head in status.fragments]
+        atomic_write(Path(self._arguments.folder) / MERGED_FILE, json.dumps(versions), is_durable=False)
+        return status.totals.update_bytes
+
+
+def _status(crowd: Crowd) -> Status:
+    status = crowd.ask(crowd.members[0], AskStatus(wants_record=True), ASK_SECONDS)
+    assert isinstance(status, Status), status
+    return status
 
 
 def _drain(crowd: Crowd) -> None:
@@ -126,41 +153,21 @@ def _drain(crowd: Crowd) -> None:
 
 
 def follow(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Joins, applies one version of each fragment, and compares what it holds with what the store says."""
-    import torch
-    from torch import nn
-
-    from isles.proto.observability.logs import make_logger
-    from isles.workers.learner import Learner
-
-    torch.set_num_threads(1)
-    model = nn.Module()
-    blocks: dict[str, nn.Module] = {}
-    for name, shape in block_shapes(arguments.size, arguments.fragments).items():
-        _, number, leaf = name.split(".")
-        blocks.setdefault(number, nn.Module()).register_parameter(leaf, nn.Parameter(torch.empty(shape)))
-    model.blocks = nn.ModuleDict(blocks)
-    log = make_logger("worker", "real", file=Path(arguments.folder) / "learner.jsonl", level="debug")
-    learner = Learner(
-        model,
-        torch.optim.SGD(model.parameters(), lr=0.1),
-        broker=arguments.broker,
-        learner="real",
-        join_timeout_seconds=arguments.timeout_seconds,
-        log=log,
-    )
+    """Join, apply the cycle's versions, and compare the result with the store."""
+    learner, merged = make_learner(arguments, "learner", is_first=False), Path(arguments.folder) / MERGED_FILE
     begun = time.monotonic()
     learner.start()
     joined = time.monotonic() - begun
     (Path(arguments.folder) / "joined").touch()
     deadline = time.monotonic() + arguments.timeout_seconds
-    while min(learner.versions.values()) < 1:
+    while not merged.exists() or list(learner.versions.values()) != json.loads(merged.read_bytes()):
         if time.monotonic() >= deadline:
             raise SystemExit(f"the learner holds {learner.versions} after {arguments.timeout_seconds:g} s")
         learner.step(tokens=0)
         time.sleep(STEP_SECONDS)
     applied_unix, blocked = time.time(), learner.seconds_blocked
     checks = _compare(learner, arguments)
+    learner.drain()
     learner.close()
     return {"join_seconds": joined, "applied_unix": applied_unix, "blocked_seconds": blocked, **checks}
 
@@ -170,7 +177,6 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
     import torch
 
     from isles.proto.client.route import Route
-    from isles.proto.messages import AskStatus, Status
     from isles.workers.comm.global_parameters import parameters_digest
     from isles.workers.comm.run_record import connect
 
@@ -183,7 +189,7 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
         raise SystemExit(f"the broker answered {type(status).__name__} to a question for its status")
     heads = {info.fragment: info for info in status.fragments}
     executor = learner._running.executor
-    fragments = sorted({0, arguments.fragments // 2, arguments.fragments - 1})[:CHECKED_FRAGMENTS]
+    fragments = sorted({0, len(heads) // 2, len(heads) - 1})
     difference = 0.0
     for fragment in fragments:
         anchor = executor.deltas.held[fragment].values
@@ -193,4 +199,5 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
             )
         live = executor._flat.gather(fragment)
         difference = max(difference, float(torch.max(torch.abs(live - anchor))))
-    return {"checked": fragments, "difference": difference}
+    sizes = {"parameters": status.num_parameters, "fragments": len(heads), "rounds": status.totals.rounds_committed}
+    return {**sizes, "checked": fragments, "difference": difference}

@@ -29,16 +29,16 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", choices=("model", "learners"), help="run only one of the two experiments")
     parser.add_argument("--short", action="store_true", help="smoke test: tiny sizes")
     parser.add_argument("--seed", type=int, default=1, help="seed for all synthetic values")
-    parser.add_argument("--scratch", type=Path, help="folder on a disk with space: 20 bytes a parameter")
+    parser.add_argument("--scratch", type=Path, help="folder on a disk with space: 32 bytes a parameter")
     parser.add_argument("--keep", action="store_true", help="leave the stores and logs in the scratch folder")
     parser.add_argument("--timeout-seconds", type=float, default=1800.0, help="timeout for each wait")
     parser.add_argument("--memory-gib", type=float, default=10.0, help="model: memory limit per process")
     parser.add_argument("--size", type=int, default=1_000_000_000, help="model: parameters")
-    parser.add_argument("--fragments", type=int, default=24, help="model: fragments")
+    parser.add_argument("--fragments", type=int, default=0, help="model: fragments; 0 lets the run choose")
     parser.add_argument(
         "--contributions-each", type=int, nargs="+", default=[2, 8], help="model: contributions to each fragment"
     )
-    parser.add_argument("--outer-flags", nargs="*", default=["--checkpoint-versions", "1"], help=argparse.SUPPRESS)
+    parser.add_argument("--outer-flags", nargs="*", default=[], help=argparse.SUPPRESS)
     parser.add_argument("--learners-each", type=int, nargs="+", default=[8, 64, 256], help="learners: counts to test")
     parser.add_argument("--pace-seconds", type=float, default=4.0, help="learners: contribution interval per learner")
     parser.add_argument("--rounds", type=int, default=3, help="learners: rounds per fragment, after a warm-up round")
@@ -48,7 +48,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--contributions", type=int, default=0, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.short and not arguments.role:
-        arguments.size, arguments.fragments, arguments.contributions_each = 2_000_000, 4, [2, 4]
+        arguments.size, arguments.contributions_each = 2_000_000, [2]
         arguments.learners_each, arguments.pace_seconds, arguments.rounds = [2, 8], 0.5, 2
         arguments.timeout_seconds = 120.0
     return arguments

@@ -17,7 +17,7 @@ from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, Budget, RunRecord, SyncSettings
 
 Vector = npt.NDArray[np.float32]
 
@@ -128,5 +128,6 @@ def start_run(crowd: Crowd, manifest: Manifest, seed: int, quorum: int) -> None:
         budget=Budget(rounds=ROUNDS_MAX),
         manifest_digest=manifest.digest,
         manifest=manifest.to_text(),
+        features=(FIXED_ORDER_SUMS,),
     )
     expect(crowd.ask(member, Init(run_record=record, versions=tuple(versions)), ASK_SECONDS), Initialised)

@@ -89,8 +89,9 @@ class RelayState:
         """Fit the unset limits to the run's model, so that a region downloads it once."""
         if record is None or self.uploads.size is not None:
             return
-        self.uploads.size = size = ModelSize.of(Manifest.from_text(record.manifest))
-        whole = blob_bytes_bound(size.num_values)
+        manifest = Manifest.from_text(record.manifest)
+        self.uploads.size = ModelSize.of(manifest)
+        whole = sum(blob_bytes_bound(fragment.num_values) for fragment in manifest.fragments)
         self.outbox.bytes_max = self.settings.outbox_bytes_max or max(OUTBOX_BYTES, whole)
         self.cache.bytes_max = self.settings.cache_bytes_max or max(CACHE_BYTES, 2 * whole)
 

@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.options import Timeout
+from isles.brokers.store.urls import IndexUrl
+from isles.ops.cli.options import Number, Timeout
+from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import BrokerEndpoint, key_in, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import StoreError, UnreachableError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.tasks.base import METADATA_KEY, PRETRAINED
+from isles.workers.tasks.base import METADATA_KEY, PRETRAINED, SHARD_BYTES
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:
     from isles.ops.launcher.run_dir import RunFolder
-    from isles.workers.comm.global_parameters import GlobalParameters
+    from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
 
 HEADER_BYTES_MAX: Final = 100 << 20
 """Header limit of the safetensors library."""
+
+PROGRESS_SECONDS: Final = 30.0
+"""Interval between progress lines."""
 
 POLL_SECONDS: Final = 0.5
 """Interval between liveness checks while waiting for a broker."""
@@ -39,14 +45,14 @@ def build(name: str) -> click.Command:
     @click.option(
         "--run-dir",
         default=None,
-        type=click.Path(path_type=Path),
+        type=PLACE,
         metavar="DIR",
-        help="The run may be live or stopped.",
+        help="Also a store folder or an index URL. The run may be live or stopped.",
     )
     @click.option(
         "--output",
         required=True,
-        type=click.Path(path_type=Path),
+        type=click.Path(),
         metavar="PATH",
         help="The folder or file to write; an earlier export there is replaced.",
     )
@@ -56,8 +62,9 @@ def build(name: str) -> click.Command:
         type=Timeout(),
         show_default=True,
         metavar="SECONDS",
-        help="Time limit of the export.",
+        help="Give up after this long without progress.",
     )
+    @click.option("--shard-bytes", type=Number(1), help="Write a folder of files up to this size.  [default: 5e9]")
     @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model.")
     @click.option(
         "--model",
@@ -77,8 +84,9 @@ def build(name: str) -> click.Command:
         *,
         broker: str | None,
         key: Path | None,
-        run_dir: Path | None,
-        output: Path,
+        run_dir: Path | IndexUrl | None,
+        output: str,
+        shard_bytes: int | None,
         timeout: float,
         merge: bool,
         model: str,
@@ -88,29 +96,50 @@ def build(name: str) -> click.Command:
         """Write the newest global parameters, while the run trains or after it.
 
         A run of --model is written as a folder for `from_pretrained`, with its tokenizer. Any other run, or an output
-        that ends in .safetensors, gives one file with the trained tensors for `load_state_dict`.
+        that ends in .safetensors, gives one file with the trained tensors for `load_state_dict`. An output that
+        ends in / gives them as shards with an index.
         """
         if (broker is None) == (run_dir is None):
             raise click.UsageError("give either --broker or --run-dir")
-        with (
-            nullcontext(BrokerEndpoint(str(broker), key))
-            if run_dir is None
-            else broker_of(run_dir, timeout) as endpoint
-        ):
-            parameters = fetch_parameters(endpoint, timeout)
-        if parameters.record.task == PRETRAINED and output.suffix != ".safetensors":
-            model_output = output
-        elif merge:
-            raise click.UsageError("--merge needs a run of --model, and a folder as --output")
-        else:
-            click.echo(write_parameters(parameters, output))
-        if model_output is not None:
-            own: dict[str, Scalar] = {"model": model or base_model_of(run_dir), "trust_remote_code": trust_remote_code}
-            click.echo(write_model(parameters, model_output, own, merge=merge))
+        path = Path(output)
+        is_file = path.suffix == ".safetensors"
+        if is_file and shard_bytes:
+            raise click.UsageError("--shard-bytes needs a folder as --output")
+        with _open_parameters(run_dir or BrokerEndpoint(str(broker), key), timeout) as parameters:
+            file = None
+            if parameters.record.task == PRETRAINED and not is_file:
+                model_output = path
+            elif merge:
+                raise click.UsageError("--merge needs a run of --model, and a folder as --output")
+            elif shard_bytes or output.endswith(os.sep):
+                click.echo(write_parameters(parameters, path, shard_bytes or SHARD_BYTES))
+            else:
+                click.echo(write_parameters(parameters, file := path))
+            if model_output is not None:
+                own: dict[str, Scalar] = {"model": model or base_model_of(run_dir)}
+                own["trust_remote_code"] = trust_remote_code
+                click.echo(write_model(parameters, model_output, own, file, shard_bytes or SHARD_BYTES, merge=merge))
         return 0
 
     export.params.insert(1, key_option())
     return export
+
+
+@contextmanager
+def _open_parameters(source: Path | IndexUrl | BrokerEndpoint, timeout: float) -> Iterator[GlobalParameters]:
+    """Read a run folder through its broker, and a store folder or a shared store directly."""
+    with ExitStack() as stack:
+        if isinstance(source, Path) and (source / "store").is_dir():
+            source = stack.enter_context(broker_of(source, timeout))
+        if isinstance(source, BrokerEndpoint):
+            yield stack.enter_context(stream_parameters(source, timeout))
+        else:
+            from isles.brokers.store.places import store_of
+
+            place = store_of(source) if isinstance(source, Path) else source  # fails before the slow import of torch
+            from isles.ops.admin.stored_parameters import read_parameters
+
+            yield read_parameters(place)
 
 
 def read_description(path: Path) -> dict[str, Any]:
@@ -194,48 +223,73 @@ def _wait_for_broker(endpoint: BrokerEndpoint, is_running: Callable[[], bool], t
     return False
 
 
-def fetch_parameters(endpoint: BrokerEndpoint, timeout: float) -> GlobalParameters:
-    """Fetch the newest version of every fragment."""
-    from isles.workers.comm.global_parameters import ParameterFetcher
+@contextmanager
+def stream_parameters(endpoint: BrokerEndpoint, timeout: float) -> Iterator[GlobalParameters]:
+    """Yield the newest parameters, whose fragments are fetched one at a time while they are read."""
+    from isles.workers.comm.global_parameters import ParameterFetcher, StreamedParameters
 
     address, connection = endpoint.address, endpoint.connect()
     try:
-        record = connection.wait_for_welcome(timeout, address=address).welcome.run_record
-        if record is None:
+        welcome = connection.wait_for_welcome(timeout, address=address).welcome
+        if (record := welcome.run_record) is None:
             raise UsageError(f"The broker at {address} has no parameters yet. Start a worker first.")
-        parameters = ParameterFetcher(connection, record, address=address, timeout_seconds=timeout).newest()
+        fetcher = ParameterFetcher(connection, record, address=address, timeout_seconds=timeout)
+        shown_at = time.monotonic()
+
+        def fetch(fragment: int) -> FragmentValues:
+            nonlocal shown_at
+            if fragment and time.monotonic() - shown_at >= PROGRESS_SECONDS:
+                shown_at = time.monotonic()
+                click.echo(f"exported {fragment} of {len(welcome.heads)} fragments", err=True)
+            return fetcher.fragment(fragment)
+
+        yield StreamedParameters(record, fetch)
     finally:
         connection.close()
-    return parameters
 
 
-def write_parameters(parameters: GlobalParameters, output: Path) -> str:
-    """Write a safetensors file and return a message for the user."""
+def write_parameters(parameters: GlobalParameters, output: Path, shard_bytes: int | None = None) -> str:
+    """Write a safetensors file, or a folder of shards of `shard_bytes`, and return a message for the user."""
     from isles.ops.terminal.format import amount
-    from isles.workers.training.saving import save_tensors
+    from isles.workers.training.saving import save_shards, save_tensors
 
-    if output.is_dir():
-        raise UsageError(f"--output {output} is a directory. Pass a file name such as {output / 'model.safetensors'}.")
-    save_tensors(parameters, output)
-    num_values = sum(held.values.numel() for held in parameters.fragments.values())  # tied tensors count once
+    if shard_bytes:
+        save_shards(parameters, output, shard_bytes)
+    elif output.is_dir():
+        raise UsageError(
+            f"--output {output} is a directory. Pass a file name such as {output / 'model.safetensors'}, or "
+            f"{output}{os.sep} for shards."
+        )
+    else:
+        save_tensors(parameters, output)
+    num_values = sum(fragment.num_values for fragment in parameters.manifest.fragments)  # tied tensors count once
     return f"wrote {amount(num_values)} parameters to {output}"
 
 
-def write_model(parameters: GlobalParameters, output: Path, own: Mapping[str, Scalar], *, merge: bool) -> str:
-    """Write a folder for `from_pretrained` and return a message. `own` holds this machine's task settings."""
-    from isles.workers.training.saving import save_folder
+def write_model(
+    parameters: GlobalParameters,
+    output: Path,
+    own: Mapping[str, Scalar],
+    file: Path | None,
+    shard_bytes: int,
+    *,
+    merge: bool,
+) -> str:
+    """Write a folder for `from_pretrained` and return a message.
+
+    `own` holds this machine's task settings, and `file` is where `parameters` were just written, if anywhere.
+    """
+    from isles.workers.training.saving import save_pretrained
 
     record = parameters.record
     task = load_task(PRETRAINED, adopt(record.task_settings, own))
-    model = task.build_model(record.seed)
-    parameters.load_into(model)
-    save_folder(task, model, parameters, output, merge=merge)
+    save_pretrained(task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes)
     return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
 
 
-def base_model_of(run_dir: Path | None) -> str:
+def base_model_of(run_dir: Path | IndexUrl | None) -> str:
     """Return the `--model` with which `isles up` was started in this folder, or an empty text."""
-    if run_dir is None or not (run_dir / "config.toml").is_file():
+    if not isinstance(run_dir, Path) or not (run_dir / "config.toml").is_file():
         return ""
     config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
     return str(getattr(config.sections["task"], "model", ""))

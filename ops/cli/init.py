@@ -69,7 +69,7 @@ def build(name: str) -> click.Command:
             type=Timeout(),
             show_default=True,
             metavar="SECONDS",
-            help="Time to wait for each broker reply.",
+            help="Give up after this long without progress.",
         ),
         *setting_options("run", "Run", own="init", only=run),
         *setting_options("sync", "Synchronisation", own="init"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
@@ -10,11 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.client.connection import Connection, raise_if_refused
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Fetched, FetchFailed, as_error
 from isles.proto.codec import bound_bytes
+from isles.proto.codec.parallel import vector_digest
 from isles.proto.codec.registry import CODEC_NAMES
 from isles.proto.codec.torch_codec import decode
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError
 from isles.proto.ids import FragmentId, Version
 from isles.proto.manifest import Manifest
@@ -29,8 +30,8 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.tensors.flat import fit
 from isles.workers.tensors.names import named_tensors
+from isles.workers.tensors.slots import fit
 
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -91,20 +92,29 @@ class GlobalParameters:
 
         Frozen tensors and unmerged buffers are not part of a version and are omitted. All fragments must be held.
         """
-        found: dict[str, Tensor] = {}
+        return dict(self.each_tensor())
+
+    def each_tensor(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the items of `tensors`, converting one at a time."""
         types = {spec.name: spec.dtype for spec in self.manifest.tensors}
+        aliases: dict[str, list[str]] = {}
+        for alias, owner in self.manifest.aliases.items():
+            aliases.setdefault(owner, []).append(alias)
         for fragment in self.manifest.fragments:
-            values = self.fragments[fragment.fragment_id].values
+            values = self._values(fragment.fragment_id)
             for piece in self.manifest.slices(fragment.fragment_id):
-                tensor = values[piece.start : piece.stop].view(piece.shape)
-                found[piece.name] = fit(tensor, getattr(torch, types[piece.name]))
-        return found | {alias: found[owner] for alias, owner in self.manifest.aliases.items() if owner in found}
+                tensor = fit(values[piece.start : piece.stop].view(piece.shape), getattr(torch, types[piece.name]))
+                for name in (piece.name, *aliases.get(piece.name, ())):
+                    yield name, tensor
+
+    def _values(self, fragment: FragmentId) -> Tensor:
+        return self.fragments[fragment].values
 
     @torch.no_grad()
     def load_into(self, model: nn.Module) -> None:
         """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
         own = named_tensors(model, self.manifest.names)
-        for name, values in self.tensors().items():
+        for name, values in self.each_tensor():
             tensor = own.get(name)
             if tensor is None or tensor.shape != values.shape:
                 what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
@@ -113,6 +123,19 @@ class GlobalParameters:
                     f"model has {what}. Build it from the run's task and task settings."
                 )
             tensor.copy_(values)
+
+
+class StreamedParameters(GlobalParameters):
+    """Fetches each fragment when its tensors are read, and keeps only its version and token count."""
+
+    def __init__(self, record: RunRecord, fetch: Callable[[FragmentId], FragmentValues]) -> None:
+        super().__init__(record)
+        self._fetch = fetch
+
+    def _values(self, fragment: FragmentId) -> Tensor:
+        fetched = self._fetch(fragment)
+        self.fragments[fragment] = replace(fetched, values=torch.empty(0))
+        return fetched.values
 
 
 class ParameterFetcher:
@@ -128,7 +151,7 @@ class ParameterFetcher:
         clock: Clock | None = None,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Set up the fetcher. `timeout_seconds` limits each call, and `address` appears in errors.
+        """Set up the fetcher. `timeout_seconds` limits the time without progress, and `address` appears in errors.
 
         A running call raises UnreachableError once `should_stop` returns True.
         """
@@ -148,40 +171,38 @@ class ParameterFetcher:
             PayloadError: If the data does not match the broker's metadata.
             RefusedError: If the broker refuses this process.
         """
-        deadline = self._clock.now() + self._timeout_seconds
-        fragments = {
-            fragment.fragment_id: self._newest(
-                fragment.fragment_id, None if held is None else held.fragments.get(fragment.fragment_id), deadline
-            )
-            for fragment in self._manifest.fragments
-        }
-        return GlobalParameters(self._record, fragments)
+        return self.update(GlobalParameters(self._record, None if held is None else held.fragments))
 
-    def first(self) -> GlobalParameters:
-        """Fetch version 0 of every fragment, which is never pruned. Raises the same errors as `newest`."""
-        deadline = self._clock.now() + self._timeout_seconds
-        fragments = {}
-        for fragment in self._manifest.fragments:
-            ask = AskHistory(fragment=fragment.fragment_id, first=0, num_max=1)
-            reply = self._ask(ask, History, deadline)
+    def update(self, parameters: GlobalParameters) -> GlobalParameters:
+        """Do what `newest` does in place. This needs no second copy, and keeps finished fragments after an error."""
+        for fragment in range(len(self._manifest.fragments)):
+            parameters.fragments[fragment] = self.fragment(fragment, parameters.fragments.get(fragment))
+        return parameters
+
+    def first(self, partial: GlobalParameters | None = None) -> GlobalParameters:
+        """Fetch version 0, which is never pruned, or complete `partial` in place. Raises as `newest` does."""
+        parameters = partial or GlobalParameters(self._record)
+        for fragment in range(len(parameters.fragments), len(self._manifest.fragments)):
+            reply = self._ask(AskHistory(fragment=fragment, first=0, num_max=1), History)
             if not reply.versions or reply.versions[0].version != 0:
-                raise PayloadError(f"the broker at {self._address} has no version 0 of fragment {fragment.fragment_id}")
+                raise PayloadError(f"the broker at {self._address} has no version 0 of fragment {fragment}")
             info = reply.versions[0]
-            fragments[fragment.fragment_id] = FragmentValues(0, info.tokens_total, self._snapshot(info, deadline))
-        return GlobalParameters(self._record, fragments)
+            parameters.fragments[fragment] = FragmentValues(0, info.tokens_total, self._snapshot(info))
+        return parameters
 
     # -------------------------------------------------------------------------------------------------- one fragment
 
-    def _newest(self, fragment: FragmentId, held: FragmentValues | None, deadline: float) -> FragmentValues:
+    def fragment(self, fragment: FragmentId, held: FragmentValues | None = None) -> FragmentValues:
+        """Fetch the newest version of one fragment. Raises as `newest` does."""
         fault: PayloadError | None = None
         begin = held
         for _ in range(FETCHES_MAX):
             ask = AskVersion(fragment=fragment, base_version=None if begin is None else begin.version)
-            reply = self._ask(ask, VersionReply, deadline)
+            reply = self._ask(ask, VersionReply)
             try:
                 if begin is not None and reply.head.version == begin.version:
                     return replace(begin, tokens_total=reply.head.tokens_total)
-                values = self._follow(begin, reply, deadline)
+                values = self._follow(begin, reply)
                 return FragmentValues(reply.head.version, reply.head.tokens_total, values)
             except PayloadError as error:
                 # Alternate between updates and a snapshot: the broker may be unaware of this failure.
@@ -189,16 +210,16 @@ class ParameterFetcher:
         assert fault is not None
         raise fault
 
-    def _snapshot(self, info: VersionInfo, deadline: float) -> Tensor:
+    def _snapshot(self, info: VersionInfo) -> Tensor:
         if info.parameters is None:
             raise PayloadError(f"the broker keeps no parameters of fragment {info.fragment}, version {info.version}")
-        return _checked(self._fetch(info.parameters, info.fragment, deadline), info)
+        return _checked(self._fetch(info.parameters, info.fragment), info)
 
-    def _follow(self, begin: FragmentValues | None, reply: VersionReply, deadline: float) -> Tensor:
+    def _follow(self, begin: FragmentValues | None, reply: VersionReply) -> Tensor:
         """Add the updates v + 1 .. w to version v in order, in float32, exactly as the outer did."""
         head = reply.head
         if reply.snapshot is not None:
-            first, values = reply.snapshot.version, self._snapshot(reply.snapshot, deadline)
+            first, values = reply.snapshot.version, self._snapshot(reply.snapshot)
         elif begin is not None:
             first, values = begin.version, begin.values
         else:
@@ -208,19 +229,21 @@ class ParameterFetcher:
                 f"the update chain from version {first} of fragment {head.fragment} does not lead to {head.version}"
             )
         for update in reply.updates:
-            values = values + self._fetch(update, head.fragment, deadline)
+            values = values + self._fetch(update, head.fragment)
         return _checked(values, head) if reply.updates else values
 
     # --------------------------------------------------------------------------------------------------------- waiting
 
-    def _ask(self, message: Message, kind: type[_Reply], deadline: float) -> _Reply:
-        left = 0.0 if self._should_stop() else min(ASK_SECONDS, deadline - self._clock.now())
+    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+        left = 0.0 if self._should_stop() else min(ASK_SECONDS, self._timeout_seconds)
         return ask(self._connection, message, kind, left, address=self._address)
 
-    def _fetch(self, blob: BlobRef, fragment: FragmentId, deadline: float) -> Tensor:
+    def _fetch(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
         num_values = self._manifest.fragments[fragment].num_values
         self._connection.fetch(blob, bytes_max=payload_bytes_max(num_values))
-        while (left := deadline - self._clock.now()) > 0 and not self._should_stop():
+        traffic = self._connection.client.traffic
+        timer = StallTimer(self._timeout_seconds, self._clock.now, traffic.moved)
+        while (left := timer.left()) > 0 and not self._should_stop():
             for event in self._connection.poll(left):
                 raise_if_refused(event, self._address)
                 if isinstance(event, FetchFailed) and event.blob.digest == blob.digest:
@@ -228,9 +251,8 @@ class ParameterFetcher:
                 if isinstance(event, Fetched) and event.blob.digest == blob.digest:
                     return decode(event.data, num_values=num_values)
         raise UnreachableError(
-            f"The parameters of fragment {fragment} did not arrive from {self._address} within "
-            f"{self._timeout_seconds:g} s. Check that the broker is running and the link is fast enough for "
-            f"{blob.size_bytes} bytes."
+            f"The parameters of fragment {fragment} did not arrive from {self._address}: no progress for "
+            f"{self._timeout_seconds:g} s. {traffic.advice}"
         )
 
 
@@ -270,4 +292,4 @@ def payload_bytes_max(num_values: int) -> int:
 
 def parameters_digest(values: Tensor) -> str:
     """Hash the little-endian bytes of float32 (values,), on any device."""
-    return digest_of(values.detach().cpu().contiguous().numpy().astype("<f4", copy=False).view("u1").data)
+    return vector_digest(values.detach().cpu().numpy())

@@ -12,21 +12,53 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
-from isles.proto.codec.torch_codec import encode
+from isles.proto.codec.torch_codec import encode_state
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
-from isles.proto.errors import FencedError, ManifestError, ManifestMismatchError, RefusedError, UnreachableError
+from isles.proto.errors import (
+    ConfigError,
+    FencedError,
+    ManifestError,
+    ManifestMismatchError,
+    RefusedError,
+    UnreachableError,
+)
 from isles.proto.manifest import Manifest
-from isles.proto.messages import BlobRef, Hello, Init, Initialised, Message, Stored, Upload, VersionInfo, Welcome
+from isles.proto.messages import (
+    COUNT_MAX,
+    AskStatus,
+    BlobRef,
+    Hello,
+    Init,
+    Initialised,
+    Message,
+    Status,
+    Stored,
+    Upload,
+    VersionInfo,
+    Welcome,
+)
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS, Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run_record import (
+    ABSOLUTE_BUFFERS,
+    FIXED_ORDER_SUMS,
+    SIMULTANEOUS_FRAGMENTS,
+    Budget,
+    RunRecord,
+    Scalar,
+    SyncSettings,
+)
 from isles.proto.runtime.clock import Clock
+from isles.proto.sizing import ModelSize, choose_num_fragments
 from isles.workers.checkpoint import origin_of
-from isles.workers.comm.global_parameters import PARAMETERS_CODEC, parameters_digest
+from isles.workers.comm.global_parameters import parameters_digest
+from isles.workers.comm.join_progress import JoinProgress
+from isles.workers.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.sync.fragment_state import FragmentSyncState
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 
@@ -51,20 +83,31 @@ class NewRun:
     task_settings: dict[str, Scalar] = field(default_factory=dict)
     corpus_digest: str = ""
 
+    def manifest(self, tensors: ModelTensors) -> Manifest:
+        """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
+        sizes = [spec.num_values for spec in tensors.specs if spec.is_synchronised]
+        return Manifest.build(tensors.specs, tensors.aliases, choose_num_fragments(sizes, self.sync))
+
     def record(self, manifest: Manifest) -> RunRecord:
         """Build the run record for a model with this manifest."""
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
+        count = manifest.num_parameter_fragments
+        is_used = {
+            FIXED_ORDER_SUMS: True,
+            ABSOLUTE_BUFFERS: has_averages,
+            SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
+        }
         return RunRecord(
             run=self.run,
             seed=self.seed,
-            sync=self.sync,
+            sync=self.sync.model_copy(update={"num_fragments": count}),
             budget=self.budget,
             manifest_digest=manifest.digest,
             manifest=manifest.to_text(),
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
-            features=(FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS) if has_averages else (FIXED_ORDER_SUMS,),
+            features=tuple(feature for feature in is_used if is_used[feature]),
         )
 
 
@@ -78,9 +121,23 @@ class Joined:
     tensors: ModelTensors
     """The model's tensors under the manifest's names."""
 
+    @property
+    def is_staggered(self) -> bool:
+        """Whether the fragments take turns. They do not if they stand for a preset's single fragment."""
+        is_whole_model = SyncSettings(preset=self.record.sync.preset).num_fragments == 1  # the preset may have changed
+        return not (is_whole_model and SIMULTANEOUS_FRAGMENTS in self.record.features)
+
+    @property
+    def first_states(self) -> list[FragmentSyncState] | None:
+        """The fragment states of a new learner, or None for the usual staggered ones."""
+        is_whole_model = SyncSettings(preset=self.record.sync.preset).num_fragments == 1  # the preset may have changed
+        if SIMULTANEOUS_FRAGMENTS not in self.record.features or not is_whole_model:
+            return None
+        return [FragmentSyncState(fragment.fragment_id, clock=0) for fragment in self.manifest.fragments]
+
 
 class Joiner:
-    """Performs the blocking join handshake, with a deadline."""
+    """Performs the blocking join handshake. Each wait times out once it makes no progress."""
 
     def __init__(
         self,
@@ -96,6 +153,8 @@ class Joiner:
         resumes: str = "",
         describe: Callable[..., ModelTensors] = describe,
         flatten: Flatten = FlatModel,
+        checkpoint_dir: Path | None = None,
+        progress_log: Logger | None = None,
     ) -> None:
         """Set up the handshake. If `resumes` names the run of a checkpoint, no new run is ever started.
 
@@ -106,13 +165,16 @@ class Joiner:
         self._new_run = new_run
         self._address = address
         self._timeout_seconds = timeout_seconds
-        self._deadline = clock.now() + timeout_seconds
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
         self._resumes = resumes
         self._describe = describe
         self._flatten = flatten
+        self._checkpoint_dir = checkpoint_dir
+        self._progress_log = progress_log or log
+        self._progress: JoinProgress | None = None
+        self._is_machine_checked = False
         self._session = ""
 
     def join(self) -> Joined:
@@ -121,6 +183,7 @@ class Joiner:
         Raises:
             UnreachableError: On timeout or a stop request.
             RefusedError: If the broker refuses or fences (FencedError) this learner.
+            ConfigError: If the model exceeds a limit, the broker's disk or this machine's memory.
             ManifestError: If the model cannot be synchronised.
             ManifestMismatchError: If the model differs from the run's.
         """
@@ -128,7 +191,7 @@ class Joiner:
             return self._join()
         except FencedError:
             raise
-        except (RefusedError, ManifestError, ManifestMismatchError, UnreachableError):
+        except (ConfigError, RefusedError, ManifestError, ManifestMismatchError, UnreachableError):
             # The broker may have admitted this learner already. Leave, so that no round waits for it.
             if self._session:
                 self._connection.leave_and_wait(self._session, LEAVE_SECONDS)
@@ -144,31 +207,48 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                fault = offer_first_version(self._tensors, self._new_run, self._ask, self._flatten)
+                fault = self._start_run(self._new_run)
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)
+        timer = StallTimer(self._timeout_seconds, self._clock.now, lambda: welcome.bytes_starting)
         while welcome.run_record is None:
             if self._new_run is not None:
                 raise RefusedError(f"The broker at {self._address} rejected this worker's INIT: {fault}")
-            self._wait_for_start()
+            self._wait_for_start(timer.left())
             welcome = self._say_hello()
         return self._check(welcome, welcome.run_record)
 
+    def _start_run(self, new_run: NewRun) -> str:
+        """Offer this model as version 0. Return the broker's error text, or an empty string."""
+        manifest, traffic = new_run.manifest(self._tensors), self._connection.client.traffic
+        self._check_machine(manifest, new_run.sync)
+        if not check_new_run(new_run, manifest, self._ask, self._log):
+            return ""
+        count = len(manifest.fragments)
+        self._progress = JoinProgress("uploading the parameters", count, traffic, self._clock, self._progress_log)
+        try:
+            return offer_first_version(self._flatten(self._tensors, manifest), new_run.record(manifest), self._ask)
+        finally:
+            self._progress = None
+
+    def _check_machine(self, manifest: Manifest, sync: SyncSettings) -> None:
+        if not self._is_machine_checked:
+            self._is_machine_checked = True
+            check_machine(ModelSize.of(manifest), sync, self._checkpoint_dir, self._log)
+
     def _check(self, welcome: Welcome, record: RunRecord) -> Joined:
-        tensors = self._tensors
-        manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
-        if manifest.digest != record.manifest_digest:  # the run may be stored with wrapper prefixes
-            tensors = self._describe(tensors.model, Manifest.from_text(record.manifest).names)
-            manifest = Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments)
-        if manifest.digest != record.manifest_digest:
-            difference = manifest.difference(Manifest.from_text(record.manifest))
+        tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
+        if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may be stored with wrapper prefixes
+            tensors = self._describe(tensors.model, manifest.names)
+        if difference := manifest.mismatch(tensors.specs, tensors.aliases):
             advice = (
                 "Build it from the run's task and task settings."
                 if record.task
                 else "Give every learner the same model."
             )
             raise ManifestMismatchError(f"This worker's model does not match run {record.run}: {difference}. {advice}")
+        self._check_machine(manifest, record.sync)
         # From now on a broker that serves another run, or another model, refuses this process.
         hello = self._connection.client.hello
         update = {"run": record.run, "manifest_digest": manifest.digest}
@@ -186,18 +266,24 @@ class Joiner:
         return event.welcome
 
     def _ask(self, message: Message, payload: bytes | None = None) -> Message:
-        self._connection.ask(message, payload)
-        event = self._wait_until(
-            lambda event: isinstance(event, Answered) and event.ask is message, "accepted this worker's model"
-        )
-        assert isinstance(event, Answered)
-        return event.reply
+        """Return the reply. An upload ends with INITIALISED as soon as another worker has started the run."""
 
-    def _wait_for_start(self) -> None:
+        def is_over(event: ClientEvent) -> bool:
+            return event.ask is message if isinstance(event, Answered) else payload is not None and _is_start(event)
+
+        self._connection.ask(message, payload)
+        try:
+            event = self._wait_until(is_over, "accepted this worker's model")
+        finally:
+            self._connection.client.forget(lambda asked: asked is message)
+        if self._progress is not None:
+            self._progress.num_done += 1
+        return event.reply if isinstance(event, Answered) else Initialised(is_mine=False)
+
+    def _wait_for_start(self, seconds_left: float) -> None:
         """Wait for another worker's INIT, or until the next poll is due."""
-        until = min(self._deadline, self._clock.now() + RUN_POLL_SECONDS)
-        self._poll_until(lambda event: isinstance(event, Notified) and event.hint.kind == "initialised", until)
-        if self._clock.now() >= self._deadline:
+        self._poll_until(_is_start, min(seconds_left, RUN_POLL_SECONDS))
+        if seconds_left <= 0:
             raise UnreachableError(
                 f"The broker at {self._address} has no run yet, and no worker started one within "
                 f"{self._timeout_seconds:g} s. Give this learner a budget (budget= or ISLES_RUN__TOKENS), or start one "
@@ -205,7 +291,12 @@ class Joiner:
             )
 
     def _wait_until(self, is_wanted: Callable[[ClientEvent], bool], what: str) -> ClientEvent:
-        event = self._poll_until(is_wanted, self._deadline)
+        event = self._poll_until(is_wanted, self._timeout_seconds)
+        if event is None and self._progress is not None:
+            raise UnreachableError(
+                f"The upload of this worker's model to {self._address} made no progress for "
+                f"{self._timeout_seconds:g} s. {self._connection.client.traffic.advice}"
+            )
         if event is None:
             raise UnreachableError(
                 f"No broker {what} at {self._address} within {self._timeout_seconds:g} s. Check that it is running and "
@@ -213,8 +304,11 @@ class Joiner:
             )
         return event
 
-    def _poll_until(self, is_wanted: Callable[[ClientEvent], bool], until: float) -> ClientEvent | None:
-        while (left := until - self._clock.now()) > 0:
+    def _poll_until(self, is_wanted: Callable[[ClientEvent], bool], seconds: float) -> ClientEvent | None:
+        timer = StallTimer(seconds, self._clock.now, self._connection.client.traffic.moved)
+        while (left := timer.left()) > 0:
+            if self._progress is not None:
+                self._progress.log_if_due()
             if self._should_stop():
                 raise UnreachableError(f"stopped before the broker at {self._address} admitted this worker")
             for event in self._connection.poll(min(left, SLICE_SECONDS)):
@@ -222,6 +316,10 @@ class Joiner:
                 if is_wanted(event):
                     return event
         return None
+
+
+def _is_start(event: ClientEvent) -> bool:
+    return isinstance(event, Notified) and event.hint.kind == "initialised"
 
 
 def with_origin(hello: Hello, checkpoint_dir: Path | None) -> Hello:
@@ -243,36 +341,43 @@ def check_learner_times(joined: Joined, own: Mapping[str, float], log: Logger) -
     check_times(told | named | {"learner.lost_seconds": LOST_SECONDS}, log)
 
 
-def offer_first_version(
-    tensors: ModelTensors, new_run: NewRun, ask: Callable[..., Message], flatten: Flatten = FlatModel
-) -> str:
+def check_new_run(new_run: NewRun, manifest: Manifest, ask: Callable[..., Message], log: Logger) -> bool:
+    """Return whether the broker still has no run. Raises ConfigError if it cannot hold this one."""
+    status = ask(AskStatus(reports_after=COUNT_MAX))
+    if isinstance(status, Status):
+        if status.run:
+            return False
+        if status.limits is not None:
+            check_limits(manifest, status.limits)
+        check_store(ModelSize.of(manifest), new_run.sync, status, log)
+    if (count := manifest.num_parameter_fragments) != new_run.sync.num_fragments:
+        text, say = f"sync.num_fragments is unset, so this model gets {count}.", log.info
+        if (rounds := new_run.budget.rounds) and count > new_run.sync.num_fragments:
+            text += f" The budget of {rounds} rounds is their sum, {rounds / count:.3g} each. Prefer one in tokens."
+            say = log.warning
+        say("fragments.chosen", num_fragments=count, text=text)
+    return True
+
+
+def offer_first_version(flat: FlatModel, record: RunRecord, ask: Callable[..., Message]) -> str:
     """Offer a model as version 0 of a new run. Return the broker's error text, or an empty string.
 
-    `ask(message, payload)` must block for the reply. Raises ManifestError if the model cannot be split as requested.
+    `ask(message, payload)` must block for the reply. Fragments that the broker already has are not sent again.
     """
-    manifest = Manifest.build(tensors.specs, tensors.aliases, new_run.sync.num_fragments)
-    flat = flatten(tensors, manifest)
     versions = []
-    for fragment in range(len(manifest.fragments)):
+    for fragment in range(len(flat.num_values)):
         values = flat.gather(fragment)
-        payload = encode(PARAMETERS_CODEC, values)
+        payload = encode_state(values)
         blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
         reply = ask(Upload(blob=blob), payload)
         if not isinstance(reply, Stored):
             return _text_of(reply)
         digest = parameters_digest(values)
         versions.append(VersionInfo(fragment=fragment, version=0, parameters_digest=digest, parameters=blob))
-    reply = ask(Init(run_record=new_run.record(manifest), versions=tuple(versions)))
-    return "" if isinstance(reply, Initialised) else _text_of(reply)
+    reply = ask(Init(run_record=record, versions=tuple(versions)))
+    return _text_of(reply)
 
 
 def _text_of(reply: Message) -> str:
     error = as_error(reply)
-    return f"{error.code}: {error.text}"
-
-
-def is_current(session: SyncStateMachine, heads: Mapping[int, int]) -> bool:
-    """Return whether training may begin. A resumed deterministic run applies newer versions at fixed steps."""
-    if not session.is_ready or session.sync.is_deterministic:
-        return session.is_ready
-    return all(session.versions[fragment] >= version for fragment, version in heads.items())
+    return "" if isinstance(reply, Initialised) else f"{error.code}: {error.text}"

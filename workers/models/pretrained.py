@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -160,6 +161,17 @@ class ModelSource:
                 "complete checkpoint, or --from-scratch."
             )
         return model
+
+    def load_generation_config(self, model: Any) -> None:
+        """Give a model that was built from the config the generation settings that `from_pretrained` would."""
+        if not model.can_generate():
+            return
+        with self._loading("generation config"):
+            if (self.folder / "generation_config.json").is_file():
+                model.generation_config = transformers.GenerationConfig.from_pretrained(self.folder)
+            else:
+                config = json.loads((self.folder / "config.json").read_bytes())
+                model.generation_config = transformers.GenerationConfig.from_model_config(config)
 
     @cached_property
     def _weight_files(self) -> list[Path]:

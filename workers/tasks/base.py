@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 BUILT_IN: Final = "gpt"
 PRETRAINED: Final = "hf"
 BUILT_IN_TASKS: Final = frozenset({BUILT_IN, PRETRAINED})
+SHARD_BYTES: Final = 5_000_000_000
+"""Default size limit of one weights file in an exported folder."""
+
 METADATA_KEY: Final = "isles"
 """Key of an exported file's metadata that holds the run, the task and its settings, as JSON."""
 TASK_PATTERN: Final = r"^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*$"

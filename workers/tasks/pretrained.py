@@ -22,6 +22,7 @@ from isles.workers.data.dataset import PreparedData, load_images, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.lora import add_lora
 from isles.workers.models.pretrained import ModelSource, classifier_heads
+from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import Batch, DataTask, TextTask
 from isles.workers.tasks.settings import TaskSettings, parse_settings
 from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
@@ -119,12 +120,22 @@ class PretrainedTask(DataTask):
         built: nn.Module = add_lora(model, settings.lora_rank, self._source) if settings.lora_rank else model
         return built
 
-    def save(self, model: Any, folder: Path, *, merge: bool = False) -> None:
+    def build_skeleton(self) -> nn.Module:
+        """Build the model without LoRA on the meta device, for saving weights that come from elsewhere."""
+        with torch.device("meta"):
+            model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
+        if not self._settings.from_scratch:
+            self._source.load_generation_config(model)
+        self._adapt(model)
+        skeleton: nn.Module = model
+        return skeleton
+
+    def save(self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES) -> None:
         """Write a folder for `from_pretrained`. `merge` folds a LoRA adapter into `model`, which changes it."""
         if not self._settings.lora_rank:
-            model.save_pretrained(folder)
+            model.save_pretrained(folder, max_shard_size=shard_bytes)
         elif merge:
-            model.merge_and_unload().save_pretrained(folder)
+            model.merge_and_unload().save_pretrained(folder, max_shard_size=shard_bytes)
         else:
             model.save_pretrained(folder, save_embedding_layers=False)
             (folder / "README.md").unlink(missing_ok=True)  # an empty model card

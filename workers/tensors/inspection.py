@@ -95,10 +95,11 @@ class ModelTensors:
     model: nn.Module
 
 
-def describe(model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+def describe(model: nn.Module, stored: Collection[str] = (), *, allow_meta: bool = False) -> ModelTensors:
     """Describe all tensors of a model's state, counting tied ones once.
 
-    Names are those of the plain model, unless an existing run has `stored` them with wrapper prefixes.
+    Names are those of the plain model, unless an existing run has `stored` them with wrapper prefixes. `allow_meta`
+    accepts a model on the meta device, for planning; its frozen tensors get no digest.
 
     Hashing the frozen tensors takes about a second per 1 to 4 GB. Raises ManifestError, naming the tensor, if one
     cannot be synchronised or compared.
@@ -108,11 +109,20 @@ def describe(model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
     _check_unsharded(model)
     rename = renamer(model, stored)
     named = {rename(path): one for path, one in model.named_parameters(remove_duplicate=False)}
+    slots = _named_slots(model, rename, stored)
+    for name, parameter in sorted(named.items()):
+        if not (allow_meta and parameter.is_meta):
+            _check_parameter(name, parameter)
+    for name, slot in sorted(slots.items()):
+        if isinstance(slot.tensor, UninitializedBuffer) or (slot.tensor.is_meta and not allow_meta):
+            raise ManifestError(
+                f"Buffer {name!r} has no values yet. Materialise the model before starting the learner."
+            )
     parameters = _describe_parameters(model, sorted(named.items()), owners, aliases)
-    buffers = _describe_buffers(_named_slots(model, rename, stored), owners, aliases)
+    buffers = _describe_buffers(slots, owners, aliases)
     _check_overlaps(owners)
     frozen = {spec.name for spec in owners.values() if spec.role == "frozen"}
-    digests = _digests({name: one for name, one in named.items() if name in frozen})
+    digests = _digests({name: one for name, one in named.items() if name in frozen and not one.is_meta})
     specs = [replace(spec, values_digest=digests.get(spec.name, "")) for spec in owners.values()]
     return ModelTensors(tuple(specs), aliases, parameters, buffers, model)
 
@@ -175,8 +185,6 @@ def _describe_parameters(
 ) -> dict[str, nn.Parameter]:
     """Fill `owners` and `aliases`, and return the synchronised parameters."""
     found: dict[str, nn.Parameter] = {}
-    for name, parameter in named:
-        _check_parameter(name, parameter)
     embedded = {
         _place("", parameter)
         for module in model.modules()
@@ -246,10 +254,6 @@ def _describe_buffers(
     found: dict[str, BufferSlot] = {}
     for name, slot in sorted(slots.items()):
         tensor = slot.tensor
-        if isinstance(tensor, UninitializedBuffer) or tensor.device.type == "meta":
-            raise ManifestError(
-                f"Buffer {name!r} has no values yet. Materialise the model before starting the learner."
-            )
         place = _place(name, tensor)
         if place in owners:
             aliases[name] = owners[place].name
@@ -276,10 +280,10 @@ def _slots(model: nn.Module) -> Iterator[tuple[str, BufferSlot]]:
 
 
 def _buffer_role(tensor: torch.Tensor) -> Role:
-    if not has_memory(tensor) or _covers_itself(tensor):
+    if not (tensor.is_meta or has_memory(tensor)) or _covers_itself(tensor):
         return "buffer_skip"
     if _type(tensor) in FLOAT_DTYPES:
-        return "buffer_average" if bool(torch.isfinite(tensor).all()) else "buffer_skip"
+        return "buffer_average" if tensor.is_meta or bool(torch.isfinite(tensor).all()) else "buffer_skip"
     return "buffer_maximum" if _type(tensor) in INTEGER_DTYPES and tensor.dim() == 0 else "buffer_skip"
 
 
@@ -306,7 +310,7 @@ def has_memory(tensor: torch.Tensor) -> bool:
 
 def _place(name: str, tensor: torch.Tensor) -> _Place:
     """Return a key that is equal for identical views of one storage. A tensor without data gets a unique key."""
-    if is_dtensor(tensor):  # its shard may be empty, so only identity gives the same ties on all ranks
+    if is_dtensor(tensor) or tensor.is_meta:  # a shard may be empty, so only identity gives the same ties on all ranks
         return ("", id(tensor), 0, (), ())
     if not has_memory(tensor) or not tensor.numel():
         return (name, 0, 0, (), ())

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from isles.proto.client.connection import Connection, raise_if_refused
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
@@ -128,7 +129,7 @@ class Evaluator:
             quiet_seconds=settings.quiet_seconds,
             num_fragments=record.sync.num_fragments,
         )
-        self._parameters: GlobalParameters | None = None
+        self._parameters = GlobalParameters(record)
         self._has_first = False
         self._unreported: list[Report] = []
         self._tokens_merged = 0.0
@@ -181,15 +182,14 @@ class Evaluator:
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
         elif self._is_save_due(self._tokens_merged):
             fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
-            self._parameters = fetcher.newest(self._parameters)
-            self._load(self._parameters)
+            self._load(fetcher.update(self._parameters))
 
     def _begin(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
         """Resume from the reported metrics, or evaluate version 0 if it has none."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
         earlier = [report for report in status.reports if report.name == LOSS_METRIC and report.versions]
         if not any(_is_first(report) for report in earlier):
-            self._evaluate(self._fetcher(timeout_seconds, should_stop).first(), self._clock.now())
+            self._evaluate(self._fetcher(timeout_seconds, should_stop).first(self._parameters), self._clock.now())
         elif earlier:
             self._tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
             self._schedule.note_evaluated(earlier[-1].versions, -math.inf)
@@ -209,19 +209,17 @@ class Evaluator:
     def _finish(self) -> None:
         if not self._has_first:  # a short run can end while this process is still loading its model
             self._begin(self._settings.final_timeout_seconds, lambda: False)
-        deadline = self._clock.now() + self._settings.final_timeout_seconds
         self._report()
         self._see_heads(self._settings.final_timeout_seconds)
         if self._schedule.is_behind:
-            self._evaluate_newest(max(1.0, deadline - self._clock.now()), lambda: False)
+            self._evaluate_newest(self._settings.final_timeout_seconds, lambda: False)
         ask(self._connection, Leave(), Done, LEAVE_SECONDS, address=self._settings.address)
 
     # ------------------------------------------------------------------------------------------------- one evaluation
 
     def _evaluate_newest(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
         begun_at = self._clock.now()
-        self._parameters = self._fetcher(timeout_seconds, should_stop).newest(self._parameters)
-        self._evaluate(self._parameters, begun_at)
+        self._evaluate(self._fetcher(timeout_seconds, should_stop).update(self._parameters), begun_at)
 
     def _evaluate(self, parameters: GlobalParameters, begun_at: float) -> None:
         self._load(parameters)
@@ -342,12 +340,14 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:
     """Wait for a worker to start the run, and return its record. Raises UnreachableError on timeout."""
     clock = SystemClock()
-    deadline = clock.now() + (settings.record_timeout_seconds or math.inf)
-    while clock.now() < deadline and not should_stop():
+    bytes_starting = 0
+    timer = StallTimer(settings.record_timeout_seconds or math.inf, clock.now, lambda: bytes_starting)
+    while timer.left() > 0 and not should_stop():
         seconds, address = settings.join_timeout_seconds, settings.address
         welcome = say_hello(connection, seconds, address=address, should_stop=should_stop)
         if welcome.run_record is not None:
             return welcome.run_record
+        bytes_starting = welcome.bytes_starting
         _await_start(connection, settings.address, clock, should_stop)
     # A short run can begin and end before this process has asked once.
     welcome = say_hello(connection, LEAVE_SECONDS, address=settings.address, should_stop=lambda: False)

@@ -6,7 +6,7 @@ reported by name before anything is sent.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -19,21 +19,20 @@ from isles.proto.client.connection import Connection
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ManifestMismatchError, RefusedError, UsageError
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Message
-from isles.workers.comm.join import NewRun, offer_first_version
+from isles.proto.messages import Message, Stored
+from isles.proto.observability.logs import make_logger
+from isles.proto.runtime.clock import SystemClock
+from isles.workers.comm.join import NewRun, check_new_run, offer_first_version
+from isles.workers.comm.join_progress import JoinProgress
 from isles.workers.comm.run_record import make_task, own_task_settings, shared_task_settings
+from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.tensors.names import renamer
 from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.tensor_files import TYPES
 
 WELCOME_SECONDS: Final = 30.0
 """Longest wait for WELCOME, which does not depend on the model's size."""
-
-TYPES: Final[Mapping[str, torch.dtype]] = {
-    "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
-    "F16": torch.float16, "BF16": torch.bfloat16, "F32": torch.float32, "F64": torch.float64,
-}  # fmt: skip
-"""Supported dtypes, by their safetensors names."""
 
 
 def start_run(
@@ -66,15 +65,20 @@ def start_run(
         shared_task_settings(task),
         task.corpus_digest,
     )
-    tensors = describe(model)
+    tensors, log = describe(model), make_logger("operator", "init")
+    manifest, traffic = new_run.manifest(tensors), connection.client.traffic
+    progress = JoinProgress("uploading the parameters", len(manifest.fragments), traffic, SystemClock(), log)
 
     def ask(message: Message, payload: bytes | None = None) -> Message:
-        return connection.ask_and_wait(message, timeout_seconds, address=address, payload=payload)
+        reply = connection.ask_and_wait(message, timeout_seconds, address=address, payload=payload)
+        progress.num_done += isinstance(reply, Stored)
+        progress.log_if_due()
+        return reply
 
-    fault = offer_first_version(tensors, new_run, ask)
-    if fault:
+    if not check_new_run(new_run, manifest, ask, log):
+        raise RefusedError(f"Another process has just started a run at {address}. These weights were not used.")
+    if fault := offer_first_version(FlatModel(tensors, manifest), new_run.record(manifest), ask):
         raise RefusedError(f"The broker at {address} rejected INIT: {fault}")
-    manifest = Manifest.build(tensors.specs, tensors.aliases, new_run.sync.num_fragments)
     connection.start()
     if connection.wait_for_welcome(timeout_seconds, address=address).welcome.run_record != new_run.record(manifest):
         raise RefusedError(f"Another process has just started another run at {address}. These weights were not used.")

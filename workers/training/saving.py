@@ -1,4 +1,4 @@
-"""Write global parameters as a safetensors file, or as a model folder for `from_pretrained`."""
+"""Write global parameters as a safetensors file, as shards, or as a model folder for `from_pretrained`."""
 
 from __future__ import annotations
 
@@ -6,42 +6,117 @@ import json
 import os
 import shutil
 import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from safetensors import SafetensorError
-from safetensors.torch import save_file
+from safetensors.torch import load_file
 from torch import nn
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.runtime.atomic_files import replacing
+from isles.proto.runtime.resources import free_disk_bytes
+from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
-from isles.workers.tasks.base import METADATA_KEY
+from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES
+from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""
 FOLDER_DESCRIPTION: Final = "isles.json"
 """In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
+SHARD_INDEX: Final = "model.safetensors.index.json"
+NUMBER_CHARACTERS_MAX: Final = 24
+"""Room in a header for each version and for the token count, which are known only after the last tensor."""
 
 
 def save_tensors(parameters: GlobalParameters, output: Path) -> None:
     """Write the trained tensors under the model's own names, atomically. Raises UsageError if that fails."""
-    tensors = {name: values.contiguous().clone() for name, values in parameters.tensors().items()}
-    metadata = {**LAYOUT, METADATA_KEY: json.dumps(describe(parameters), sort_keys=True)}
     try:
         output.parent.mkdir(parents=True, exist_ok=True)
+        _check_space(parameters, output)
         with replacing(output, is_concurrent=True) as partial:
-            save_file(tensors, partial, metadata=metadata)
-            _sort_metadata(partial)
-            partial.chmod(0o666 & ~_umask())  # the library makes files that only their owner can read
-    except (OSError, SafetensorError) as error:
+            _write_files(parameters, {partial: exported_specs(parameters.manifest)})
+    except OSError as error:
         raise _unwritable(output, error) from error
 
 
-def save_folder(
-    task: Any, model: nn.Module, parameters: GlobalParameters, output: Path, *, merge: bool = False
+def save_shards(parameters: GlobalParameters, output: Path, shard_bytes: int = SHARD_BYTES) -> None:
+    """Write the trained tensors into a folder, with an index if they take several files. Raises UsageError."""
+    specs = exported_specs(parameters.manifest)
+    shards = split_into_shards(specs, shard_bytes)
+    with _replacing_folder(parameters, output) as partial:
+        _check_space(parameters, output)
+        _write_files(parameters, {partial / file: shard for file, shard in shards.items()})
+        if len(shards) > 1:
+            index = {
+                "metadata": {"total_size": sum(map(num_bytes, specs.values()))},
+                "weight_map": {name: file for file, shard in shards.items() for name in shard},
+            }
+            (partial / SHARD_INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+
+
+def save_folder(task: Any, model: nn.Module, parameters: GlobalParameters, output: Path) -> None:
+    """Write `model`, which holds `parameters`, with the task's `save`. Raises UsageError."""
+    with _replacing_folder(parameters, output) as partial:
+        task.save(model, partial)
+
+
+def save_pretrained(
+    task: Any, parameters: GlobalParameters, output: Path, *, file: Path | None, merge: bool, shard_bytes: int
 ) -> None:
-    """Write `model`, which holds `parameters`, with the task's `save`.
+    """Write a folder for `from_pretrained`. `file` is an export of `parameters`, if there is one. Raises UsageError.
+
+    transformers must do the writing, since it renames and splits some tensors. It gets them as a memory-mapped file.
+    """
+    with _replacing_folder(parameters, output) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
+        _check_space(parameters, output, num_copies=1 if file else 2)
+        manifest = parameters.manifest
+        is_whole = exported_specs(manifest).keys() == manifest.names  # otherwise the base model supplies the rest
+        model = task.build_skeleton() if is_whole else task.build_model(parameters.record.seed)
+        if file is None:
+            file = Path(scratch) / "model.safetensors"
+            _write_files(parameters, {file: exported_specs(manifest)})
+        mapped = load_file(file)
+        tensors = {name: mapped[manifest.aliases.get(name, name)] for name in mapped}
+        own = model.state_dict()
+        for name in sorted(tensors.keys() | (own.keys() if is_whole else set())):
+            if name not in own or name not in tensors or own[name].shape != tensors[name].shape:
+                raise ManifestMismatchError(
+                    f"Tensor {name!r} differs between run {parameters.record.run} and the local model. Use the "
+                    "workers' version of transformers."
+                )
+        model.load_state_dict(tensors, strict=False, assign=is_whole)
+        task.save(model, partial, merge=merge, shard_bytes=shard_bytes)
+
+
+def _write_files(parameters: GlobalParameters, layout: Mapping[Path, Specs]) -> None:
+    def metadata() -> dict[str, str]:
+        return {**LAYOUT, METADATA_KEY: json.dumps(describe(parameters), sort_keys=True)}
+
+    room = len(json.dumps(metadata())) + NUMBER_CHARACTERS_MAX * (len(parameters.manifest.fragments) + 1)
+    files = {path: TensorFile(path, specs, room) for path, specs in layout.items()}
+    file_of = {name: files[path] for path, specs in layout.items() for name in specs}
+    for name, tensor in parameters.each_tensor():
+        file_of[name].write(name, tensor)
+    for file in files.values():
+        file.finish(metadata())
+
+
+def _check_space(parameters: GlobalParameters, output: Path, num_copies: int = 1) -> None:
+    needed = num_copies * sum(map(num_bytes, exported_specs(parameters.manifest).values()))
+    if needed > (free := free_disk_bytes(output)):
+        raise UsageError(
+            f"{output} cannot be written: it needs {bytes_text(needed)}, and its disk has {bytes_text(free)} free. "
+            "Free some space, or export to another disk."
+        )
+
+
+@contextmanager
+def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Path]:
+    """Yield a temporary folder, and move its files to `output` together with a description of `parameters`.
 
     The files of an earlier export are replaced once the new ones are complete; other files stay.
 
@@ -53,7 +128,7 @@ def save_folder(
         output.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=output, prefix=".partial-") as temporary:
             partial = Path(temporary)
-            task.save(model, partial, merge=merge)
+            yield partial
             names = sorted(path.name for path in partial.iterdir())
             description = json.dumps(describe(parameters) | {"files": names}, indent=2, sort_keys=True)
             (partial / FOLDER_DESCRIPTION).write_text(description + "\n", encoding="utf-8")
@@ -78,18 +153,6 @@ def _earlier_files(output: Path) -> list[Path]:
 
 def _unwritable(output: Path, error: Exception) -> UsageError:
     return UsageError(f"{output} cannot be written: {getattr(error, 'strerror', None) or error}")
-
-
-def _sort_metadata(path: Path) -> None:
-    """Sort the metadata so that equal parameters give equal files. safetensors writes it in random order."""
-    with path.open("r+b") as file:
-        length = int.from_bytes(file.read(8), "little")
-        header = json.loads(file.read(length))
-        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
-        text = json.dumps(header, ensure_ascii=False, separators=(",", ":")).encode().ljust(length)
-        assert len(text) == length, "nothing but the order has changed"
-        file.seek(8)
-        file.write(text)
 
 
 def _umask() -> int:

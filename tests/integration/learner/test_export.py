@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles.ops.cli import export
-from isles.ops.cli.export import broker_of, fetch_parameters, read_description, write_parameters
+from isles.ops.cli.export import broker_of, read_description, stream_parameters, write_parameters
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.proto.client.connection import Connection
@@ -34,6 +34,11 @@ def reach(world: Any, monkeypatch: pytest.MonkeyPatch) -> BrokerEndpoint:
     return BrokerEndpoint("memory")
 
 
+def write_file(reach, path):
+    with stream_parameters(reach, 30.0) as parameters:
+        return write_parameters(parameters, path)
+
+
 def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
     world: Any, reach: BrokerEndpoint, tmp_path: Path
 ) -> None:
@@ -44,7 +49,7 @@ def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
     toy.learner.close()
 
     path = tmp_path / "all.safetensors"
-    assert write_parameters(fetch_parameters(reach, 30.0), path) == f"wrote {8 * 6 + 2 * 6} parameters to {path}"
+    assert write_file(reach, path) == f"wrote {8 * 6 + 2 * 6} parameters to {path}"
     with safe_open(path, framework="pt") as file:
         assert file.metadata()["format"] == "pt", "without it some libraries refuse the file"
     assert read_description(path)["run"] == "toy"
@@ -59,7 +64,7 @@ def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: Br
     toy.learner.close()
     path, found = tmp_path / "all.safetensors", set()
     for _ in range(10):
-        write_parameters(fetch_parameters(reach, 30.0), path)
+        write_file(reach, path)
         found.add(path.read_bytes())
     assert len(found) == 1
 
@@ -73,7 +78,7 @@ def test_an_export_does_not_take_the_place_of_a_device_or_a_pipe(
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(UsageError, match="pipe cannot be written: the destination is not a regular file"):
-        write_parameters(fetch_parameters(reach, 30.0), pipe)
+        write_file(reach, pipe)
     assert pipe.is_fifo()
 
 

@@ -301,7 +301,7 @@ def test_sizes_are_checked_before_anything_is_stored(
     stage: BrokerHarness, worker: FakeClient, contribute: Make
 ) -> None:
     contribution = contribute(worker, 0)
-    for size in (0, stage.settings.blob_bytes_max + 1):
+    for size in (0, (4 << 30) + 1):
         blob = contribution.blob.model_copy(update={"size_bytes": size})
         answer = worker.ask(Offer(contribution=contribution.model_copy(update={"blob": blob})))
         assert isinstance(answer, Error)

@@ -178,7 +178,10 @@ def test_an_idle_learner_ends_at_the_version_with_nothing_to_send(dtype):
     assert second.payload is None
 
 
-@pytest.mark.parametrize(("model", "features"), [(nn.Linear(1, 1), (FIXED_ORDER_SUMS,)), (nn.BatchNorm1d(1), FEATURES)])
+@pytest.mark.parametrize(
+    ("model", "features"),
+    [(nn.Linear(1, 1), (FIXED_ORDER_SUMS,)), (nn.BatchNorm1d(1), (FIXED_ORDER_SUMS, "absolute-buffers"))],
+)
 def test_a_new_run_uses_absolute_buffers_only_if_it_has_some(model, features):
     manifest = Manifest.build(describe(model).specs, {}, 1)
     assert NewRun("run", SYNC, Budget(rounds=1)).record(manifest).features == features

@@ -1,0 +1,49 @@
+"""`isles up` waits for children that load or save a large model, but not for ever."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from isles.ops.launcher.restart_policy import Busy, Interrupted, Kill, Observed, RestartPolicy, Tick
+from isles.ops.monitor.activity import ActivityMonitor
+
+
+@pytest.fixture
+def policy():
+    made = RestartPolicy.of([("broker", "broker"), ("us-0", "worker")], drain_seconds=60, stall_seconds=900)
+    made.start(0.0)
+    return made
+
+
+@pytest.mark.parametrize(("has_run", "has_grown", "fails_at"), [(0, False, 2300), (1, True, 2900), (1, False, 900)])
+def test_loading_delays_a_stall_but_training_without_rounds_does_not(policy, has_run, has_grown, fails_at):
+    if has_run:
+        policy.handle(Observed(0.0, 0, 0.0), 0.0)
+    for now in range(0, fails_at + 1, 4):
+        assert policy.status is None
+        policy.handle(Busy("us-0", has_grown) if now <= 2000 else Tick(), now)
+    assert policy.status == "failed"
+
+
+@pytest.mark.parametrize(
+    ("busy", "until", "killed_at"), [("us-0", 400, 460), ("broker", 400, 460), ("us-0", 9e9, 3656)]
+)
+def test_a_stopping_worker_is_killed_once_nothing_moves(policy, busy, until, killed_at):
+    policy.handle(Interrupted(), 0.0)
+    events = ((Busy(busy, False) if now <= until else Tick(), now) for now in range(0, 5000, 4))
+    assert [now for event, now in events if Kill("us-0") in policy.handle(event, now)] == [killed_at]
+
+
+def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
+    code = "import sys\nfor line in sys.stdin: print(len(open('/dev/zero', 'rb').read(int(line))), flush=True)"
+    monitor, found = ActivityMonitor(), []
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        for number, size in enumerate((1, 40 << 20, 1000, 20 << 20)):
+            child.stdin.write(b"%d\n" % size)
+            child.stdin.flush()
+            child.stdout.readline()
+            found.append(monitor.poll({"child": [child.pid]}, 10.0 * number))
+    assert found == [{}, {"child": True}, {}, {"child": False}]
