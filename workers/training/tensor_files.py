@@ -91,5 +91,4 @@ class TensorFile:
 
 
 def _dtype(spec: TensorSpec) -> torch.dtype:
-    dtype: torch.dtype = getattr(torch, spec.dtype)
-    return dtype
+    return next(dtype for dtype in TYPES.values() if str(dtype) == f"torch.{spec.dtype}")
