@@ -20,7 +20,8 @@ ENV INSTALL="pip --python /srv/isles/bin/python install --no-cache-dir -c constr
 COPY pyproject.toml constraints.txt wheels*/ ./wheels/
 RUN mv wheels/pyproject.toml wheels/constraints.txt . \
  && python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-print(*p['dependencies'], *p['optional-dependencies']['relay'], sep='\n', file=open('base.txt', 'w')); \
+extras = [one for name in ('cluster', 'dashboard', 'relay') for one in p['optional-dependencies'][name]]; \
+print(*p['dependencies'], *extras, sep='\n', file=open('base.txt', 'w')); \
 hf = [one for one in p['optional-dependencies']['hf'] if not one.startswith('isles')]; \
 print(*p['optional-dependencies']['train'], *hf, sep='\n', file=open('train.txt', 'w'))" \
  && $INSTALL -r base.txt

@@ -1,9 +1,10 @@
-# One broker, one outer, two regions of workers behind their relays, an evaluator:
+# One broker, one outer, two regions of workers behind their relays, an evaluator and the dashboard:
 #
 #   docker compose up --build                                     the demo
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
 #   US=2 EU=1 docker compose up                                   workers per region
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     at the start or while it runs
+#   docker compose logs dashboard                                 the dashboard's address, with its token
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
 # The service `keys` creates all keys on the first start: each process sees its own key and no other.
@@ -104,6 +105,7 @@ services:
       - worker-us=worker@relay-us:/keys/worker-us
       - worker-eu=worker@relay-eu:/keys/worker-eu
       - evaluator=operator:/keys/evaluator
+      - dashboard=operator:/keys/dashboard
     volumes:
       - keys-broker:/keys/broker
       - keys-outer:/keys/outer
@@ -112,6 +114,7 @@ services:
       - keys-worker-us:/keys/worker-us
       - keys-worker-eu:/keys/worker-eu
       - keys-evaluator:/keys/evaluator
+      - keys-dashboard:/keys/dashboard
     user: root # volumes begin as root's; this gives them away
     network_mode: none
     mem_limit: 256m
@@ -229,6 +232,21 @@ services:
     mem_limit: ${WORKER_MEMORY:-0}
     restart: on-failure
 
+  dashboard:
+    <<: *process
+    image: isles-broker
+    command: [dashboard, --host, 0.0.0.0, --port, "7780", --broker, "tcp://broker:7700"]
+    environment:
+      ISLES_OPERATOR__KEY: /keys/dashboard.key
+      ISLES_DASHBOARD__TOKEN: ${DASHBOARD_TOKEN:-} # if empty, a random one is logged
+    ports: ["${DASHBOARD_ADDRESS:-127.0.0.1:7780}:7780"]
+    volumes: ["keys-dashboard:/keys:ro"]
+    mem_limit: 512m
+    restart: unless-stopped
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:7780/healthz')"]
+      interval: 30s
+
 networks:
   isles:
 
@@ -246,3 +264,4 @@ volumes:
   keys-worker-us:
   keys-worker-eu:
   keys-evaluator:
+  keys-dashboard:

@@ -178,7 +178,8 @@ def _report(invite: Invite, name: str, output: str, folder: KeyFolder) -> Iterat
     yield f"wrote     {'an invite' if output == STANDARD_OUTPUT else output} for region {invite.region}; keep it secret"
     yield f"broker    {invite.broker}"
     if all(map(is_loopback, hosts)):
-        yield "warning   other machines cannot reach a loopback address: use a tunnel, or `isles up --bind 0.0.0.0`"
+        yield "warning   other machines cannot reach a loopback address without a tunnel"
+        yield "          restart the run with --bind 0.0.0.0 (BIND under compose), and invite them again"
     elif socket.gethostname() in hosts:
         yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
     yield f"next      copy it to the new machine and run: isles worker --invite {file}"

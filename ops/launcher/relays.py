@@ -48,6 +48,7 @@ def write_relay_settings(folder: RunFolder, state: State, config: Config) -> Non
         own = {
             "id": name,
             "region": region,
+            "bind": f"tcp://{Address.parse(state.relays[name]).host}",
             "port": Address.parse(state.relays[name]).control_port,
             "store": folder.relay_store(name).resolve(),
             "keys": None,

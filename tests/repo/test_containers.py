@@ -53,8 +53,8 @@ def test_no_variable_of_the_compose_file_must_be_set(compose: str) -> None:
     assert re.search(r"\$[A-Za-z]", compose) is None
 
 
-def test_the_broker_publishes_no_port_to_the_host(compose: str) -> None:
-    assert re.search(r"^\s+ports:", compose, re.MULTILINE) is None
+def test_only_the_dashboard_is_published_and_only_on_loopback(compose: str) -> None:
+    assert re.findall(r"^\s+ports:(.*)", compose, re.MULTILINE) == [' ["${DASHBOARD_ADDRESS:-127.0.0.1:7780}:7780"]']
 
 
 def test_a_container_gets_more_time_to_end_than_its_process_takes(compose: str) -> None:
@@ -69,12 +69,12 @@ def test_a_container_gets_more_time_to_end_than_its_process_takes(compose: str) 
 
 
 def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
-    assert compose.count("mem_limit:") == compose.count("restart:") == 6  # the two regions share theirs
+    assert compose.count("mem_limit:") == compose.count("restart:") == 7  # the two regions share theirs
 
 
 def test_a_process_sees_its_own_key_and_cannot_change_it(compose: str) -> None:
     services = re.split(r"^  (?=[a-z-]+:\n)", compose[compose.index("\nservices:") :], flags=re.MULTILINE)
-    for name in ("outer", "relay-us", "relay-eu", "worker-us", "worker-eu", "evaluator"):
+    for name in ("outer", "relay-us", "relay-eu", "worker-us", "worker-eu", "evaluator", "dashboard"):
         service = next(text for text in services if text.startswith(f"{name}:"))
         assert re.findall(r'"(keys-[^"]*)"', service) == [f"keys-{name}:/keys:ro"]
         assert f"/keys/{name}.key" in service

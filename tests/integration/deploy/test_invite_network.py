@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from isles.ops.launcher.run_dir import choose_address
+
 pytestmark = pytest.mark.long
 
 SETTINGS = "--task.layers=1 --task.width=32 --task.heads=1 --seed=7 --sync.interval-steps=6 --sync.codec-up=int8"
@@ -34,3 +36,20 @@ def test_a_worker_joins_with_the_invite_alone_and_survives_a_resume(machines, st
 
     start("isles", "keys", "revoke", "guest", "--keys=runs/demo/keys").finish()
     worker.finish(3)
+
+
+def test_learners_share_an_invite_by_argument_and_by_variable(start, tmp_path, monkeypatch):
+    import torch
+
+    from isles import Budget, Learner, SyncSettings
+
+    address, invite = choose_address(""), str(tmp_path / "eu.invite")
+    start("isles", "keys", "new", "outer", "--role=outer").finish()
+    start("isles", "invite", "--region=eu", "--name=eu", f"--broker={address}").finish()
+    start("isles", "broker", "--keys=keys", f"--port={address.control_port}")
+    first, second = ((model := torch.nn.Linear(4, 4), torch.optim.SGD(model.parameters())) for _ in range(2))
+    with Learner(*first, invite=invite, budget=Budget(tokens=100), sync=SyncSettings(num_fragments=1)) as one:
+        monkeypatch.setenv("ISLES_WORKER__INVITE", invite)
+        with Learner(*second) as other:
+            assert (one.name, other.name) == ("eu-1", "eu-2")
+            assert torch.equal(first[0].weight, second[0].weight)

@@ -1,0 +1,31 @@
+{{- if not .Values.secrets.invite }}
+{{- $brokers := include "isles.brokers" . }}
+{{- $isShared := not (empty .Values.secrets.store) }}
+
+{{- include "isles.workload" (list . (dict
+  "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" 7703
+  "command" "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703"
+  "env" (dict "ISLES_BROKER__KEYS" "/keys")
+  "keys" (list "broker.key" "allowed.toml") "secret" .Values.secrets.store
+) (ternary (omit .Values.broker "storage") .Values.broker $isShared)) }}
+
+{{- include "isles.workload" (list . (dict
+  "name" "outer" "image" "train" "replicas" .Values.outer.replicas
+  "command" (print "isles outer --id $(POD) --scratch-dir /data --key /keys/outer.key --broker " $brokers)
+  "keys" (list "outer.key")
+) .Values.outer) }}
+
+{{- include "isles.workload" (list . (dict
+  "name" "evaluator" "image" "train" "replicas" .Values.evaluator.replicas "trains" true
+  "command" (print "isles evaluate --id $(POD) --save-dir /data/models --key /keys/operator.key --broker " $brokers)
+  "env" (dict "HF_HOME" "/data/cache" "ISLES_OPERATOR__KEY" "/keys/operator.key")
+  "keys" (list "operator.key") "secret" .Values.secrets.training
+) .Values.evaluator) }}
+
+{{- include "isles.workload" (list . (dict
+  "name" "dashboard" "image" "broker" "replicas" .Values.dashboard.replicas "probe" 7780
+  "command" (print "isles dashboard --host 0.0.0.0 --port 7780 --broker " $brokers)
+  "env" (dict "ISLES_OPERATOR__KEY" "/keys/operator.key")
+  "keys" (list "operator.key") "secret" .Values.secrets.dashboard
+) .Values.dashboard) }}
+{{- end }}

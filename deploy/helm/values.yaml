@@ -1,0 +1,38 @@
+# See docs/guides/deployment.md. Every role and region also takes resources, nodeSelector, tolerations and storage
+# (the size of a persistent volume; without it the pod uses its node's disk).
+
+images: # required: the two targets of the Dockerfile, in your registry
+  broker: ""
+  train: ""
+imagePullSecrets: []
+storageClass: ""
+
+secrets: # names of existing Secrets
+  keys: isles-keys # the files of a key folder; each pod mounts only its own
+  store: "" # ISLES_BROKER__INDEX, ISLES_BROKER__BLOBS and AWS_*; adds a standby broker
+  training: "" # variables of workers and the evaluator, such as HF_TOKEN
+  dashboard: "" # ISLES_DASHBOARD__TOKEN; without it, the dashboard logs a random token
+  invite: "" # REGION.invite files; installs only workers, which join a run elsewhere
+
+settings: {} # any setting by section, such as {task: {model: ..., data: ...}, run: {tokens: 1B}}
+inputClaim: "" # PersistentVolumeClaim with local models and data, mounted read-only at /input
+
+regions: {} # such as {us: {workers: 2, gpus: 8}, eu: {relay: true}}
+regionDefaults:
+  workers: 1
+  gpus: 1 # per worker; 0 trains on the CPU
+  parallel: fsdp # or ddp, with several GPUs
+  relay: false
+  storage: 100Gi # checkpoints and downloads
+
+broker:
+  storage: 100Gi # unused with secrets.store
+  serviceType: "" # LoadBalancer or NodePort gives each broker an address outside the cluster
+outer:
+  replicas: 2
+relay: {}
+evaluator:
+  replicas: 1
+  gpus: 0
+dashboard:
+  replicas: 1

@@ -1,0 +1,47 @@
+#!/bin/bash
+# One learner with a rank on every GPU of the job. Further arguments go to `isles worker`.
+#
+#   sbatch deploy/learner.sbatch --invite eu.invite
+#
+# Submit it from a folder that all nodes share, with `isles` on PATH. Keep tasks and GPUs per node equal.
+#SBATCH --job-name=isles
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=8
+#SBATCH --gpus-per-node=8
+#SBATCH --cpus-per-task=8
+#SBATCH --mem=0
+#SBATCH --time=04:00:00
+#SBATCH --signal=B:USR1@300
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -u
+
+folder=checkpoints/slurm-$SLURM_JOB_ID # a requeued job keeps its ID
+mkdir -p "$folder" || exit
+MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+export MASTER_ADDR MASTER_PORT=${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
+export WORLD_SIZE=$SLURM_NTASKS LOCAL_WORLD_SIZE=$SLURM_NTASKS_PER_NODE
+
+reason=exit
+trap 'reason=time; scancel --signal=TERM "$SLURM_JOB_ID"' USR1 # reaches the ranks, not this script
+trap 'reason=slurm' TERM # cancelled, or preempted and requeued by SLURM
+
+# srun starts the ranks itself, because torchrun would hide their exit codes.
+srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+  bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID exec "$@"' rank \
+  isles worker --device cuda --parallel fsdp --checkpoint-dir "$folder" "$@" &
+step=$!
+while kill -0 "$step" 2>/dev/null; do wait "$step"; done # a trap interrupts `wait`
+wait "$step"
+code=$?
+
+case $reason:$code in
+  time:*) rm -f "$folder/failures" ;;
+  slurm:*) exit 143 ;;
+  *:0 | *:2 | *:3 | *:4 | *:10) exit "$code" ;; # finished, bad input, refused, replaced, out of memory
+  *)
+    echo "$code" >>"$folder/failures"
+    (($(wc -l <"$folder/failures") < 5)) || exit "$code"
+    ;;
+esac
+scontrol requeue "$SLURM_JOB_ID"

@@ -1,0 +1,98 @@
+# Keep the run in PostgreSQL and S3, with an active and a standby broker and two outers.
+#
+#   docker compose -f docker-compose.yml -f docker-compose.cluster.yml up --build
+#
+# The brokers' ports are published on BIND, by default loopback; do not add docker-compose.public.yml. Only the brokers
+# share a network with the two engines. On a machine with other users, set STORE_PASSWORD before the first start.
+name: isles-cluster # its own volumes: checkpoints belong to one store
+
+x-brokers: &brokers tcp://broker:7700,tcp://broker-2:7700
+x-password: &password ${STORE_PASSWORD:-isles-local}
+x-credentials: &credentials
+  AWS_ACCESS_KEY_ID: isles
+  AWS_SECRET_ACCESS_KEY: *password
+
+x-broker: &broker
+  environment:
+    <<: *credentials
+    PGPASSWORD: *password
+    ISLES_BROKER__INDEX: postgresql://isles@postgres:5432/isles
+    ISLES_BROKER__BLOBS: s3://isles/run?endpoint=http://s3:8333
+    ISLES_BROKER__STORE: /cache # disposable
+    ISLES_BROKER__HEALTH_PORT: "7703"
+    ISLES_WORKER__BROKER: ${BIND:-127.0.0.1}:7700,${BIND:-127.0.0.1}:7710 # the addresses in invites
+  networks: [isles, store]
+  mem_limit: 2g
+  depends_on:
+    postgres: {condition: service_healthy}
+    s3: {condition: service_healthy}
+  healthcheck: # a standby is healthy too
+    test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:7703/healthz')"]
+
+x-engine: &engine
+  networks: [store]
+  restart: unless-stopped
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "3"}
+
+services:
+  postgres:
+    <<: *engine
+    image: ${POSTGRES_IMAGE:-postgres:17}
+    environment: {POSTGRES_USER: isles, POSTGRES_PASSWORD: *password}
+    volumes: ["postgres:/var/lib/postgresql/data"]
+    healthcheck:
+      test: [CMD, pg_isready, --host, 127.0.0.1, --username, isles]
+      interval: 5s
+      start_period: 120s
+
+  s3:
+    <<: *engine
+    image: ${S3_IMAGE:-chrislusf/seaweedfs:4.18}
+    entrypoint: [weed]
+    command: [server, -s3, -dir=/data, -ip=127.0.0.1, -s3.ip.bind=0.0.0.0, -volume.max=0, -master.volumeSizeLimitMB=256, -master.telemetry=false]
+    environment: *credentials
+    volumes: ["s3:/data"]
+    healthcheck: # also creates the bucket
+      test:
+        - CMD-SHELL
+        - ask() { echo "$$1" | weed shell -master=127.0.0.1:9333; };
+          ask s3.bucket.list | grep -qw isles || { ask "s3.bucket.create -name isles"; exit 1; }
+      interval: 10s
+      start_period: 120s
+
+  broker:
+    <<: *broker
+    ports: ["${BIND:-127.0.0.1}:7700-7702:7700-7702"]
+
+  broker-2:
+    <<: *broker
+    extends: {file: docker-compose.yml, service: broker}
+    image: isles-broker-2 # two builds cannot write one tag; the layers are shared
+    ports: ["${BIND:-127.0.0.1}:7710-7712:7700-7702"]
+
+  outer:
+    deploy: {replicas: 2}
+    environment: {ISLES_OUTER__BROKER: *brokers}
+
+  relay-us: &relay
+    environment: {ISLES_BROKER__UPSTREAM: *brokers}
+  relay-eu: *relay
+
+  worker-us: &worker
+    environment: {ISLES_WORKER__BROKER: *brokers}
+  worker-eu: *worker
+
+  evaluator:
+    environment: {ISLES_EVALUATOR__BROKER: *brokers}
+
+  dashboard:
+    command: [dashboard, --host, 0.0.0.0, --port, "7780", --broker, *brokers]
+
+networks:
+  store: {internal: true}
+
+volumes:
+  postgres:
+  s3:

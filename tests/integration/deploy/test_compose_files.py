@@ -1,0 +1,41 @@
+"""The compose files as Compose merges them. No container is started."""
+
+import json
+
+import pytest
+
+from isles.ops.settings import section_models
+from isles.proto.config.loader import resolve
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def merged(start, deploy):
+    def services(name, **variables):
+        files = [f"--file={deploy.parent}/docker-compose{part}.yml" for part in ("", f".{name}")]
+        output = start("docker-compose", "--env-file=/dev/null", *files, "config", "--format=json", **variables)
+        return json.loads(output.finish())["services"]
+
+    return services
+
+
+@pytest.mark.parametrize("name", ["public", "cluster"])
+def test_invites_name_the_published_ports_of_brokers_with_keys(merged, name):
+    brokers = [one for key, one in merged(name, BIND="203.0.113.7").items() if key.startswith("broker")]
+    published = ",".join("{host_ip}:{published}".format(**one["ports"][0]) for one in brokers)
+    assert published.startswith("203.0.113.7:7700")
+    for broker in brokers:
+        assert [port["target"] for port in broker["ports"]] == [7700, 7701, 7702]
+        sections = resolve(section_models(), environment=broker["environment"]).sections
+        assert (sections["worker"].broker, str(sections["broker"].keys)) == (published, "/keys")
+
+
+def test_every_client_of_the_cluster_knows_both_brokers_and_no_engine(merged):
+    services = merged("cluster")
+    assert services["broker"]["environment"] == services["broker-2"]["environment"]
+    assert services["outer"]["deploy"]["replicas"] == 2
+    assert {port["host_ip"] for one in services.values() for port in one.get("ports", ())} == {"127.0.0.1"}
+    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "s3"}:
+        assert "tcp://broker:7700,tcp://broker-2:7700" in json.dumps(services[name]), name
+        assert list(services[name]["networks"]) == ["isles"]

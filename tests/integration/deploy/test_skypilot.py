@@ -1,0 +1,46 @@
+"""The SkyPilot task, checked by SkyPilot's own schemas without a network."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+SKYPILOT = "skypilot==0.14.1"
+"""Installed apart, because it needs an older click than isles does."""
+DUMP = """import json, pathlib
+from sky.utils import schemas
+pathlib.Path("schemas.json").write_text(json.dumps([schemas.get_task_schema(), schemas.get_resources_schema()]))
+"""
+
+
+@pytest.fixture
+def task(deploy):
+    return yaml.safe_load((deploy / "skypilot.yaml").read_text())
+
+
+@pytest.mark.soak
+def test_the_task_matches_the_schemas(task, machines, start, tmp_path):
+    import jsonschema
+
+    python = tmp_path / "sky/bin/python"
+    start(sys.executable, "-m", "venv", "--without-pip", "sky").finish()
+    subprocess.run([sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", SKYPILOT], check=True)
+    start(*machines[0], python, "-Pc", DUMP, SKYPILOT_DISABLE_USAGE_COLLECTION="1").finish()
+    schemas = json.loads((tmp_path / "schemas.json").read_text())
+    for part, schema in zip((task, task["resources"]), schemas, strict=True):
+        validator = jsonschema.Draft202012Validator(schema)
+        validator.validate(part)
+        assert not validator.is_valid({**part, "misspelt": 1})
+
+
+def test_the_secret_becomes_a_private_file(task, start, tmp_path):
+    (tmp_path / "isles-env/bin").mkdir(parents=True)
+    (tmp_path / "isles-env/bin/activate").write_text('torchrun() { echo "$@" "$INVITE"; }')
+    secret = 'secret = "$(a)%s*"\n[invite]'
+    output = start("bash", "-c", task["run"], INVITE=secret, SKYPILOT_NUM_GPUS_PER_NODE="4").finish()
+    file = tmp_path / "worker.invite"
+    assert f"--nproc-per-node 4 --no-python isles worker --invite {file} " in output
+    assert secret not in output
+    assert (file.read_text(), file.stat().st_mode & 0o777) == (secret + "\n", 0o600)

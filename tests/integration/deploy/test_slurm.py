@@ -1,0 +1,77 @@
+"""The SLURM script, with shell stand-ins for srun, scontrol and scancel."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from isles.ops.launcher.run_dir import choose_address
+
+STAND_INS = {
+    "srun": """
+        while [[ $1 == --* ]]; do shift; done
+        for rank in 0 1; do SLURM_PROCID=$rank SLURM_LOCALID=0 "$@" & pids+=($!); done
+        echo "${pids[@]}" > tasks
+        for pid in "${pids[@]}"; do wait "$pid" || code=$?; done
+        exit "${code:-0}"
+    """,
+    "scontrol": 'if [[ $1 == show ]]; then echo 127.0.0.1; echo 127.0.0.2; else echo "scontrol $*"; fi',
+    "scancel": '[[ $* == "--signal=TERM 42" ]] && kill -TERM $(<tasks)',
+}
+JOB = {"JOB_ID": "42", "JOB_NODELIST": "node[1-2]", "NTASKS": "2", "NTASKS_PER_NODE": "1", "CPUS_PER_TASK": "1"}
+REQUEUE = "scontrol requeue 42"
+
+
+@pytest.fixture
+def sbatch(start, deploy, tmp_path):
+    def submit(*arguments, **programs):
+        (tmp_path / "bin").mkdir(exist_ok=True)
+        for name, text in (STAND_INS | programs).items():
+            (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{text}\n")
+            (tmp_path / "bin" / name).chmod(0o755)
+        variables = {f"SLURM_{name}": value for name, value in JOB.items()}
+        port = str(choose_address("").control_port)
+        return start("bash", deploy / "learner.sbatch", *arguments, MASTER_PORT=port, **variables)
+
+    return submit
+
+
+@pytest.mark.parametrize("code", [0, 2, 3, 4, 10])
+def test_a_job_that_a_restart_cannot_help_ends(sbatch, code):
+    output = sbatch("--data", "my $data", isles=f'echo "$RANK/$WORLD_SIZE ${{@: -1}}"; exit {code}').finish(code)
+    assert sorted(output.splitlines()) == ["0/2 my $data", "1/2 my $data"]
+
+
+def test_a_failing_job_is_requeued_four_times(sbatch):
+    for _ in range(4):
+        assert REQUEUE in sbatch(isles="exit 5").finish()
+    assert REQUEUE not in sbatch(isles="exit 5").finish(5)
+
+
+def test_a_cancelled_job_is_not_requeued(sbatch):
+    job = sbatch(isles='echo "rank $RANK"; exec tail -f /dev/null')
+    job.until(lambda: job.output.count("rank") == 2)
+    os.killpg(job.pid, signal.SIGTERM)
+    assert REQUEUE not in job.finish(143)
+
+
+@pytest.mark.long
+def test_two_ranks_stop_before_the_time_limit_and_resume_as_the_same_learner(sbatch, start):
+    address = choose_address("")
+    start("isles", "keys", "new", "outer", "--role=outer").finish()
+    start("isles", "invite", "--region=eu", "--name=eu", f"--broker={address}").finish()
+    start("isles", "broker", "--keys=keys", f"--port={address.control_port}")
+    start("isles", "outer", "--key=keys/outer.key", f"--broker={address}")
+    flags = "--invite=eu.invite --device=cpu --tokens=1B --task.layers=1 --task.width=32 --log-every-seconds=1e-6"
+    steps = 0
+    for _ in range(2):
+        job = sbatch(*flags.split(), "--checkpoint-seconds=1000")
+        job.expect_more("learner.progressed", 5)
+        job.send_signal(signal.SIGUSR1)
+        lines = job.finish().splitlines()
+        assert lines[-1] == REQUEUE
+        events = [json.loads(line) for line in lines if '"learner.progressed"' in line or '"learner.drained"' in line]
+        assert (events[0]["learner"], events[0]["steps"]) == ("eu-1", steps + 1)
+        assert events[-1]["event"] == "learner.drained"
+        steps = events[-1]["steps"]
