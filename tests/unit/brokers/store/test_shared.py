@@ -9,16 +9,20 @@ from contextlib import ExitStack
 
 import pytest
 
+from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.cluster import blobs as s3_blobs
 from isles.brokers.store.cluster import cache, connection
 from isles.brokers.store.cluster.bucket import client_config
 from isles.brokers.store.cluster.index import PostgresDatabase
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
+from isles.brokers.store.index import CommitStats
 from isles.brokers.store.places import lock_store, read_store
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
+from isles.ops.monitor.history_reader import StoreHistoryReader
 from isles.proto.errors import ConfigError, IslesError, PayloadError, StoreError, StoreLockedError, UsageError
+from isles.proto.messages import VersionInfo
 from support.broker_harness import blob_of
 from support.servers import FaultyS3
 
@@ -275,3 +279,19 @@ def test_the_cache_is_bounded_and_refilled_from_s3(cluster, monkeypatch):
     [file] = store.blobs._cache.folder.iterdir()
     file.write_bytes(b"damaged on the local disk")
     assert (read(store), read(store, b"evicted")) == (DATA, b"evicted")
+
+
+def test_a_history_reader_learns_that_a_missing_blob_was_pruned(cluster, record, closed):
+    run = cluster()
+    put(store := run.open())
+    store.index.put_value(RUN_RECORD, record.model_dump_json().encode())
+    info = VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, update=BLOB)
+    store.index.put_version(info, CommitStats("", 1, 1, 1.0, 0))
+    reader = closed(StoreHistoryReader(run.place, is_snapshot=True))
+    store.index.put_not_retained(0, 1)
+    store.blobs.delete(BLOB.digest)
+    store.close()
+    assert reader.versions(0, 1, 1)[0].update == BLOB
+    with pytest.raises(PayloadError, match="is missing"):
+        reader.read(BLOB, bytes_max=100)
+    assert reader.versions(0, 1, 1)[0].update is None
