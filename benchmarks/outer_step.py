@@ -1,10 +1,10 @@
-"""Compare the outer step of a large fragment with the cost of moving its bytes.
+"""Compare the numpy reference of the outer step with the cost of moving its bytes. See also `kernels.py`.
 
     .venv/bin/python -P benchmarks/outer_step.py [--seed 1] [--values 50000000] [--contributions 8] [--short]
 
 The baseline is K numpy copies of the fragment plus three passes over it: a merge reads K deltas, and a step reads and
-writes parameters, momentum and the downlink residual. Each row alternates with the baseline on one thread. The metric
-is the ratio of thread CPU times; higher is faster. Deltas are already decoded and are added two at a time, as in the
+writes parameters, momentum and the downlink residual. Each row alternates with the baseline. The metric is the ratio
+of process CPU times; higher is faster. Deltas are already decoded and are added two at a time, as in the
 outer. The new version reuses their decode buffers.
 
     merge        combining K deltas into the outer gradient with `mean` or `rda`
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -169,7 +170,9 @@ def compare(arguments: argparse.Namespace) -> bool:
     print(f"{'':<36}{'CPU s':>8}{'measure s':>11}  ratio: median (least-greatest)")
     ratios: dict[str, Ratio] = {}
     for name, call in rows(fragment).items():
-        one = ratios[name] = speed_ratio(call, fragment.copies_and_passes, num_pairs=arguments.pairs)
+        one = ratios[name] = speed_ratio(
+            call, fragment.copies_and_passes, num_pairs=arguments.pairs, clock=time.process_time
+        )
         print(f"{name:<36}{one.seconds:>8.3f}{one.reference_seconds:>11.3f}  {one}", flush=True)
     reached = [ratios[f"together, {rule}"].median >= RATIO_MIN for rule in RULES]
     print(f"\nbar for merge and outer step together: {RATIO_MIN}; " + ", ".join(map(_verdict, RULES, reached)))

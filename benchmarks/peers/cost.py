@@ -20,7 +20,7 @@ COST_RATIO_MAX: Final = 0.1
 """Maximum synchronisation cost of isles, as a fraction of torchft's."""
 FRAGMENTS: Final = {"whole": 1, "streaming": NUM_LAYERS}
 """torchft mode -> number of fragments."""
-PACE_SECONDS: Final = {"1.06 M": 0.05, "9.46 M": 0.4}
+PACE_SECONDS: Final = {"1.06 M": 0.05, "9.46 M": 0.4, "100 M": 2.0}
 """Inner steps that leave two slow cores time for broker, outer and both learners."""
 MILLI: Final = 1e3
 
@@ -45,11 +45,15 @@ def compare_costs(arguments: argparse.Namespace, scratch: Path) -> bool:
         f"{arguments.repeats} runs, which take turns"
     )
     print(
-        f"{'parameters':<12}{'':<28}{'wall ms':>9}{'CPU ms':>9}{'other threads ms':>18}   isles / it (least-greatest)"
+        f"{'parameters':<12}{'':<32}{'wall ms':>9}{'CPU ms':>9}{'other threads ms':>18}   isles / it (least-greatest)"
     )
     is_reached = True
     for size in arguments.sizes:
-        pairs = [(isles(arguments.codecs[0], count), torchft(mode)) for mode, count in FRAGMENTS.items()]
+        pairs = [
+            (isles(arguments.codecs[0], count), torchft(mode))
+            for mode, count in FRAGMENTS.items()
+            if count in arguments.fragments
+        ]
         systems = [system for pair in pairs for system in (pair[:1] if arguments.short else pair)]
         costs, reasons = _measure_in_turns(systems, size, arguments, scratch)
         for number, pair in enumerate(pairs):
@@ -118,7 +122,7 @@ def _print_costs(size: str, pair: tuple[System, System], costs: dict[str, list[C
     """Print the rows for isles and its peer, and return whether the target is met."""
     is_reached = True
     for system in pair:
-        head = f"{size if system is pair[0] else '':<12}{system.name:<28}"
+        head = f"{size if system is pair[0] else '':<12}{system.name:<32}"
         if system.name in reasons:
             print(f"{head} not measured: {reasons[system.name]}")
             continue

@@ -9,8 +9,8 @@ from typing import Final
 NUM_LAYERS: Final = 4
 NUM_CLASSES: Final = 10
 BATCH_SIZE: Final = 32
-WIDTHS: Final = {"1.06 M": 512, "9.46 M": 1536}
-"""Layer widths by the number of parameters that they make: 1,055,754 and 9,458,698."""
+WIDTHS: Final = {"1.06 M": 512, "9.46 M": 1536, "100 M": 5000}
+"""Layer widths by the number of parameters that they make: 1,055,754, 9,458,698 and 100,070,010."""
 
 
 def num_parameters(width: int) -> int:

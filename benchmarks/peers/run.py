@@ -8,7 +8,7 @@ traffic    Bytes sent and received per learner and synchronisation, from the ker
            (fp32), hivemind (8 bit) and Flower (fp32).
 failures   Work that a learner loses when the other learner or the coordinator is killed with SIGKILL.
 
-Two learners train an MLP with 1.06 M or 9.46 M parameters, paced to leave spare CPU time. The peers are optional:
+Two learners train an MLP with 1.06, 9.46 or 100 M parameters, paced to leave spare CPU time. Peers are optional:
 `pip install -e '.[train,bench]'`. A peer that is missing or cannot run is listed with the reason. Exits with 0 if every
 measurable target is met, otherwise 1. --short is a smoke test that skips the peers.
 """
@@ -40,7 +40,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", choices=("cost", "traffic", "failures"), help="run only one of the three comparisons")
     parser.add_argument("--short", action="store_true", help="smoke test: isles alone, few steps")
     parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the data")
-    parser.add_argument("--sizes", nargs="+", choices=("1.06 M", "9.46 M"), default=["1.06 M", "9.46 M"])
+    parser.add_argument("--sizes", nargs="+", choices=("1.06 M", "9.46 M", "100 M"), default=["1.06 M", "9.46 M"])
+    parser.add_argument("--fragments", nargs="+", type=int, choices=(1, 4), default=[1, 4], help="cost: values of P")
     parser.add_argument(
         "--codecs", nargs="+", default=[""], metavar="UP/DOWN", help="isles codecs; the traffic target is for the last"
     )

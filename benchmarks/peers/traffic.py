@@ -14,7 +14,7 @@ from benchmarks.peers.systems import FLOWER, HIVEMIND, System, isles, plan_of, r
 
 SHARES_MAX: Final = {"torchft": 1 / 8, "hivemind": 1 / 2.5, "flwr": 1 / 16}
 """Maximum traffic of isles, as a fraction of each peer's."""
-PACE_SECONDS: Final = {"1.06 M": 0.1, "9.46 M": 0.4}
+PACE_SECONDS: Final = {"1.06 M": 0.1, "9.46 M": 0.4, "100 M": 2.0}
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,7 @@ class Loop:
         self.plan = plan
         layers = [layer for _ in range(NUM_LAYERS) for layer in (nn.Linear(plan.width, plan.width), nn.ReLU())]
         self.model = nn.Sequential(*layers, nn.Linear(plan.width, NUM_CLASSES))
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
         self.added = Added()
         self.num_steps = 0
         self._teacher = torch.randn(plan.width, NUM_CLASSES, generator=torch.Generator().manual_seed(plan.seed))
