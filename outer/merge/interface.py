@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-from isles.outer.screening.payload_cache import Payload
+from isles.outer.screening.payload_cache import Decoded, Payload
 from isles.proto.messages import Contribution, Recipe
 from isles.proto.run_record import SyncSettings
 
@@ -18,6 +18,9 @@ State = Any
 """The input of an outer step. It has the attributes listed in `PARTS`, where None represents zeros."""
 Part = Any
 """One attribute of a `State`."""
+
+Input = Any
+"""A payload, or the `Screening.decoded` that the same backend made of it."""
 
 PARTS: Final = ("parameters", "momentum", "remainder")
 
@@ -30,7 +33,9 @@ class Screening(NamedTuple):
     norm: float | None = None
     """L2 norm of the decoded delta, excluding counters."""
     sketch: bytes = b""
-    """Sketch of the delta's direction. Empty for buffers."""
+    """Sketch of the delta's direction. Empty for buffers, and if directions are not compared."""
+    decoded: Decoded | None = None
+    """A replacement for the payload that this backend's sinks add faster."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +66,7 @@ class StepResult(Protocol):
 class PayloadSink(Protocol):
     """Consumes payloads in order."""
 
-    def add(self, *payloads: Payload) -> Unreadable | None:
+    def add(self, *payloads: Input) -> Unreadable | None:
         """Consume the next payloads, or report the first one that cannot be decoded."""
 
 

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 import numpy as np
 
-from isles.outer.merge.interface import Screening, Unreadable
-from isles.outer.merge.rules import DeltaSink, Peaks, Vector, l2_norm, start_merge
+from isles.outer.merge.interface import Input, Merge, Screening, Unreadable
+from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
 from isles.outer.optim.nesterov import FragmentState, NewVersion, finish_version, optimizer_digest, parameters_digest
 from isles.outer.screening.metadata import NOT_FINITE, codec_error
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.outer.screening.sketch import sketch
-from isles.proto.codec import bound_bytes, decode, encode, inspect
+from isles.proto.codec import bound_bytes, decode, encode_state, inspect
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution, Recipe
@@ -27,22 +28,41 @@ STATE_CODEC: Final = "fp32"
 STATE_BYTES_PER_VALUE: Final = 12
 """One float32 each for parameters, momentum and downlink residual."""
 
+_ONE_SCREENING: Final = threading.Lock()
+"""Limits concurrent screenings to one decoded fragment of memory."""
+
 
 class NumpyBackend:
     """Stateless `MergeBackend` for one fragment."""
 
-    def __init__(self, slices: Sequence[TensorSlice], sync: SyncSettings, past: Sequence[SyncSettings] = ()) -> None:
+    def __init__(
+        self,
+        slices: Sequence[TensorSlice],
+        sync: SyncSettings,
+        past: Sequence[SyncSettings] = (),
+        *,
+        has_sketches: bool = True,
+    ) -> None:
         """Bind the fragment's tensor `slices` and the run's current (`sync`) and earlier (`past`) settings."""
         self._slices, self._sync, self._past = slices, sync, past
+        self._has_sketches = has_sketches
         self._num_values = slices[-1].stop
         self.payload_bytes_max = bound_bytes(ANY_CODEC, self._num_values)
         self.part_bytes_max = bound_bytes(STATE_CODEC, self._num_values)
         self.state_bytes = STATE_BYTES_PER_VALUE * self._num_values
 
     def screen(self, contribution: Contribution, payload: Payload) -> Screening:
-        return screen_payload(contribution, payload, slices=self._slices, sync=self._sync, past=self._past)
+        with _ONE_SCREENING:
+            return screen_payload(
+                contribution,
+                payload,
+                slices=self._slices,
+                sync=self._sync,
+                past=self._past,
+                has_sketch=self._has_sketches,
+            )
 
-    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> TensorMerge:
+    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
         return TensorMerge(recipe, sync, self._slices)
 
     def start_peaks(self) -> TensorPeaks:
@@ -52,7 +72,7 @@ class NumpyBackend:
         return decode(payload, num_values=self._num_values)
 
     def encode_part(self, part: Vector) -> bytes:
-        return encode(STATE_CODEC, part)
+        return encode_state(part)
 
     def join(self, parts: Mapping[str, Vector]) -> FragmentState:
         return FragmentState(**parts)
@@ -71,18 +91,24 @@ class DeltaDecoder:
         self._sink, self._num_values = sink, num_values
         self._memory: list[Vector] = []
 
-    def add(self, *payloads: Payload) -> Unreadable | None:
+    def add(self, *payloads: Input) -> Unreadable | None:
         """Decode and add the next payloads, using one buffer each, or report the first invalid one."""
         while len(self._memory) < len(payloads):
             self._memory.append(np.empty(self._num_values, np.float32))
         deltas = self._memory[: len(payloads)]
         for index, (payload, delta) in enumerate(zip(payloads, deltas, strict=True)):
             try:
-                decode(payload, num_values=self._num_values, out=delta)
+                self._decode(payload, delta)
             except PayloadError as error:
                 return Unreadable(index, str(error))
         self._sink.add(*deltas)
         return None
+
+    def _decode(self, payload: Input, out: Vector) -> None:
+        if isinstance(payload, bytes | bytearray | memoryview):
+            decode(payload, num_values=self._num_values, out=out)
+        else:
+            payload.unpack(out)
 
     def take_memory(self) -> list[Vector]:
         """Transfer the [n] float32 decode buffers to the caller. Their contents are undefined."""
@@ -130,6 +156,7 @@ def screen_payload(
     slices: Sequence[TensorSlice],
     sync: SyncSettings,
     past: Sequence[SyncSettings] = (),
+    has_sketch: bool = True,
 ) -> Screening:
     """Decode the whole payload and return a rejection reason, or the delta's norm and sketch.
 
@@ -145,7 +172,9 @@ def screen_payload(
     tensor = _first_not_finite(vector, slices)
     if tensor:
         return Screening(reason_of(contribution.id, f"tensor {tensor} is {NOT_FINITE}"), "finite")
-    return Screening(norm=_norm(vector, slices), sketch=b"" if slices[0].is_buffers else sketch(vector))
+    return Screening(
+        norm=_norm(vector, slices), sketch=sketch(vector) if has_sketch and not slices[0].is_buffers else b""
+    )
 
 
 def _first_not_finite(vector: Vector, slices: Sequence[TensorSlice]) -> str:
@@ -158,4 +187,6 @@ def _first_not_finite(vector: Vector, slices: Sequence[TensorSlice]) -> str:
 
 def _norm(vector: Vector, slices: Sequence[TensorSlice]) -> float:
     """Return the L2 norm without counters, which grow with every step and are not summed in a merge."""
-    return math.hypot(*(l2_norm(vector[one.start : one.stop]) for one in slices if one.role != "buffer_maximum"))
+    return math.hypot(
+        *(fixed_order_norm(vector[one.start : one.stop]) for one in slices if one.role != "buffer_maximum")
+    )

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from isles.outer.context import OuterContext, Unavailable
-from isles.outer.merge.interface import PayloadSink, Unreadable
+from isles.outer.merge.interface import Input, PayloadSink, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.messages import BlobRef
 
@@ -41,7 +41,7 @@ class PayloadPrefetcher:
         context: OuterContext,
         *,
         bytes_max: int,
-        find: Callable[[int], Payload | None],
+        find: Callable[[int], Input | None],
         then: Callable[[PrefetchFailure | None], None],
     ) -> None:
         """Prepare to add `blobs`, given in merge order. `find(index)` returns a cached payload or None.
@@ -54,7 +54,7 @@ class PayloadPrefetcher:
         self._bytes_max = bytes_max
         self._find = find
         self._then = then
-        self._ready: dict[int, Payload] = {}
+        self._ready: dict[int, Input] = {}
         self._num_asked = self._num_added = self._num_adding = 0
         self._is_over = False
         self._is_advancing = False
@@ -105,7 +105,7 @@ class PayloadPrefetcher:
             self._is_over = True
             self._then(None)
         elif index in self._ready and not self._num_adding:
-            payloads: list[Payload] = []
+            payloads: list[Input] = []
             while len(payloads) < AT_ONCE_MAX and (payload := self._ready.pop(index + len(payloads), None)) is not None:
                 payloads.append(payload)
             self._num_adding = len(payloads)

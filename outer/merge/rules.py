@@ -81,8 +81,10 @@ class Accumulator(DeltaSink, Protocol):
 
 def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> Accumulator:
     """Create the accumulator for a merge record and the fragment's tensor `slices`."""
-    parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
-    clips = [merge_input.clip for merge_input in recipe.ingredients]
+    return NumpyAccumulator(recipe, slices, sync)
+
+
+def _regions_of(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> list[_Region]:
     regions: list[_Region] = []
     for one in slices:
         rule: Rule = "absolute" if is_absolute(one, recipe) else tensor_rule(one, sync)
@@ -90,7 +92,7 @@ def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSetting
             regions[-1] = regions[-1]._replace(stop=one.stop)
         else:
             regions.append(_Region(one.start, one.stop, rule))
-    return _Merge(parts, clips, regions, is_fixed_order=FIXED_ORDER_SUMS in recipe.features)
+    return regions
 
 
 def tensor_rule(one: TensorSlice, sync: SyncSettings) -> Rule:
@@ -108,20 +110,19 @@ class _Region(NamedTuple):
     rule: Rule
 
 
-class _Merge:
+class NumpyAccumulator:
     """Accumulates each region under its rule into one vector, which becomes D.
 
     Each value is rounded to float32 three times per delta: the factor (s_m c_m or s_m / |d_m|), the product and the
     sum. `rda` rounds once more when it rescales u.
     """
 
-    def __init__(
-        self, parts: Sequence[float], clips: Sequence[float], regions: Sequence[_Region], *, is_fixed_order: bool
-    ) -> None:
-        """Store each input's normalised weight (`parts`) and clip factor (`clips`)."""
-        self._parts, self._clips, self._regions = parts, clips, regions
-        self._is_fixed_order = is_fixed_order
-        self._norm = _fixed_order_norm if is_fixed_order else _float32_norm
+    def __init__(self, recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> None:
+        self._parts = parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
+        self._clips = clips = [merge_input.clip for merge_input in recipe.ingredients]
+        self._regions = regions = _regions_of(recipe, slices, sync)
+        self._is_fixed_order = FIXED_ORDER_SUMS in recipe.features
+        self._norm = fixed_order_norm if self._is_fixed_order else _float32_norm
         self._totals = list(accumulate(part * clip for part, clip in zip(parts, clips, strict=True)))
         self._num_added = 0
         self._is_scaled = False
@@ -136,10 +137,7 @@ class _Merge:
                     f"a delta of {self._vector.size} float32 values was expected, not {delta.dtype} of shape "
                     f"{delta.shape}"
                 )
-        first = self._num_added
-        if first + len(deltas) > len(self._parts):
-            raise ValueError(f"too many deltas: the merge record has {len(self._parts)} inputs")
-        self._num_added += len(deltas)
+        first = self._count(len(deltas))
         with np.errstate(over="ignore", invalid="ignore"):  # the caller checks the result for non-finite values
             for index, region in enumerate(self._regions):
                 running = self._vector[region.start : region.stop]
@@ -153,8 +151,17 @@ class _Merge:
                     for number, part in enumerate(parts, first):
                         self._add_to_mean(running, number, part)
                 else:
-                    factors = [self._factor(index, number, part) for number, part in enumerate(parts, first)]
-                    _add_scaled(running, parts, factors, is_first=first == 0)
+                    norms = [self._norm(part) if region.rule == "rda" else 0.0 for part in parts]
+                    factors = [self._factor(index, number, norm) for number, norm in enumerate(norms, first)]
+                    add_scaled(running, parts, factors, is_first=first == 0)
+
+    def _count(self, num_deltas: int) -> int:
+        """Count the next deltas and return the number of the first."""
+        first = self._num_added
+        if first + num_deltas > len(self._parts):
+            raise ValueError(f"too many deltas: the merge record has {len(self._parts)} inputs")
+        self._num_added += num_deltas
+        return first
 
     def _add_to_mean(self, running: Vector, number: int, part: Vector) -> None:
         """Update a running mean, which unlike a sum of rounded products stays within its inputs."""
@@ -164,25 +171,27 @@ class _Merge:
             for span in spans(part.size):
                 running[span] = interpolate(running[span], part[span], weight / self._totals[number])
 
-    def _factor(self, index: int, number: int, part: Vector) -> float:
+    def _factor(self, index: int, number: int, norm: float) -> float:
         """Return the coefficient of delta `number` in region `index`. For `rda`, also accumulate its norm."""
         region, weight, clip = self._regions[index], self._parts[number], self._clips[number]
         if region.rule == "mean":
             return weight * clip
-        norm = self._norm(part)
         self._radii[index] += weight * clip * norm
         return weight / norm if norm else 0.0
 
-    def result(self) -> Vector:
+    def _check_complete(self) -> None:
         if self._num_added != len(self._parts):
             raise ValueError(f"the merge record has {len(self._parts)} inputs, but {self._num_added} deltas were added")
+
+    def result(self) -> Vector:
+        self._check_complete()
         if not self._is_scaled:
             self._is_scaled = True
             with np.errstate(over="ignore", invalid="ignore"):
                 for region, radius in zip(self._regions, self._radii, strict=True):
                     if region.rule == "rda":
                         values = self._vector[region.start : region.stop]
-                        _set_norm(values, self._norm(values), radius)
+                        set_norm(values, self._norm(values), radius)
         return self._vector
 
 
@@ -216,7 +225,7 @@ def spans(size: int) -> Iterator[slice]:
         yield slice(start, min(start + CHUNK_VALUES, size))
 
 
-def _add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[float], *, is_first: bool) -> None:
+def add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[float], *, is_first: bool) -> None:
     """Add each factor * part to `running` in order. With `is_first`, the first term overwrites it."""
     product = np.empty(min(CHUNK_VALUES, running.size), np.float32)
     for span in spans(running.size):
@@ -228,9 +237,10 @@ def _add_scaled(running: Vector, parts: Sequence[Vector], factors: Sequence[floa
                 total += _scaled(part[span], factor, out=product[: total.size])
 
 
-def _fixed_order_norm(values: Vector) -> float:
+def fixed_order_norm(values: Vector) -> float:
     """Return the L2 norm to float32 accuracy, with the same bits on every processor."""
-    total = sum_of_squares(values, np.float32)
+    with np.errstate(over="ignore"):
+        total = sum_of_squares(values, np.float32)
     return math.sqrt(total if FLOAT32_SAFE_MIN <= total <= FLOAT32_SAFE_MAX else sum_of_squares(values, np.float64))
 
 
@@ -246,7 +256,7 @@ def _float32_norm(values: Vector) -> float:
     return math.sqrt(total) if FLOAT32_SAFE_MIN <= total <= FLOAT32_SAFE_MAX else l2_norm(values)
 
 
-def _set_norm(values: Vector, norm: float, radius: float) -> None:
+def set_norm(values: Vector, norm: float, radius: float) -> None:
     """Scale u in place from `norm` to the norm `radius`."""
     if norm < DIRECTION_NORM_MIN:
         values[:] = 0
@@ -255,9 +265,14 @@ def _set_norm(values: Vector, norm: float, radius: float) -> None:
         _scaled(values[span], radius / norm, out=values[span])
 
 
+def fits_float32(factor: float) -> bool:
+    """Return whether products with `factor` are computed in float32."""
+    return factor == 0 or FLOAT32_SAFE_MIN <= abs(factor) <= FLOAT32_SAFE_MAX
+
+
 def _scaled(piece: Vector, factor: float, *, out: Vector) -> Vector:
     """Write `factor * piece` to `out`, which may alias `piece`."""
-    if factor == 0 or FLOAT32_SAFE_MIN <= abs(factor) <= FLOAT32_SAFE_MAX:
+    if fits_float32(factor):
         return np.multiply(piece, np.float32(factor), out=out)
     out[:] = piece.astype(np.float64) * factor
     return out

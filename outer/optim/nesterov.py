@@ -17,7 +17,7 @@ import numpy.typing as npt
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.proto.codec import decode, encode
-from isles.proto.digests import begin_digest, digest_of
+from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import Recipe
@@ -122,9 +122,7 @@ def take_step(
     NonFiniteError.
     """
     mu = 0.0 if slices[0].is_buffers else sync.outer_momentum
-    rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
-    fraction, decay = np.float32(recipe.fraction), np.float32(_decay(mu, recipe))
-    ahead, factor = np.float32(mu), np.float32(-rate * recipe.fraction)
+    fraction, decay, ahead, factor = step_factors(mu, recipe, sync)
     wanted = gradient if not mu else np.empty_like(gradient) if spare is None else spare
     scratch = np.empty((2, min(CHUNK_VALUES, gradient.size)), np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -140,10 +138,16 @@ def take_step(
                 step += state.remainder[span]
             # A non-finite gradient or momentum always makes the step non-finite, regardless of the factors.
             stages = {"merged delta": part, "momentum": momentum} if mu else {}
-            _check_finite(step, span.start, stages | {"step": step})
+            check_finite(step, span.start, stages | {"step": step})
             if mu:
                 part[:] = momentum
     return gradient if mu else None, wanted
+
+
+def step_factors(mu: float, recipe: Recipe, sync: SyncSettings) -> tuple[np.float32, ...]:
+    """Return f, mu^f, mu and -lr f."""
+    rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
+    return tuple(np.float32(one) for one in (recipe.fraction, _decay(mu, recipe), mu, -rate * recipe.fraction))
 
 
 def _decay(mu: float, recipe: Recipe) -> float:
@@ -165,25 +169,21 @@ def advance(state: FragmentState, wanted: Vector, decoded: Vector) -> tuple[Vect
             parameters += before
             # exact - parameters, without first rounding the small `wanted` to the precision of the large parameters.
             remainder -= np.subtract(parameters, before, out=spare[: before.size])
-            _check_finite(remainder, span.start, {"parameters": parameters, "remainder": remainder})
+            check_finite(remainder, span.start, {"parameters": parameters, "remainder": remainder})
     return decoded, wanted
 
 
 def parameters_digest(parameters: Vector) -> str:
     """Hash the little-endian float32 bytes of a flat vector."""
-    return digest_of(np.ascontiguousarray(parameters, "<f4").view(np.uint8).data)
+    return vector_digest(parameters)
 
 
 def optimizer_digest(state: FragmentState) -> str:
     """Hash the little-endian float32 bytes of the momentum and downlink residual, skipping any that is None."""
-    digest = begin_digest()
-    for vector in (state.momentum, state.remainder):
-        if vector is not None:
-            digest.update(np.ascontiguousarray(vector, "<f4").view(np.uint8).data)
-    return digest.hexdigest()
+    return vector_digest(*(vector for vector in (state.momentum, state.remainder) if vector is not None))
 
 
-def _check_finite(result: Vector, start: int, stages: Mapping[str, Vector]) -> None:
+def check_finite(result: Vector, start: int, stages: Mapping[str, Vector]) -> None:
     """Raise NonFiniteError if `result` is non-finite, naming the first non-finite entry of `stages`.
 
     All vectors are chunks that begin at index `start`.

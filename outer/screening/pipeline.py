@@ -98,6 +98,6 @@ class ScreeningPipeline:
         self, contribution_id: ContributionId, payload: Payload, release: Release, found: Screening
     ) -> None:
         if not found.reason and contribution_id in self._wanted:
-            self._resources.payloads.put(contribution_id, payload)
+            self._resources.payloads.put(contribution_id, payload, found.decoded)
         release()
-        self._emit(events.PayloadScreened(contribution_id, *found))
+        self._emit(events.PayloadScreened(contribution_id, found.reason, found.kind, found.norm, found.sketch))

@@ -1,20 +1,20 @@
 """Replay of a run's version history from its oldest checkpoint, merge records and payloads.
 
 The update, parameters, momentum and downlink residual of each recomputed version are verified against the history.
-Memory use is one fragment state and one payload, regardless of the history's length.
+Memory use is two fragment states and a few payloads, regardless of the history's length.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, cast
 
+from isles.outer.merge.backends import open_backend
+from isles.outer.merge.interface import StepResult
 from isles.outer.optim.nesterov import (
     FragmentState,
-    NewVersion,
     Vector,
-    make_version,
     optimizer_digest,
     parameters_digest,
 )
@@ -22,7 +22,7 @@ from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.proto.codec import bound_bytes, decode
 from isles.proto.digests import digest_of
-from isles.proto.errors import IslesError, NonFiniteError, PayloadError, RangeError, RemoteDataError, UsageError
+from isles.proto.errors import IslesError, PayloadError, RemoteDataError, UsageError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, RunRecord, SyncSettings
@@ -232,15 +232,14 @@ class Replay:
         if fault := merge_record_error(info.recipe, sync) or _metadata_error(before, info, info.recipe):
             raise _DiffersError(fault)
         try:
-            deltas = self._deltas(info.fragment, info.recipe)
-            made = make_version(state, deltas, info.recipe, sync, self._manifest.slices(info.fragment))
-        except (NonFiniteError, RangeError, ValueError) as error:
+            made = self._merge(info.fragment, info.recipe, sync, state)
+        except ValueError as error:
             raise _DiffersError(str(error)) from error
         _compare(info, made)
         self._read(info.update, info.fragment, "its update")
         if info.parameters is not None:
             self._state_of(info)
-        return made.state
+        return cast("FragmentState", made.state)
 
     def _settings_of(self, recipe: Recipe) -> SyncSettings:
         sync = self.record.sync_of(recipe.settings_digest)
@@ -250,12 +249,17 @@ class Replay:
             )
         return sync
 
-    def _deltas(self, fragment: int, recipe: Recipe) -> Iterator[Vector]:
-        num_values = self._manifest.fragments[fragment].num_values
+    def _merge(self, fragment: int, recipe: Recipe, sync: SyncSettings, state: FragmentState) -> StepResult:
+        merge = open_backend(self._manifest.slices(fragment), sync).start_merge(recipe, sync)
         for one in recipe.ingredients:
             blob = BlobRef(digest=one.digest, size_bytes=one.size_bytes)
             what = f"the payload of {one.id.learner}'s contribution {one.id.number}"
-            yield decode(self._read(blob, fragment, what), num_values=num_values)
+            if fault := merge.add(self._read(blob, fragment, what)):
+                raise PayloadError(fault.reason)
+        made = merge.finish(state)
+        if isinstance(made, str):
+            raise _DiffersError(made)
+        return made
 
     def _state_of(self, info: VersionInfo) -> FragmentState:
         """Load a checkpoint. Raises _DiffersError on a digest mismatch and PayloadError if it is unreadable."""
@@ -314,7 +318,7 @@ def _merge_input_error(info: VersionInfo, one: Ingredient) -> str | None:
     return None
 
 
-def _compare(info: VersionInfo, made: NewVersion) -> None:
+def _compare(info: VersionInfo, made: StepResult) -> None:
     """Raise _DiffersError if the recomputed version differs from the committed one."""
     differing = []
     if made.parameters_digest != info.parameters_digest:

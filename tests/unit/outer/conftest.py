@@ -102,7 +102,7 @@ class FakeContext:
     def work(self, call: Callable[[], Any], then: Callable[[Any], None]) -> None:
         then(call())
 
-    work_in_background = work
+    work_in_background = work_concurrently = work
 
     def answer(self, kind: type[Message], reply: Message) -> Any:
         """Answers the oldest ask of a kind, which is returned."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -41,3 +43,16 @@ def test_the_account_is_exact_and_never_above_the_budget(steps: list[tuple[int, 
             known[number] = size
         assert cache.bytes_held == sum(known.values()) <= 16
         assert all(len(cache.get(id_of(number)) or b"") == size for number, size in known.items())
+
+
+def test_decoded_forms_use_only_space_that_no_payload_needs():
+    cache, decoded = PayloadCache(10), SimpleNamespace(num_bytes=4)
+    assert cache.put(id_of(1), b"111", decoded)
+    assert cache.put(id_of(2), b"222", decoded)
+    assert [cache.get(id_of(1)), cache.get(id_of(2)), cache.bytes_held] == [decoded, b"222", 10]
+    assert cache.put(id_of(3), b"3")
+    assert [cache.get(id_of(1)), cache.bytes_held] == [b"111", 7]
+    cache.drop(id_of(2))
+    assert cache.put(id_of(3), b"3", decoded)
+    cache.drop(id_of(3))
+    assert [cache.get(id_of(3)), cache.bytes_held] == [None, 3]

@@ -1,0 +1,26 @@
+"""Choose the numeric backend of a fragment."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from isles.outer.merge.interface import MergeBackend
+from isles.outer.merge.numpy_backend import NumpyBackend
+from isles.proto.codec.dispatch import uses_kernels
+from isles.proto.manifest import TensorSlice
+from isles.proto.run_record import SyncSettings
+
+
+def open_backend(
+    slices: Sequence[TensorSlice], sync: SyncSettings, past: Sequence[SyncSettings] = (), *, has_sketches: bool = False
+) -> MergeBackend:
+    """Return the compiled backend for a large fragment of parameters, otherwise the numpy one. Their bits are equal.
+
+    All compilation happens here and can take seconds, so call this before taking a lease. `has_sketches` makes
+    screening compute what the direction check needs.
+    """
+    if uses_kernels(slices[-1].stop) and not slices[0].is_buffers:
+        from isles.outer.merge.compiled_backend import CompiledBackend
+
+        return CompiledBackend(slices, sync, past, has_sketches=has_sketches)
+    return NumpyBackend(slices, sync, past, has_sketches=has_sketches)

@@ -1,0 +1,90 @@
+"""The backend for large fragments of parameters. It has the results of `numpy_backend`, and uses it for rare cases.
+
+Screening decompresses a payload and measures its tensors. The merge reuses both, if the payload cache had room.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta
+from isles.outer.merge.interface import Merge, Screening, Unreadable
+from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
+from isles.outer.optim.compiled_nesterov import finish_version
+from isles.outer.optim.nesterov import FragmentState, NewVersion
+from isles.outer.screening.metadata import codec_error
+from isles.outer.screening.payload_cache import Payload
+from isles.proto.codec import kernels
+from isles.proto.codec.compiled_codec import Levels, read_levels
+from isles.proto.codec.parallel import run_all
+from isles.proto.errors import NonFiniteError, PayloadError, RangeError
+from isles.proto.manifest import TensorSlice
+from isles.proto.messages import Contribution, Recipe
+from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+
+
+class CompiledBackend(NumpyBackend):
+    """Stateless `MergeBackend` that runs the compiled kernels on all cores."""
+
+    def screen(self, contribution: Contribution, payload: Payload) -> Screening:
+        levels = None if self._has_sketches else _valid_levels(payload, self._num_values)
+        if levels is None or codec_error("its payload", levels.codec.name, self._slices, self._sync, self._past):
+            return super().screen(contribution, payload)
+        tensors = [(one.start, one.stop) for one in self._slices]
+        delta = PackedDelta.measure(levels, tensors)  # valid levels are always finite
+        return Screening(norm=math.hypot(*(delta.norms[tensor] for tensor in tensors)), decoded=delta)
+
+    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
+        if FIXED_ORDER_SUMS in recipe.features:
+            return CompiledMerge(recipe, sync, self._slices)
+        return super().start_merge(recipe, sync)  # only numpy reproduces the order of its own sums
+
+
+class CompiledMerge:
+    """A `Merge` that collects packed deltas and adds several in one pass."""
+
+    def __init__(self, recipe: Recipe, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
+        self._recipe, self._sync, self._slices = recipe, sync, slices
+        self._sum = CompiledAccumulator(recipe, slices, sync)
+        self._decoder = DeltaDecoder(self._sum, slices[-1].stop)
+        self._waiting: list[PackedDelta] = []
+
+    def add(self, *payloads: Payload | PackedDelta) -> Unreadable | None:
+        for index, delta in enumerate(run_all(partial(self._read, payload) for payload in payloads)):
+            if delta is not None:
+                self._waiting.append(delta)
+            if delta is None or len(self._waiting) == kernels.TERMS:
+                self._flush()
+            if delta is None and (fault := self._decoder.add(payloads[index])):
+                return Unreadable(index, fault.reason)
+        return None
+
+    def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
+        self._flush()
+        self._decoder.take_memory()
+        total, rescales = self._sum.unscaled_result()
+        try:
+            return finish_version(start, total, rescales, self._recipe, self._sync, self._slices, update=update)
+        except (NonFiniteError, PayloadError, RangeError) as error:
+            return str(error)
+
+    def _read(self, payload: Payload | PackedDelta) -> PackedDelta | None:
+        if isinstance(payload, PackedDelta):
+            return payload
+        levels = _valid_levels(payload, self._slices[-1].stop)
+        return None if levels is None else PackedDelta.measure(levels, self._sum.rda_tensors)
+
+    def _flush(self) -> None:
+        if self._waiting:
+            self._sum.add_packed(self._waiting)
+            self._waiting = []
+
+
+def _valid_levels(payload: Payload, num_values: int) -> Levels | None:
+    """Return None for another codec or an invalid payload, which the numpy backend then decodes or rejects."""
+    with suppress(PayloadError):
+        return read_levels(payload, num_values)
+    return None

@@ -1,0 +1,92 @@
+"""The outer step of a fragment of parameters on all cores, with the bits and errors of `nesterov`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from isles.outer.merge.compiled_rules import Range, pieces
+from isles.outer.merge.rules import spans
+from isles.outer.optim import nesterov
+from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector
+from isles.proto.codec import decode, encode, kernels
+from isles.proto.codec.compiled_codec import Levels, quantise
+from isles.proto.codec.parallel import TASK_VALUES, run_all, run_spans
+from isles.proto.codec.registry import packed_codec
+from isles.proto.manifest import TensorSlice
+from isles.proto.messages import Recipe
+from isles.proto.run_record import SyncSettings
+
+
+def finish_version(
+    state: FragmentState,
+    total: Vector,
+    rescales: Mapping[Range, float],
+    recipe: Recipe,
+    sync: SyncSettings,
+    slices: Sequence[TensorSlice],
+    *,
+    update: bytes | None,
+) -> NewVersion:
+    """Compute `nesterov.finish_version` for the gradient `total` times `rescales`. The parameters reuse `total`."""
+    for part in (state.parameters, state.momentum, state.remainder):
+        if part is not None and part.shape != total.shape:
+            raise ValueError(f"a state of {total.size} values was expected, not of shape {part.shape}")
+    momentum, wanted = np.empty_like(total) if sync.outer_momentum else None, np.empty_like(total)
+    if not _take_step(
+        state, total, rescales, nesterov.step_factors(sync.outer_momentum, recipe, sync), momentum, wanted
+    ):
+        with np.errstate(over="ignore", invalid="ignore"):
+            for (start, stop), rescale in rescales.items():
+                total[start:stop] *= np.float32(rescale)
+        return nesterov.finish_version(state, total, recipe, sync, slices, [wanted], update=update)  # names the value
+    new = FragmentState(total, momentum, wanted)
+
+    def advance(levels: Levels | None) -> tuple[str, str]:
+        run_spans(partial(_advance, state.parameters, levels, wanted, total), total.size)
+        return nesterov.parameters_digest(total), nesterov.optimizer_digest(new)
+
+    if update is None and (codec := packed_codec(sync.codec_down)):
+        levels = quantise(codec, wanted)
+        tasks: list[Callable[[], Any]] = [levels.compress, partial(advance, levels)]  # zstd occupies only one core
+        encoded, digests = run_all(tasks)
+        return NewVersion(new, encoded.payload, *digests)
+    if update is None:
+        update = encode(sync.codec_down, wanted)
+    decode(update, num_values=total.size, out=total)
+    return NewVersion(new, update, *advance(None))
+
+
+def _take_step(
+    state: FragmentState,
+    total: Vector,
+    rescales: Mapping[Range, float],
+    factors: tuple[np.float32, ...],
+    momentum: Vector | None,
+    wanted: Vector,
+) -> bool:
+    """Write the new `momentum` and the target change `wanted`. Return whether they are finite."""
+    absent = np.full(min(TASK_VALUES, total.size), -0.0, np.float32)  # adding -0 changes no bit
+
+    def task(first: int, last: int, rescale: float) -> bool:
+        span, size = slice(first, last), last - first
+        before, residual = (absent[:size] if part is None else part[span] for part in (state.momentum, state.remainder))
+        after = np.empty(size, np.float32) if momentum is None else momentum[span]
+        return kernels.take_step(total[span], before, residual, (np.float32(rescale), *factors), after, wanted[span])
+
+    return all(run_all(partial(task, *piece, rescale) for one, rescale in rescales.items() for piece in pieces(*one)))
+
+
+def _advance(before: Vector, levels: Levels | None, wanted: Vector, decoded: Vector, first: int, last: int) -> None:
+    """Apply `nesterov.advance` to a range. With `levels`, decode the range first."""
+    parameters, remainder = decoded[first:last], wanted[first:last]
+    if levels is not None:
+        levels.unpack(first, parameters)
+    if not kernels.advance(before[first:last], remainder, parameters):
+        with np.errstate(over="ignore", invalid="ignore"):
+            for span in spans(last - first):
+                stages = {"parameters": parameters[span], "remainder": remainder[span]}
+                nesterov.check_finite(remainder[span], first + span.start, stages)
