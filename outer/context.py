@@ -65,6 +65,9 @@ class OuterContext(Protocol):
     def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         """Run `call` on a background thread, so that it does not delay rounds."""
 
+    def work_concurrently(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        """Run `call` on a pool with one thread per core. Calls may finish in any order."""
+
 
 @dataclass(eq=False)
 class Slot:

@@ -31,6 +31,7 @@ from isles.proto.messages import BlobRef, Hello, Lease, Leased, Leave, Message, 
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.proto.runtime.cores import available_cores
 
 _Result = TypeVar("_Result")
 
@@ -73,7 +74,7 @@ class Outer:
     ) -> None:
         """Create the service without starting it. The caller remains responsible for closing `connection`.
 
-        `worker` runs all compute tasks. By default, one thread serves rounds and another serves checkpoints.
+        `worker` runs all compute tasks. By default, one thread merges, one writes checkpoints, and a pool screens.
         """
         self._settings = settings
         self._connection = connection
@@ -87,8 +88,11 @@ class Outer:
         self._fetch_queue: deque[tuple[BlobRef, int]] = deque()
         self._worker = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-worker")
         self._background = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-aside")
+        self._screeners = worker or ThreadPoolExecutor(available_cores(), thread_name_prefix="outer-screen")
         self._results: queue.SimpleQueue[tuple[Future[Any], Callable[[Any], None]]] = queue.SimpleQueue()
         self._started_at = 0.0
+        self._opened_at = 0.0
+        """When the drivers were ready. No message is read while their kernels compile."""
         self._hello_at = 0.0
         self._hello_seconds = RECORD_SECONDS_MIN
         self._lease_at = 0.0
@@ -116,7 +120,7 @@ class Outer:
                 self.turn()
             self._finish()
         finally:
-            for executor in (self._worker, self._background):
+            for executor in (self._worker, self._background, self._screeners):
                 executor.shutdown(wait=True, cancel_futures=True)
             if self._resources is not None:
                 self._resources.states.close()
@@ -202,6 +206,7 @@ class Outer:
             if warning := grace_window_warning(record.sync):
                 self._logger.warning("timeouts.doubtful", text=warning)
             self._open_drivers(record)
+            self._opened_at = self._clock.now()
         self._lease_at = self._clock.now()
         for driver in self._drivers:
             driver.handle(events.Rejoined())
@@ -241,9 +246,10 @@ class Outer:
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
         """Create a fragment's numeric backend. The simulator overrides this."""
-        from isles.outer.merge.numpy_backend import NumpyBackend
+        from isles.outer.merge.backends import open_backend
 
-        return NumpyBackend(manifest.slices(fragment), record.sync, record.past_sync)
+        has_sketches = self._settings.opposition_max < 1
+        return open_backend(manifest.slices(fragment), record.sync, record.past_sync, has_sketches=has_sketches)
 
     def _send_hello(self) -> None:
         self._hello_at = self._clock.now()
@@ -255,7 +261,7 @@ class Outer:
             if now - self._started_at > settings.join_timeout_seconds:
                 raise unanswered(settings.broker, settings.join_timeout_seconds)
             return
-        silent = now - client.heard_at
+        silent = now - max(client.heard_at, self._opened_at)
         if silent > settings.lost_seconds and not self._is_lost:
             self._is_lost = True
             self._logger.warning("broker.lost", address=settings.broker, silent_seconds=round(silent, 1))
@@ -352,6 +358,9 @@ class Outer:
 
     def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         self._submit(self._background, call, then)
+
+    def work_concurrently(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        self._submit(self._screeners, call, then)
 
     def _submit(self, executor: Executor, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         future = executor.submit(call)

@@ -512,6 +512,8 @@ class Limits(Part):
     heartbeat_seconds: Annotated[float, Field(gt=0)] = 1.0
     learner_lease_seconds: Annotated[float, Field(gt=0)] = 10.0
     outer_lease_seconds: Annotated[float, Field(gt=0)] = 3.0
+    has_object_store: bool = False
+    """Payloads are in object storage, so the broker's disk does not limit their total size."""
     blob_bytes_max: Count = 0
     """Configured limit on one payload. 0 if the limit follows the model."""
     unused_bytes_max: Count = 0

@@ -81,7 +81,7 @@ class ScreeningPipeline:
             self._handle_unavailable(contribution, payload)
             return
         call = partial(self._backend.screen, contribution, payload)
-        self._context.work(call, partial(self._handle_result, contribution.id, payload, release))
+        self._context.work_concurrently(call, partial(self._handle_result, contribution.id, payload, release))
 
     def _handle_unavailable(self, contribution: Contribution, why: Unavailable) -> None:
         """Reject a permanently lost payload. Defer a temporary failure until the next listing."""

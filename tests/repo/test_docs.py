@@ -20,6 +20,7 @@ import pytest
 from isles.ops.cli.chaos_options import read_file
 from isles.ops.cli.main import isles
 from isles.ops.cli.options import flag_overrides
+from isles.ops.cli.up import HAS_KEYS
 from isles.ops.launcher import launch
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.planning.capacity.settings import PlanSettings
@@ -175,7 +176,7 @@ def test_every_setting_in_the_prose_exists() -> None:
 
 def test_every_variable_in_the_docs_exists() -> None:
     known = {variable_name(f"{name}.{key}") for name, model in section_models().items() for key in model.model_fields}
-    known |= {variable_name(key) for key in RENAMED_SETTINGS}
+    known |= {variable_name(key) for key in RENAMED_SETTINGS} | {"ISLES_DASHBOARD__TOKEN"}  # a secret, not a setting
     text = "\n".join(path.read_text(encoding="utf-8") for path in [*PAGES, ROOT / "docker-compose.yml"])
     assert set(re.findall(r"\bISLES_[A-Z]+__[A-Z_]+\b", text)) - known == set()
 
@@ -249,7 +250,7 @@ def test_every_isles_command_in_the_docs_is_accepted() -> None:
             pytest.fail(f"{place}: {shlex.join(words)}: {error.format_message()}")
         tasks = [one.value for one in stated if one.key == "run.task"]
         models = section_models(has_own_task=bool(tasks) and tasks[-1] != "gpt") | COMMAND_SETTINGS
-        resolve(models, flags=stated)
+        resolve(models, flags=[*stated, HAS_KEYS] if words[1] == "up" else stated)
 
 
 def test_every_kill_in_the_docs_hits_one_process_of_the_demo() -> None:

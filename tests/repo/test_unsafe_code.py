@@ -33,6 +33,9 @@ UNSAFE_TEXT = re.compile(
 
 NAMES_BY_VALUE = {
     "benchmarks/scale/learners.py": "columns of its own table",
+    "benchmarks/device_copies.py": "two fixed dtypes",
+    "ops/doctor/device.py": "two fixed dtypes",
+    "ops/planning/capacity/measure.py": "the parts of the outer's state",
     "brokers/service.py": "the level of a log line of ours",
     "isles/__init__.py": "the table of public names",
     "isles/_moved.py": "the table of moved modules",

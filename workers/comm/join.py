@@ -58,7 +58,6 @@ from isles.workers.comm.join_progress import JoinProgress
 from isles.workers.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
-from isles.workers.sync.fragment_state import FragmentSyncState
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 
@@ -126,14 +125,6 @@ class Joined:
         """Whether the fragments take turns. They do not if they stand for a preset's single fragment."""
         is_whole_model = SyncSettings(preset=self.record.sync.preset).num_fragments == 1  # the preset may have changed
         return not (is_whole_model and SIMULTANEOUS_FRAGMENTS in self.record.features)
-
-    @property
-    def first_states(self) -> list[FragmentSyncState] | None:
-        """The fragment states of a new learner, or None for the usual staggered ones."""
-        is_whole_model = SyncSettings(preset=self.record.sync.preset).num_fragments == 1  # the preset may have changed
-        if SIMULTANEOUS_FRAGMENTS not in self.record.features or not is_whole_model:
-            return None
-        return [FragmentSyncState(fragment.fragment_id, clock=0) for fragment in self.manifest.fragments]
 
 
 class Joiner:

@@ -12,7 +12,7 @@ from typing import Final
 from isles.proto.errors import ConfigError
 from isles.proto.ids import FRAGMENTS_MAX
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Limits, Status
+from isles.proto.messages import COUNT_MAX, Limits, Status
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.resources import free_disk_bytes, free_memory
@@ -56,6 +56,8 @@ def check_store(size: ModelSize, sync: SyncSettings, status: Status, log: Logger
         return
     space = max(0, store.disk_free_bytes + store.stored_bytes - store.disk_free_bytes_min)
     remedy = "Free disk space on the broker's machine, or put its --store on a larger disk."
+    if status.limits is not None and status.limits.has_object_store and space >= size.blob_bytes:
+        space = COUNT_MAX
     if store.stored_bytes_max is not None and store.stored_bytes_max < space:
         space, remedy = store.stored_bytes_max, "Raise broker.stored_bytes_max."
     least, peak = size.store_bytes_min(sync), size.store_bytes(sync, max(1, len(status.learners)))

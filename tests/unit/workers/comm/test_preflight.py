@@ -6,10 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from isles.brokers.settings import BrokerSettings
 from isles.outer.settings import OuterSettings
 from isles.outer.state import preflight as outer
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.messages import StoreInfo
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.resources import Memory, free_memory
 from isles.proto.sizing import ModelSize
@@ -40,6 +42,19 @@ def test_a_shortage_warns_and_what_cannot_fit_fails(module, memory_text, disk_te
     assert disk_text in check(500, 500, 50)
     with pytest.raises(ConfigError, match=memory_text):
         check(1, 1, 500)
+
+
+def test_the_brokers_disk_limits_the_run_unless_it_only_caches_an_object_store():
+    def check(free, **given):
+        log, store = Mock(), StoreInfo(stored_bytes=0, disk_free_bytes=free * GB)
+        status = Mock(store=store, limits=BrokerSettings(**given).limits, learners=())
+        learner.check_store(ModelSize.of(MANIFEST), SyncSettings(), status, log)
+        return log.warning.called
+
+    with pytest.raises(ConfigError, match=r"space for 20\.0 GB, but this model needs 94\.\d GB .* larger disk"):
+        check(20)
+    assert check(100)
+    assert not check(20, index="postgresql://user@127.0.0.1:1/db", blobs="s3://bucket/run")
 
 
 def test_the_limit_of_an_enclosing_cgroup_counts_and_its_page_cache_does_not(tmp_path):
