@@ -58,7 +58,7 @@ def train(arguments: argparse.Namespace) -> None:
     sync = settings.SyncSettings(num_fragments=arguments.fragments, interval_steps=arguments.interval_steps)
     usage = fake.usage
     before = usage.peak = usage.allocated
-    budget = settings.Budget(rounds=10**6)
+    budget, num_versions = settings.Budget(rounds=10**6), 0
     with Learner(model, optimizer, broker=broker, learner="one", sync=sync, budget=budget) as learner:
         for goal in (1, 1 + arguments.intervals):  # the first interval is a warm-up
             usage.moved.clear()

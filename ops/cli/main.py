@@ -131,9 +131,7 @@ def _print_version(context: click.Context, _option: click.Parameter, is_wanted: 
 )
 def isles() -> None:
     """Train one PyTorch model on islands of compute that may vanish at any moment.
-
-    Try `isles up` for a demo. `isles COMMAND --help` shows common options and an example; `isles COMMAND --help-all`
-    shows every option.
+    Try `isles up` for a demo. Every command has `--help` and `--help-all`.
     """
 
 

@@ -162,13 +162,13 @@ def _check_capture(device: torch.device) -> list[Finding]:
         assert read is not None
         found, counter, graph = torch.zeros_like(expected), torch.zeros(1, device=device), api.CUDAGraph()
         try:
-            with api.graph(graph):
+            with api.graph(graph, capture_error_mode="relaxed"):
                 counter.add_(1)
                 trial.thread.submit(read, found).result(WAIT_SECONDS)
             graph.replay()
         except RuntimeError as error:
-            advice = 'capture graphs before the learner starts, or with capture_error_mode="thread_local"'
+            advice = "capture graphs before the learner starts, or set worker.device_copies to blocking"
             return [Finding("graph capture", "warning", str(error).partition("\n")[0], advice)]
     if counter.item() != 1 or not torch.equal(found, expected):
         return [Finding("graph capture", "wrong", "a copy during a capture gave wrong values", USE_BLOCKING)]
-    return [Finding("graph capture", "ok", "a background copy does not disturb a capture")]
+    return [Finding("graph capture", "ok", "a background copy does not disturb a relaxed capture")]

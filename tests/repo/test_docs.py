@@ -19,6 +19,7 @@ import pytest
 
 from isles.ops.cli.chaos_options import read_file
 from isles.ops.cli.main import isles
+from isles.ops.cli.main import run as run_isles
 from isles.ops.cli.options import flag_overrides
 from isles.ops.cli.up import HAS_KEYS
 from isles.ops.launcher import launch
@@ -26,6 +27,7 @@ from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.settings import section_models
+from isles.ops.tail.timeline import TIMELINE_ONLY
 from isles.proto.config.loader import RENAMED_SETTINGS, Override, from_assignment, resolve, variable_name
 from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
@@ -185,7 +187,7 @@ def test_every_event_in_the_prose_exists() -> None:
     nouns = {name.partition(".")[0] for name in EVENTS} - set(section_models())
     words = [(page, word) for page, word in code_words() if re.fullmatch(r"[a-z]+\.[a-z_]+", word)]
     events = [(page, word) for page, word in words if word.partition(".")[2] not in FILE_ENDINGS]
-    wrong = [one for one in events if one[1].partition(".")[0] in nouns and one[1] not in EVENTS]
+    wrong = [one for one in events if one[1].partition(".")[0] in nouns and one[1] not in (*EVENTS, *TIMELINE_ONLY)]
     assert [one for one in wrong if one[1].removeprefix("learner.") not in LEARNER_ATTRIBUTES] == []
 
 
@@ -240,7 +242,10 @@ def typed(words: list[str]) -> list[Override]:
     return [*flag_overrides(command.params, context.params), *assignments]
 
 
-def test_every_isles_command_in_the_docs_is_accepted() -> None:
+def test_every_isles_command_in_the_docs_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run_isles(["keys", "new", "outer", "--role", "outer"]) == 0
+    assert run_isles(["invite", "--region", "eu", "--keys", "keys", "--broker", "broker.example.com:7700"]) == 0
     for place, words in commands("sh"):
         if words[0] != "isles":
             continue
@@ -278,7 +283,9 @@ def test_every_compose_service_in_the_docs_exists() -> None:
         if words[:2] == ["docker", "compose"]:
             scaled = {words[i + 1].partition("=")[0] for i, word in enumerate(words) if word == "--scale"}
             has_names = words[2] in {"logs", "restart", "stop", "start", "kill", "exec"}
-            plain = [word for word in words[3:] if not word.startswith("-")] if has_names else []
+            plain = (
+                [word for word in words[3 : [*words, "|"].index("|")] if not word.startswith("-")] if has_names else []
+            )
             assert scaled | set(plain[:1]) <= services, place
 
 

@@ -5,7 +5,7 @@ of a transfer. Registration cannot be undone: use a subprocess.
 
 Streams behave as badly as CUDA allows. A side stream runs nothing until the host waits for it, so a pinned buffer that
 is read or reused too early has the wrong content. Using memory on two streams without a wait between them raises
-`RaceError`. During `capture()`, the host may wait only in a thread with the relaxed capture mode. `usage` counts bytes.
+`RaceError`. During `capture()`, the host may wait only in the relaxed capture mode. `usage` counts bytes.
 """
 
 import threading
@@ -83,7 +83,7 @@ class Stream:
         self.queue.append((next(ticks), unwrap(target), unwrap(source), memory, is_write))
 
     def run_until(self, tick):
-        if Backend.capturing_thread is not None and getattr(thread, "capture_mode", 0) != 2:
+        if Backend.capturing_thread is not None and Backend.capture_mode != "relaxed":
             raise RuntimeError("operation not permitted when stream is capturing")
         with lock:
             while self.queue and self.queue[0][0] < tick:
@@ -121,8 +121,8 @@ class Backend(backend_registration._DummyBackendModule):
         def replay(self):
             """Stand for the one run that `capture` has already made."""
 
-    def graph(self, graph):
-        return capture()
+    def graph(self, graph, capture_error_mode="global"):
+        return capture(capture_error_mode)
 
     def is_current_stream_capturing(self):
         return self.capturing_thread == threading.get_ident()
@@ -141,18 +141,13 @@ class Backend(backend_registration._DummyBackendModule):
 
 
 @contextmanager
-def capture():
+def capture(mode):
     """Apply the restrictions of a graph capture. Operations still run."""
-    Backend.capturing_thread = threading.get_ident()
+    Backend.capturing_thread, Backend.capture_mode = threading.get_ident(), mode
     try:
         yield
     finally:
         Backend.capturing_thread = None
-
-
-def exchange_capture_mode(pointer):
-    thread.capture_mode, pointer[0] = pointer[0], getattr(thread, "capture_mode", 0)
-    return 0
 
 
 def allocate_pinned(size):
@@ -285,7 +280,6 @@ def enable_streams():
 
     copier.STREAM_DEVICES.add("fake")
     copier.allocate_pinned = allocate_pinned
-    copier._capture_mode_exchange = lambda: exchange_capture_mode
 
 
 def register():

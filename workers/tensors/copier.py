@@ -12,7 +12,6 @@ Copies overlap with training because background threads make the calls.
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -35,8 +34,6 @@ ALIGNMENT_BYTES: Final = 16
 """A view of a buffer must start at a multiple of its element size."""
 WAIT_SECONDS: Final = 60.0
 """Longest wait for another thread's copy. A fragment takes about a second."""
-_CAPTURE_MODE_RELAXED: Final = 2
-"""CU_STREAM_CAPTURE_MODE_RELAXED in cuda.h."""
 
 Group = tuple[Tensor, ...]
 """Tensors of one shape."""
@@ -201,7 +198,7 @@ def _side_stream(device: torch.device, after: Any) -> Iterator[_SideStream]:
         raise stalled(device) from error
     try:
         # A new thread's current device is GPU 0. Leaving `stream` alone would select it and create a context there.
-        with api.device(device), api.stream(side.stream), _relaxed_capture_mode():
+        with api.device(device), api.stream(side.stream):
             try:
                 side.stream.wait_event(after)
                 yield side
@@ -217,24 +214,3 @@ def stalled(device: torch.device) -> UnreachableError:
         f"A copy between the host and {device} did not finish within {WAIT_SECONDS:g} s. Check the GPU with "
         f"`isles doctor --device {device}`, or set worker.device_copies to blocking."
     )
-
-
-@contextmanager
-def _relaxed_capture_mode() -> Iterator[None]:
-    """Let this thread wait for a side stream during a graph capture, which by default invalidates the capture."""
-    exchange, mode = _capture_mode_exchange(), ctypes.c_int(_CAPTURE_MODE_RELAXED)
-    is_set = exchange is not None and exchange(ctypes.pointer(mode)) == 0
-    try:
-        yield
-    finally:
-        if is_set:
-            exchange(ctypes.pointer(mode))
-
-
-@cache
-def _capture_mode_exchange() -> Any:
-    """Return the NVIDIA driver's function, or None. torch wraps it only in C++, as CUDAStreamCaptureModeGuard."""
-    try:
-        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    except (OSError, AttributeError):
-        return None

@@ -141,12 +141,11 @@ def test_after_a_captured_step_snapshots_are_taken_at_the_boundary():
     optimizer, snapshots = start_snapshots(model, flatten(model))
     threads = []
     snapshots.take(0, lambda _: None)
-    with fake_device.capture():
+    with fake_device.capture("relaxed"):
         optimizer.step()  # completes that snapshot
     optimizer.step()
     snapshots.take(0, lambda _: threads.append(threading.current_thread()))
     assert threads == [threading.main_thread()]
-    assert getattr(fake_device.thread, "capture_mode", 0) == 0
     snapshots.close()
 
 
@@ -194,6 +193,6 @@ def test_the_doctor_finds_each_missing_wait(doctor, monkeypatch, owner, wait):
 
 
 def test_the_doctor_warns_if_copies_invalidate_a_capture(doctor, monkeypatch):
-    monkeypatch.setattr(copier, "_capture_mode_exchange", lambda: None)
+    monkeypatch.setattr(fake_device.Backend, "graph", lambda *_, **__: fake_device.capture("global"))
     code, findings = doctor()
     assert (code, findings["graph capture"]["verdict"]) == (0, "warning")
