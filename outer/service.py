@@ -57,6 +57,9 @@ still be connecting.
 LEASE_RENEWAL_FRACTION: Final = 1 / 3
 """Fraction of a lease after which it is renewed, so that it survives one lost message."""
 
+HANDOVER_SECONDS: Final = 20.0
+"""Longest wait for the checkpoint of a moving fragment. Its rounds pause, and workers drain for 30 s by default."""
+
 LEAVE_SECONDS: Final = 2.0
 """Timeout for the reply to LEAVE. If the request is lost, the leases expire instead."""
 
@@ -104,6 +107,7 @@ class Outer:
         self._is_standing_by = False
         self._surplus: int | None = None
         """The fragment that is finishing its merge and checkpoint before it moves to another outer."""
+        self._surplus_at = 0.0
         self._is_stopping = False
 
     # -------------------------------------------------------------------------------------------------------- lifecycle
@@ -302,10 +306,13 @@ class Outer:
     def _release_surplus(self) -> int | None:
         """Free the state of the surplus fragment once its work is stored, and return the fragment."""
         fragment = self._surplus
-        if fragment is None or self._is_stopping or self._drivers[fragment].is_busy:
+        if fragment is None or self._is_stopping:
+            return None
+        driver, is_overdue = self._drivers[fragment], self._clock.now() - self._surplus_at > HANDOVER_SECONDS
+        if driver.is_busy and not (driver.is_retired and is_overdue):  # without a checkpoint, the successor recomputes
             return None
         self._surplus = None
-        self._drivers[fragment].close()
+        driver.close()
         self._logger.info("outer.released", fragment=fragment)
         return fragment
 
@@ -328,7 +335,7 @@ class Outer:
             epoch = max(reply.epochs[fragment] for fragment in won)
             self._logger.info("outer.leased", outer=self._connection.client.hello.id, fragments=won, epoch=epoch)
         if self._surplus is None and reply.surplus is not None:
-            self._surplus = reply.surplus
+            self._surplus, self._surplus_at = reply.surplus, self._clock.now()
             self._drivers[reply.surplus].stop()
         if lost and not self._is_standing_by and not self._is_stopping:
             self._logger.info("outer.standing_by", fragments=lost)

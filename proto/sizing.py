@@ -121,6 +121,8 @@ class ModelSize:
         The model, its optimizer, 16-bit rounding residuals and the copy for a checkpoint come on top.
         """
         num_copies = 1 if sync.apply_rule == "rebase" else 2
+        if self.num_fragments > 1 and SyncSettings(preset=sync.preset).num_fragments == 1:
+            num_copies += 1  # a whole-model preset snapshots all fragments at once
         vectors = VALUE_BYTES * (num_copies * self.num_values + 2 * self.largest_values)
         return vectors + self.payload_bytes(sync.codec_up) + min(BUFFERED_BYTES, self.snapshot_bytes)
 

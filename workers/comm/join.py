@@ -85,7 +85,10 @@ class NewRun:
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
         sizes = [spec.num_values for spec in tensors.specs if spec.is_synchronised]
-        return Manifest.build(tensors.specs, tensors.aliases, choose_num_fragments(sizes, self.sync))
+        count = choose_num_fragments(sizes, self.sync)
+        if self.budget.rounds:  # a sum over the fragments, so more of them would shorten the training
+            count = min(count, self.sync.num_fragments)
+        return Manifest.build(tensors.specs, tensors.aliases, count)
 
     def record(self, manifest: Manifest) -> RunRecord:
         """Build the run record for a model with this manifest."""
@@ -342,11 +345,8 @@ def check_new_run(new_run: NewRun, manifest: Manifest, ask: Callable[..., Messag
             check_limits(manifest, status.limits)
         check_store(ModelSize.of(manifest), new_run.sync, status, log)
     if (count := manifest.num_parameter_fragments) != new_run.sync.num_fragments:
-        text, say = f"sync.num_fragments is unset, so this model gets {count}.", log.info
-        if (rounds := new_run.budget.rounds) and count > new_run.sync.num_fragments:
-            text += f" The budget of {rounds} rounds is their sum, {rounds / count:.3g} each. Prefer one in tokens."
-            say = log.warning
-        say("fragments.chosen", num_fragments=count, text=text)
+        text = f"sync.num_fragments is unset, so this model gets {count}."
+        log.info("fragments.chosen", num_fragments=count, text=text)
     return True
 
 

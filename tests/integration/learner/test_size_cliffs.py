@@ -26,6 +26,7 @@ from isles.proto.messages import Hello
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
+from isles.proto.sizing import ModelSize
 from isles.workers.comm import version_builder
 from isles.workers.comm.global_parameters import ParameterFetcher
 from isles.workers.comm.join import NewRun
@@ -211,10 +212,20 @@ def test_a_whole_model_preset_computes_the_same_when_it_is_split(link, make_worl
     torch.testing.assert_close(results[NUM_LAYERS + 1], results[1], rtol=0, atol=0)
 
 
-def test_a_split_preset_warns_of_a_budget_in_rounds_and_refuses_an_old_learner(link, world):
+def test_a_budget_in_rounds_keeps_the_fragment_count_and_thus_its_length(link):
+    with link.make(sync=SyncSettings(preset="diloco"), budget=Budget(rounds=22)) as toy:
+        assert toy.learner.record.sync.num_fragments == 1
+
+
+def test_the_memory_estimate_counts_the_simultaneous_snapshots_of_a_split_preset():
+    size = ModelSize(7 * 10**9, 131 * 10**6, 99)
+    assert size.learner_memory_bytes(SyncSettings(preset="diloco")) - size.learner_memory_bytes(SyncSettings()) >= 28e9
+
+
+def test_a_split_preset_refuses_an_old_learner(link, world):
     log = Log()
-    with link.make(sync=SyncSettings(preset="diloco"), budget=Budget(rounds=22), log=log):
-        assert "22 rounds is their sum, 2 each" in log.texts["fragments.chosen"][0]
+    with link.make(sync=SyncSettings(preset="diloco"), log=log):
+        assert f"gets {NUM_LAYERS + 1}." in log.texts["fragments.chosen"][0]
     old = Hello(role="worker", id="old", incarnation="ab" * 8, features=(), protocol_max=(3, 0))
     with pytest.raises(RefusedError, match="feature simultaneous-fragments"):
         Connection(old, world.transport.connect(), SystemClock()).wait_for_welcome(30, address="memory")

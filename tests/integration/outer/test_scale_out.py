@@ -51,3 +51,13 @@ def test_a_fragment_returns_when_its_new_outer_dies(world, learners):
     merge_both(world, learners[0], 2)
     assert first.events().count("round.merged") == 3
     assert max(fields(first, "state.recovered", "num_versions")) == 1
+
+
+def test_a_fragment_moves_even_if_its_checkpoint_cannot_be_written(world, learners):
+    outer, _, _ = world.outer("first")
+    merge_both(world, learners[0], 1)
+    outer._resources.checkpoints.join(lambda release: None)
+    _, second, _ = world.outer("second")
+    world.until(lambda: "state.recovered" in second.events())
+    assert fields(second, "state.recovered", "num_versions") == [1]
+    merge_both(world, learners[0], 2)
