@@ -16,6 +16,7 @@ from typing import Final
 
 from isles.brokers.auth.allow_list import REMIND_SECONDS, AllowListFile
 from isles.brokers.auth.shared_keys import SharedAllowList, check_has_no_keys
+from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
@@ -89,7 +90,7 @@ class StandbyLoop:
 
     def _prepare(self) -> None:
         folder, url = self._settings.store, self._shared.url
-        if (folder / INDEX_NAME).exists() and not self._shared.exists():
+        if (folder / INDEX_NAME).exists() and not (self._shared.exists() and self._shared.value(RUN_RECORD)):
             raise ConfigError(
                 f"{folder} holds a store, but {url} has none, so a new run would start. Move the run with `isles "
                 "store copy`, or choose an empty folder for --store."

@@ -142,8 +142,11 @@ def _shared(url: IndexUrl, blobs: BlobsUrl | None, allow_list: bytes | None) -> 
             raise UsageError(f"{url} already holds a run or its keys. Choose a new schema with ?schema=NAME.")
 
     with closing(SharedStore(url, blobs)) as shared:
+        is_new = not shared.exists()
         shared.create()
         refuse_used()
+        if is_new:  # if the bucket fails, no broker may take the empty schema for a new run
+            shared.update_value(INCOMPLETE, lambda _: b"")
         shared.prepare(is_copying=True)
         with shared.hold(is_copying=True) as store:
             refuse_used()  # again, now that nobody else can write

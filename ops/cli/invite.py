@@ -16,6 +16,7 @@ from typing import Final, TextIO
 import click
 
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.urls import IndexUrl
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli.keys import DEFAULT_FOLDER, index_option
 from isles.ops.launcher.listen import ANY_HOST
@@ -102,7 +103,7 @@ def _invite(
     with _secret_file(output) as file:
         key = folder.issue(name, "worker", int(time.time()), relays=[relay_name or f"relay-{region}"] if relay else [])
         file.writelines(f"{line}\n" for line in client_key_lines(key.model_copy(update={"invite": invite})))
-    for line in _report(invite, name, output, folder):
+    for line in _report(invite, name, output, folder, index if _is_flag("index") else None):
         click.echo(line, err=output == STANDARD_OUTPUT)
     return 0
 
@@ -172,7 +173,7 @@ def _secret_file(output: str) -> Iterator[TextIO]:
         raise
 
 
-def _report(invite: Invite, name: str, output: str, folder: KeyFolder) -> Iterator[str]:
+def _report(invite: Invite, name: str, output: str, folder: KeyFolder, index: str | None) -> Iterator[str]:
     hosts = {one.host for one in Address.parse_all(invite.broker)}
     file = "FILE" if output == STANDARD_OUTPUT else quote(Path(output).name)
     yield f"wrote     {'an invite' if output == STANDARD_OUTPUT else output} for region {invite.region}; keep it secret"
@@ -183,4 +184,5 @@ def _report(invite: Invite, name: str, output: str, folder: KeyFolder) -> Iterat
     elif socket.gethostname() in hosts:
         yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
     yield f"next      copy it to the new machine and run: isles worker --invite {file}"
-    yield f"revoke    isles keys revoke {name} --keys {quote(str(folder.path))}"
+    shared = f" --index {quote(str(IndexUrl.parse(index)))}" if index else ""  # without its password
+    yield f"revoke    isles keys revoke {name} --keys {quote(str(folder.path))}{shared}"

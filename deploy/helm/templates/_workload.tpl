@@ -69,6 +69,7 @@ spec:
         - name: keys
           secret:
             secretName: {{ $values.secrets.invite | default $values.secrets.keys | quote }}
+            optional: {{ has "revoked.txt" $role.keys }} # that file exists only after a revocation
             items:
               {{- range $role.keys }}
               - {key: {{ . }}, path: {{ . }}}

@@ -6,7 +6,7 @@
   "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" 7703
   "command" "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703"
   "env" (dict "ISLES_BROKER__KEYS" "/keys")
-  "keys" (list "broker.key" "allowed.toml") "secret" .Values.secrets.store
+  "keys" (list "broker.key" "allowed.toml" "revoked.txt") "secret" .Values.secrets.store
 ) (ternary (omit .Values.broker "storage") .Values.broker $isShared)) }}
 
 {{- include "isles.workload" (list . (dict

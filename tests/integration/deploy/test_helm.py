@@ -89,7 +89,12 @@ class Pod:
         (self.container,) = spec["containers"]
         self.name, self.hosts, self.start, self.root = name, hosts, start, tmp_path / name
         (self.root / "keys").mkdir(parents=True)
-        for item in spec["volumes"][0]["secret"]["items"]:
+        secret = spec["volumes"][0]["secret"]
+        mounted = {item["key"] for item in secret["items"]}
+        assert ("allowed.toml" in mounted) == ("revoked.txt" in mounted)
+        for item in secret["items"]:
+            if secret["optional"] and not (tmp_path / "keys" / item["key"]).exists():
+                continue
             shutil.copy(tmp_path / "keys" / item["key"], self.root / "keys" / item["path"])
         self.variables = {one["name"]: self.local(one.get("value", name)) for one in self.container["env"]}
         for source in self.container.get("envFrom", ()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from contextlib import closing
 
@@ -12,6 +13,7 @@ from isles.brokers.auth.shared_keys import SharedAllowList, check_has_no_keys, e
 from isles.brokers.store.index import ALLOW_LIST
 from isles.brokers.store.store import Store
 from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.observability.logs import ListLogger
 
@@ -159,3 +161,13 @@ def test_revocations_are_read_as_an_editor_saves_them(here):
     path, (public,) = here.path / REVOKED_FILE, read_key_state(here.path).revoked
     path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b" \r\n\r\n"))
     assert read_key_state(here.path).revoked == (public,)
+
+
+def test_the_command_that_an_invite_prints_revokes_it_in_the_index(here, there, index, tmp_path, capsys):
+    broker, url = start(here, index), URL.replace("//", "//user:hunter2@")
+    where = ["--keys", str(there.path), "--index", url, "--output", str(tmp_path / "invite")]
+    assert run(["invite", "--region", "eu", "--broker", "unused.invalid:7700", *where]) == 0
+    printed = capsys.readouterr().out
+    assert (len(names(broker)), "hunter2" in printed) == (2, False)
+    assert run(shlex.split(printed.splitlines()[-1])[2:]) == 0
+    assert names(broker) == ["old"]

@@ -1,9 +1,13 @@
 """Copies between all back ends, from a broker that is running."""
 
+from contextlib import closing
+from unittest.mock import Mock
+
 import pytest
 
 from isles.brokers.store.index import ALLOW_LIST
 from isles.brokers.store.places import lock_store, read_store
+from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sql.schema import tables
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
@@ -95,3 +99,16 @@ def test_a_folder_with_other_files_is_left_alone(backend, stage, tmp_path):
     with pytest.raises(UsageError, match="is not empty"):
         copy_store(backend.place, tmp_path / "mine")
     assert [path.name for path in (tmp_path / "mine").iterdir()] == ["blobs"]
+
+
+@pytest.mark.long
+def test_a_copy_that_cannot_reach_its_bucket_leaves_no_usable_schema(backend, stage, postgres, s3, monkeypatch):
+    target = IndexUrl.parse(postgres.url()), BlobsUrl.parse(s3.url())
+    with monkeypatch.context() as patch:
+        patch.setattr("isles.brokers.store.shared.SharedStore.prepare", Mock(side_effect=StoreError("no bucket")))
+        with pytest.raises(StoreError, match="no bucket"):
+            copy_store(backend.place, *target)
+    with closing(SharedStore(*target)) as shared, pytest.raises(UsageError, match="incomplete copy"):
+        shared.prepare()
+    copy_store(backend.place, *target)
+    assert contents(target[0]) == contents(backend.place)
