@@ -38,11 +38,11 @@ def main(name: str, broker: str, tokens: int) -> float:
             # Seed from the step count, so that a restarted learner does not repeat its data.
             generator.manual_seed(zlib.crc32(f"{name} {learner.num_steps}".encode()))
             x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, generator=generator)
-            error = functional.mse_loss(model(x), x.sin())
-            error.backward()
+            loss = functional.mse_loss(model(x), x.sin())
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            learner.step(tokens=BATCH_SIZE, metrics={"loss": error})
+            learner.step(tokens=BATCH_SIZE, metrics={"loss": loss})
 
     with torch.no_grad():
         x = torch.linspace(0, 2 * math.pi, BATCH_SIZE).unsqueeze(1)

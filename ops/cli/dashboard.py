@@ -57,7 +57,7 @@ def build(name: str) -> click.Command:
     ) -> int:
         """Serve a read-only web page and Prometheus metrics for a run.
 
-        Works before, during and after the run, until you stop it. On any address but loopback a token is required; if
+        Works during and after the run, until you stop it. On any address but loopback a token is required; if
         you give none, a random one is printed.
         """
         require(*LIBRARIES)

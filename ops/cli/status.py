@@ -43,7 +43,7 @@ def build(name: str) -> click.Command:
         """Show the progress, learners and alerts of a run.
 
         RUN is a run folder or store, running or finished. Also lists relays, fragments, metrics and recent events.
-        Exits with 0 whatever the run's health, or with 5 if the broker does not reply within the timeout.
+        Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
         """
         from isles.ops.terminal.status import render
 
@@ -56,7 +56,7 @@ def build(name: str) -> click.Command:
                 click.echo(json.dumps(view_as_json(view), indent=2))
             else:
                 show(render(view))
-        return 0
+        return 2 if view.health.verdict == "stopped" and not is_watching else 0
 
     return status
 

@@ -17,6 +17,8 @@ TAKEOVER_SECONDS: Final = 1.0
 OVERDUE_CYCLES: Final = 5
 OVERDUE_SECONDS_MIN: Final = 60.0
 """Rounds are overdue after `OVERDUE_CYCLES` mean cycles without one, and at least this long."""
+FIRST_ROUND_SECONDS: Final = 900.0
+"""The same limit while no cycle has been measured."""
 REJECTION_SECONDS: Final = 600.0
 """How long a rejection is listed."""
 LEVELS: Final = ("critical", "warning", "info")
@@ -35,6 +37,10 @@ def assess(view: RunView, status: Status, trends: Trends) -> Health:
         return Health("waiting", text, tuple(_alerts(view, status)))
     blockers = list(_missing_processes(view, status))
     problems = [*_learner_problems(view), *_alerts(view, status)]
+    if trends.cycle_seconds is None and trends.roundless_seconds > FIRST_ROUND_SECONDS:
+        text = f"Nothing was merged for {seconds_text(trends.roundless_seconds)}."
+        remedy = "Unless a cycle takes that long, check the outer's log and run `isles doctor` on a worker's machine."
+        problems.append(Finding("rounds.overdue", "warning", text, remedy))
     age = min(status.uptime_seconds, view.unix - (view.started_unix or 0.0))
     has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
     if blockers and not problems and not has_merged and age < START_SECONDS:
@@ -53,7 +59,8 @@ def unreachable(text: str, remedy: str = "") -> Health:
 
 
 def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
-    working = sum(region.num_working for region in view.regions)
+    live = {one.learner for one in status.learners if one.is_live}
+    working = sum(one.state in WORKING_STATES and one.learner in live for one in view.learners)
     if working < status.num_required:
         text = f"Rounds wait: {working} of {status.num_required} required learners are live."
         yield Finding("learners.missing", "critical", text, "Start more workers, or lower outer.require_learners.")

@@ -56,6 +56,8 @@ class Trends:
         if samples:
             first, last = samples[0], self._reaching(samples[-1].rounds)
             self.roundless_seconds = samples[-1].seconds - last.seconds
+            if 0 < first.rounds < last.rounds:  # the history began within a cycle
+                first = self._reaching(min(last.rounds, first.rounds + num_fragments))
             if last.rounds > first.rounds:
                 self.cycle_seconds = (last.seconds - first.seconds) * num_fragments / (last.rounds - first.rounds)
         self._window = max(RATE_SECONDS_MIN, RATE_CYCLES * (self.cycle_seconds or 0.0))

@@ -216,8 +216,16 @@ class _Folder:
         if not self.is_running and stamps == self._stamps:
             return False
         self._stamps = stamps
-        self.is_running = _is_locked(self.path / "lock") or _is_locked(self._store / "lock")
+        self.is_running = _is_locked(self.path / "lock") or self._has_broker()
         return True
+
+    def _has_broker(self) -> bool:
+        """Tell a broker from a command that reads the store: only a broker writes its address after locking."""
+        lock = self._store / "lock"
+        with suppress(OSError):
+            if (self._store / "address").stat().st_mtime_ns < lock.stat().st_mtime_ns:
+                return False
+        return _is_locked(lock)
 
     def endpoint(self) -> BrokerEndpoint | None:
         """Return the running broker, or None if its address is not written yet."""

@@ -245,3 +245,9 @@ def test_a_reply_without_telemetry_still_gives_a_view(run):
     status = run.peer.ask(AskStatus())
     assert status.telemetry is None
     assert findings(ViewBuilder("an older broker").build(status)) == ["healthy"]
+
+
+def test_a_run_that_never_merges_is_not_healthy(run):
+    run.go(4)
+    run.builder.add_telemetry([Sample(seq=999, unix=0, seconds=1000)], ())
+    assert findings(run.view()) == ["warning", "rounds.overdue"]

@@ -215,3 +215,27 @@ def test_the_broker_of_a_run_folder_is_asked_only_while_it_runs(tmp_path: Path) 
         running_broker(tmp_path)
     with pytest.raises(UsageError, match="There is no folder"):
         running_broker(tmp_path / "none")
+
+
+def test_a_starting_learner_without_a_lease_does_not_train(status):
+    telemetry = Telemetry(learners=[LearnerActivity(learner="eu-0")])
+    view = view_of(status.changed(learners=status.learners[1:], telemetry=telemetry))
+    assert "learners.missing" in [one.name for one in view.health.findings]
+
+
+def test_tail_prints_the_timeline_and_progress_of_a_broker(status, answer, capsys):
+    events = [
+        TimelineEntry(
+            seq=seq, unix=990, level="warning", event="learner.silent", fields={"learner": f"{one}-0", "region": one}
+        )
+        for seq, one in enumerate(("us", "eu"), 1)
+    ]
+
+    def tail(*flags):
+        answer(status.changed(unix=1000.0, telemetry=Telemetry(events=events)))
+        assert main.run(["tail", "--broker", "mock", "--no-follow", *flags]) == 0
+        return [" ".join(line.split()[1:]) for line in capsys.readouterr().out.splitlines() if line[:2] != "--"]
+
+    us, eu = (f"WARN broker learner.silent learner={one}-0 region={one}" for one in ("us", "eu"))
+    assert tail() == [us, eu, "progress 50.0 % done, validation loss 2.5, 7 rounds so far"]
+    assert tail("--region", "eu", "--event", "learner.silent") == [eu]

@@ -10,12 +10,14 @@ import pytest
 
 from isles.brokers.service import serve
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.places import lock_store
 from isles.ops.cli import main
 from isles.ops.launcher.run_dir import choose_address, ports_of
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.ops.monitor.series import POINTS_MAX, ThinnedSeries
+from isles.ops.monitor.series import POINTS_MAX, ThinnedSeries, Trends
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Point
+from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
 from support.releases import ARCHIVES
 
@@ -55,12 +57,12 @@ def test_the_stopped_run_of_a_release_is_shown_and_left_unchanged(released, part
         return {path: (path.stat().st_mtime_ns, path.read_bytes()) for path in released.rglob("*") if path.is_file()}
 
     before, summary = files(), json.loads((released / "summary.json").read_text())
-    assert main.run(["status", str(released / part), "--json"]) == 0
+    assert main.run(["status", str(released / part), "--json"]) == 2
     shown = json.loads(capsys.readouterr().out)
     for key in ("tokens_produced", "tokens_merged", "rounds_committed"):
         assert shown["totals"][key] == summary[key]
     assert shown["validation_loss"] == pytest.approx(summary["val_loss_last"], abs=1e-4)
-    assert main.run(["status", str(released / part)]) == 0
+    assert main.run(["status", str(released / part)]) == 2
     assert "stopped: The run is stopped at" in capsys.readouterr().out
     assert files() == before
 
@@ -101,3 +103,13 @@ def test_evaluations_are_thinned_evenly_and_keep_both_ends():
     for at in range(3 * POINTS_MAX):
         series.add(Point(at, at, at))
     assert [one.value for one in series.points] == [*range(0, 3 * POINTS_MAX, 4), 3 * POINTS_MAX - 1]
+
+
+def test_a_reader_of_the_store_is_not_a_broker(released):
+    with lock_store(released / "store"), RunSource(released) as source:
+        assert source.first(5).health.verdict == "stopped"
+
+
+def test_a_partial_first_cycle_is_not_measured():
+    samples = [Sample(seq=t, unix=t, seconds=t, rounds=n) for t, n in ((2, 400), (4, 404), (604, 408))]
+    assert [Trends(samples[:n], 4).cycle_seconds for n in (2, 3)] == [None, 600]
