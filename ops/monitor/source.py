@@ -58,7 +58,11 @@ class RunSource:
         self._thread = threading.Thread(target=self._run, name="run-source", daemon=True)
 
     def __enter__(self) -> Self:
-        self.start()
+        try:
+            self.start()
+        except KeyboardInterrupt:  # the thread may be running already, and `__exit__` will not be called
+            self._closed.set()
+            raise
         return self
 
     def __exit__(self, *_exception: object) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -52,11 +55,23 @@ def test_a_process_that_waits_for_the_run_or_for_anything_of_it_is_stopped_with_
     ],
 )
 def test_a_command_that_waits_for_the_broker_is_interrupted_in_one_sentence(
-    arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    arguments: list[str],
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    def press_ctrl_c(*_: object) -> list[object]:
-        raise KeyboardInterrupt
+    signals = [signal.SIGINT]
 
+    def press_ctrl_c(*_: object) -> list[object]:
+        if threading.current_thread() is threading.main_thread():
+            raise KeyboardInterrupt
+        if signals:  # Ctrl-C reaches the main thread, whichever thread polls
+            signal.raise_signal(signals.pop())
+        return []
+
+    request.addfinalizer(
+        partial(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+    )
     monkeypatch.setattr(ZmqClient, "poll", press_ctrl_c)
     assert main.run([*arguments, "--broker", NOBODY]) == main.EXIT_INTERRUPTED
     assert capsys.readouterr().err.split("\n") == ["", "isles: interrupted", ""]

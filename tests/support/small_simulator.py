@@ -332,7 +332,9 @@ class SmallSimulator:
         raise AssertionError(timeout_message)
 
     def _is_drained(self) -> bool:
-        is_settled = all(books.open is None for one in self.learners.values() for books in one.session.fragments)
+        states = [state for one in self.learners.values() for state in one.session.fragments]
+        # A learner that restarted from a stale checkpoint has no base until its reset.
+        is_settled = all(state.open is None and state.base is not None for state in states)
         return is_settled and not any(self.broker.index.num_pending().values()) and self._is_all_work_merged()
 
     def _is_all_work_merged(self) -> bool:
