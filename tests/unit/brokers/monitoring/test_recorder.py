@@ -128,7 +128,7 @@ def test_a_dead_worker_is_silent_after_two_heartbeats_and_later_gone(run, stage)
     assert events(run.go(10))[-2:] == ["learner.silent", "learner.expired"]
     assert (run.state(), run.view().train_loss) == ("silent", 1)
     stage.now += 900
-    assert (findings(run.go(1)), run.state()) == (["healthy"], "gone")
+    assert (findings(run.go(1)), run.state()) == (["warning", "rounds.overdue"], "gone")  # this run merges nothing
 
 
 def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, stage):
