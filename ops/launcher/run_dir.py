@@ -14,6 +14,7 @@ import contextlib
 import fcntl
 import json
 import os
+import secrets
 import shutil
 import socket
 from collections.abc import Iterator
@@ -29,6 +30,8 @@ from isles.proto.transport.address import Address
 
 PORT_TRIES: Final = 64
 """Attempts to find three consecutive free ports."""
+FIRST_PORTS: Final = range(18_000, 29_000, 3)
+"""Below the ephemeral range, where any outgoing connection could take a port before the broker binds it."""
 ERROR_TAIL_BYTES: Final = 8192
 FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp"})
 """Entries that a run folder may contain before its state is first written."""
@@ -254,10 +257,9 @@ def choose_address(kept: str, host: str = "127.0.0.1", taken: AbstractSet[int] =
         if taken.isdisjoint(ports) and all(_is_free(host, port) for port in ports):
             return Address(host, *ports)
     for _ in range(PORT_TRIES):
-        with _probe(host, 0) as probe:
-            first = int(probe.getsockname()[1])
+        first = secrets.choice(FIRST_PORTS)
         ports = (first, first + 1, first + 2)
-        if first <= 65_533 and taken.isdisjoint(ports) and all(_is_free(host, port) for port in ports):
+        if taken.isdisjoint(ports) and all(_is_free(host, port) for port in ports):
             return Address(host, *ports)
     raise UsageError(f"Cannot find three consecutive free ports on {host}. Choose the first one with --port.")
 

@@ -150,3 +150,7 @@ def test_another_address_is_chosen_when_a_port_is_taken() -> None:
         other = choose_address(str(address))
     assert isinstance(other, Address)
     assert other != address
+
+
+def test_chosen_ports_are_below_those_of_outgoing_connections() -> None:
+    assert all(1024 < choose_address("").events_port < 32_768 for _ in range(50))
