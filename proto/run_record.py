@@ -7,6 +7,7 @@ and the rest are adopted, so an additional worker needs only the broker's addres
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -14,7 +15,6 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
-    ModelWrapValidatorHandler,
     SerializerFunctionWrapHandler,
     StringConstraints,
     model_serializer,
@@ -182,7 +182,7 @@ class SyncSettings(BaseModel):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _keep_fragments_unset(cls, given: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
+    def _keep_fragments_unset(cls, given: Any, handler: Callable[[Any], Self]) -> Self:
         settings = handler(given)
         if isinstance(given, dict) and "num_fragments" not in given:
             settings.model_fields_set.discard("num_fragments")
