@@ -437,7 +437,7 @@ class Workload(Part):
 
 
 class LearnerReport(Part):
-    """What a learner reports for monitoring. Training never depends on it."""
+    """A learner's monitoring report. Training never depends on it."""
 
     device: Annotated[str, Field(max_length=128)] = ""
     blocked_seconds: NotNegative = 0.0
@@ -449,7 +449,7 @@ class LearnerReport(Part):
 
 
 class LearnerActivity(Part):
-    """What the broker records about a learner for monitoring."""
+    """The broker's monitoring record of one learner."""
 
     learner: Name
     region: Name = "local"

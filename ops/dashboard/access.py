@@ -16,7 +16,7 @@ from isles.proto.errors import UsageError
 from isles.proto.transport.address import is_loopback
 
 TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,1024}")
-"""What fits in an Authorization header."""
+"""Pattern of tokens that are valid in an Authorization header."""
 PUBLIC_PATHS: Final = frozenset({"/healthz", "/static/style.css", "/static/icon.svg"})
 """The health check and the sign-in page's assets, which reveal nothing about the run."""
 COOKIE_SECONDS: Final = 30 * 86_400

@@ -13,7 +13,7 @@ ANY_CODEC: Final = "fp32"
 
 
 class Decoded(Protocol):
-    """What a backend kept from screening a payload, so that its merge need not decode the payload again."""
+    """Decoded data cached during screening, so that the merge need not decode the payload again."""
 
     @property
     def num_bytes(self) -> int: ...

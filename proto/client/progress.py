@@ -29,7 +29,7 @@ class Traffic:
 
     @property
     def advice(self) -> str:
-        """What to do about a stalled transfer."""
+        """The remedy for a stalled transfer."""
         if self.deferral:
             return f"The broker last said: {self.deferral}."
         return "Check the link with `isles doctor`, and the broker's log."

@@ -1,4 +1,4 @@
-"""What the shared SQL needs from a database engine.
+"""The database engine interface of the SQL index.
 
 Statements use `?` for arguments, and `IN ?` for a list. No statement contains a literal question mark or percent sign.
 """

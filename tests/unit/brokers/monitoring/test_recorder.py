@@ -1,4 +1,4 @@
-"""What a broker records about a run, as its viewers see it."""
+"""The broker's history and timeline, read through the run view."""
 
 import pytest
 

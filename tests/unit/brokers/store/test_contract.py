@@ -1,4 +1,4 @@
-"""What every back end must do: memory, SQLite with files, and PostgreSQL with S3."""
+"""Contract tests for every back end: memory, SQLite with files, and PostgreSQL with S3."""
 
 import random
 from contextlib import contextmanager
