@@ -109,7 +109,7 @@ class SyncSettings(BaseModel):
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=4,
         description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn. If unset, a new "
-        "run uses more for a model above 268 million parameters, and fewer for one with fewer tensors.",
+        "run uses more above 268 million parameters (unless its budget is in rounds), and at most one per tensor.",
     )
     codec_up: CodecName = Field(default="step1.5", description="Codec for the deltas that learners send.")
     codec_down: CodecName = Field(default="step1.5", description="Codec for the updates that the outer publishes.")
