@@ -50,6 +50,7 @@ TRAINING_SETTINGS: Final = (
     "task.private_data",
     "task.context",
     "task.batch_size",
+    "task.optimizer",
     "task.learning_rate",
     *(f"task.{name}" for name in DataSettings.model_fields),
     "run.epochs",
@@ -79,6 +80,7 @@ SHORT_FLAGS: Final = {
 FLAG_ALIASES: Final = {
     "task.context": ("--task.context",),
     "task.batch_size": ("--task.batch-size",),
+    "task.optimizer": ("--task.optimizer",),
     "task.learning_rate": ("--lr", "--task.learning-rate"),
     "worker.gradient_accumulation": ("--grad-accum", "--gradient-accumulation-steps"),
 }

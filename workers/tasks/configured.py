@@ -19,6 +19,7 @@ from isles.workers.tasks.base import Batches
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import recorded
 from isles.workers.training.lr_schedule import LearningRateSchedule
+from isles.workers.training.muon import Muon, parameter_groups
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
@@ -30,7 +31,7 @@ Batch = dict[str, Tensor]
 
 
 class ConfiguredTask:
-    """AdamW with a warm-up and a cosine schedule."""
+    """AdamW or Muon, with a warm-up and a cosine schedule."""
 
     def __init__(self, settings: TaskSettings) -> None:
         self._settings = settings
@@ -57,6 +58,9 @@ class ConfiguredTask:
 
     def make_optimizer(self, model: nn.Module) -> Optimizer:
         settings = self._settings
+        betas = (settings.beta1, settings.beta2)
+        if settings.optimizer == "muon":
+            return Muon(parameter_groups(model), settings.learning_rate, betas, settings.weight_decay)
         parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         groups = [
             {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
@@ -65,7 +69,7 @@ class ConfiguredTask:
         return AdamW(
             [group for group in groups if group["params"]],
             lr=settings.learning_rate,
-            betas=(settings.beta1, settings.beta2),
+            betas=betas,
             fused=True,
         )
 

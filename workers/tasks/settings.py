@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import NotNegative, Positive, Scalar, Share
 from isles.workers.data.settings import DataSettings, Text
+
+OptimizerName = Literal["adamw", "muon"]
+SCRATCH_OPTIMIZER: Final[OptimizerName] = "adamw"
+"""Default of new runs from random weights. The field's own default is what a record without the entry means."""
 
 
 class _TrainingSettings(BaseModel):
@@ -30,6 +34,11 @@ class _TrainingSettings(BaseModel):
         default=64, description="tokens per example; with --model the default is the model's limit, at most 1024"
     )
     batch_size: Annotated[int, Field(ge=1, le=65_536)] = Field(default=4, description="examples per batch and worker")
+    optimizer: OptimizerName = Field(
+        default="adamw",
+        description="inner optimizer; muon leaves embeddings, heads and vectors to AdamW; "
+        f"a new run from scratch defaults to {SCRATCH_OPTIMIZER}",
+    )
     learning_rate: Positive = Field(
         default=2e-3,
         description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch",
@@ -39,9 +48,11 @@ class _TrainingSettings(BaseModel):
     )
     floor_fraction: Share = Field(default=0.1, description="final learning rate as a fraction of the peak")
     weight_decay: NotNegative = Field(
-        default=0.1, description="weight decay of AdamW; the default for fine-tuning is 0"
+        default=0.1, description="decoupled weight decay; the default for fine-tuning is 0"
     )
-    beta1: Annotated[float, Field(ge=0, lt=1)] = Field(default=0.9, description="AdamW's decay of the mean gradient")
+    beta1: Annotated[float, Field(ge=0, lt=1)] = Field(
+        default=0.9, description="AdamW's decay of the mean gradient, and Muon's momentum"
+    )
     beta2: Annotated[float, Field(ge=0, lt=1)] = Field(
         default=0.99, description="AdamW's decay of the squared gradient"
     )
@@ -89,6 +100,11 @@ class TaskSettings(DataSettings, _TrainingSettings):
         """Raise ConfigError if one of these settings, which would have no effect, differs from its default."""
         for name, value in self.model_dump(include=set(names), exclude_defaults=True).items():
             raise ConfigError(f"task.{name} = {value!r} {reason}")
+
+
+def scratch_defaults() -> dict[str, Scalar]:
+    """Return the defaults of a new run that starts from random weights."""
+    return {"optimizer": SCRATCH_OPTIMIZER}
 
 
 def parse_settings(settings: Mapping[str, Scalar]) -> TaskSettings:
