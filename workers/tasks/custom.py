@@ -40,7 +40,9 @@ class _Defaults(ConfiguredTask):
     corpus_digest = ""
 
     def __init__(self, task: CustomTask, own: Any, settings: Mapping[str, Scalar]) -> None:
-        super().__init__(parse_settings({name: settings[name] for name in TRAINING_SETTINGS & settings.keys()}))
+        # A task that makes its own optimizer may give `optimizer` any meaning.
+        self._obeyed = TRAINING_SETTINGS if defines(own, "make_optimizer") else TRAINING_SETTINGS | {"optimizer"}
+        super().__init__(parse_settings({name: settings[name] for name in self._obeyed & settings.keys()}))
         self._task = task
         self._own = own
         self._given = dict(settings)
@@ -52,7 +54,7 @@ class _Defaults(ConfiguredTask):
     @property
     def shared_settings(self) -> dict[str, Scalar]:
         """The user's `settings`, plus those that only the defaults read."""
-        read_here = {name: value for name, value in self.settings.items() if name in TRAINING_SETTINGS}
+        read_here = {name: value for name, value in self.settings.items() if name in self._obeyed}
         if "batch_size" in self._given:
             read_here[DEFAULT_BATCH_SIZE] = self._given["batch_size"]
         return read_here | dict(self._task.settings)

@@ -1,11 +1,14 @@
 """Muon against its definition by singular values, its parameter groups, and `task.optimizer`."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError
 from isles.workers.settings import WorkerSettings
+from isles.workers.tasks.custom import CustomTask
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, adopt
 from isles.workers.tensors.optimizers import InnerOptimizers
@@ -166,6 +169,13 @@ def test_a_run_keeps_its_optimizer_whatever_the_default_of_new_runs(monkeypatch,
     assert name_of(adopt(record, {})) == name_of(adopt(record, {"optimizer": chosen})) == chosen
     with pytest.raises(ConfigError, match=f"optimizer is '{chosen}' in this run"):
         adopt(record, {"optimizer": "muon" if chosen == "adamw" else "adamw"})
+
+
+def test_a_custom_task_obeys_the_setting_unless_it_makes_its_own_optimizer():
+    task = CustomTask(SimpleNamespace(settings={}), {"optimizer": "muon"})
+    assert type(task.make_optimizer(nn.Linear(2, 2))) is Muon
+    assert task.shared_settings == {"optimizer": "muon"}
+    assert CustomTask(SimpleNamespace(make_optimizer=lambda _: "own"), {"optimizer": "sgd"}).make_optimizer(0) == "own"
 
 
 @pytest.mark.slow
