@@ -114,7 +114,7 @@ class Muon(Optimizer):
         for batch in _batches(parameters):
             directions, shape = self._directions(batch, beta), batch[0].shape
             rows, columns = shape[-2:] if group["rule"] == "stack" else (shape[0], math.prod(shape[1:]))
-            parts = directions.view(-1, rows, columns).split(max(1, BATCH_VALUES_MAX // (rows * columns)))
+            parts = torch.split(directions.view(-1, rows, columns), max(1, BATCH_VALUES_MAX // (rows * columns)))
             if len(parts) == 1:
                 directions = orthogonalise(parts[0]).view_as(directions)
             else:
