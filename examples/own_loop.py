@@ -27,8 +27,7 @@ def main(name: str, broker: str, tokens: int) -> float:
     model = nn.Sequential(nn.Linear(1, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     generator = torch.Generator()
-    # Steps take about a millisecond, so rounds need a minimum grace window to include both learners.
-    sync, budget = SyncSettings(num_fragments=3, grace_min_seconds=0.05), Budget(tokens=tokens)
+    sync, budget = SyncSettings(num_fragments=3), Budget(tokens=tokens)
 
     folder = Path("checkpoints", name)
     with Learner(

@@ -87,6 +87,7 @@ class FragmentDriver:
             limits=settings.limits,
             is_buffers=manifest.fragments[fragment].is_buffers,
             features=record.features,
+            bandwidth_mbit=record.bandwidth_mbit,
         )
         self.timer_at: float | None = None
         self._fragment = fragment
@@ -365,7 +366,7 @@ class FragmentDriver:
         now = self._context.now()
         # A large model's cycle may exceed IDLE_SECONDS, and must not cost a checkpoint per version.
         step_seconds = max((one.step_seconds for one in listing.learners if one.is_live), default=0.0)
-        idle_seconds = max(IDLE_SECONDS, 2 * self._sync.interval_steps * step_seconds)
+        idle_seconds = max(IDLE_SECONDS, 2 * max(self._sync.interval_steps, listing.head.interval_steps) * step_seconds)
         is_idle = self._checkpointer.is_behind and now - self._idle_since >= idle_seconds
         if is_idle or (listing.is_cut_off and self._head_state.has(listing.head)):
             self._idle_since = now

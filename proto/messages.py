@@ -28,7 +28,7 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.run_record import FEATURES, Features, NotNegative, RunRecord, Scalar, Share
+from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Features, NotNegative, RunRecord, Scalar, Share
 
 PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 1
@@ -76,6 +76,8 @@ COUNT_MAX: Final = 2**53 - 1
 """Largest count, exactly representable in float64. Sums saturate here."""
 
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
+COST_SECONDS_MAX: Final = 3600.0
+CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
 """Maps each data shard to the number of items consumed from it since the run began."""
@@ -257,6 +259,12 @@ class Recipe(Part):
     conduct: Conduct = Conduct()
     features: Features = ()
     """The run's features, which select the arithmetic of this version."""
+    momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
+    """Momentum of this outer step. None means the one in the settings."""
+    interval_steps: Annotated[int, Field(ge=0, le=INTERVAL_STEPS_MAX)] = 0
+    """Sync interval H that learners should use after this version. 0 means the one in the settings."""
+    interval_limit: Annotated[str, Field(max_length=16)] = ""
+    """The limit that decided `interval_steps`: `schedule`, `overhead`, `link`, `outer`, `budget` or `cap`."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""
@@ -294,6 +302,11 @@ class VersionInfo(Part):
     """
     committed_unix: NotNegative = 0.0
 
+    @property
+    def interval_steps(self) -> int:
+        """The sync interval that was chosen with this version, or 0 if none was."""
+        return self.recipe.interval_steps if self.recipe else 0
+
 
 class Head(Part):
     """Summary of a fragment's latest version."""
@@ -301,6 +314,34 @@ class Head(Part):
     fragment: FragmentId
     version: Version
     tokens_total: Count = 0
+
+
+class SyncCosts(Part):
+    """A learner's measurements for automatic synchronisation. 0 means unmeasured."""
+
+    round_trip_seconds: CostSeconds = 0.0
+    upload_seconds: CostSeconds = 0.0
+    """From taking a delta to its acceptance by the home broker, for the slowest fragment."""
+    download_seconds: CostSeconds = 0.0
+    """From requesting a version to having built it, for the slowest fragment."""
+    cycle_seconds: CostSeconds = 0.0
+    """Time lost to training by synchronising each fragment once."""
+    cycle_bytes: Count = 0
+    """Payload bytes of synchronising each fragment once, in the busier direction."""
+
+
+class SyncInfo(Part):
+    """The sync values in effect, whether chosen automatically or fixed."""
+
+    automatic: Features = ()
+    """The run's features of automatic synchronisation."""
+    interval_steps: Count
+    interval_limit: Annotated[str, Field(max_length=16)] = ""
+    merge_rule: Annotated[str, Field(max_length=32)]
+    outer_learning_rate: NotNegative
+    outer_momentum: NotNegative
+    grace_seconds: NotNegative
+    bandwidth_mbit: NotNegative | None = None
 
 
 class LearnerInfo(Part):
@@ -319,6 +360,8 @@ class LearnerInfo(Part):
     num_shards: Count = 0
     is_draining: bool = False
     """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
+    costs: SyncCosts | None = None
+    """From its last PROGRESS to this broker process."""
 
 
 class LeaseInfo(Part):
@@ -619,6 +662,7 @@ class Progress(Message):
     unmerged: Annotated[tuple[tuple[Version, Count], ...], Field(max_length=4096, fail_fast=True)] = ()
     """For each trained fragment: the version held, and this learner's tokens that are not in it."""
     telemetry: LearnerReport | None = None
+    costs: SyncCosts | None = None
 
 
 class Alive(Message):
@@ -1028,6 +1072,8 @@ class Status(Message):
     """Set if requested and the run is initialised."""
     telemetry: Telemetry | None = None
     """Set if requested, except by a 3.0 broker or through a 3.0 relay."""
+    sync: SyncInfo | None = None
+    """Set once a round has been committed under the present settings."""
 
 
 class Pardon(Message):

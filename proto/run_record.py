@@ -7,7 +7,7 @@ and the rest are adopted, so an additional worker needs only the broker's addres
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -21,8 +21,10 @@ from pydantic import (
     model_validator,
 )
 
+from isles.proto.automatic import AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys
 from isles.proto.codec_names import CodecName
 from isles.proto.digests import digest_of
+from isles.proto.errors import ConfigError
 from isles.proto.ids import Digest, Name
 from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
 
@@ -36,6 +38,8 @@ Scalar = bool | int | float | Annotated[str, StringConstraints(max_length=4096)]
 
 MANIFEST_CHARACTERS_MAX: Final = 6 << 20
 """Longest manifest text: a model of 50,000 tensors has about 5 MB."""
+
+INTERVAL_STEPS_MAX: Final = 1_000_000
 
 SETTINGS_EPOCHS_MAX: Final = 1000
 """Maximum settings changes per run. Each is made manually while the run is stopped."""
@@ -81,7 +85,7 @@ ABSOLUTE_BUFFERS: Final = "absolute-buffers"
 """Feature: contributions carry the values of averaged buffers instead of their deltas."""
 SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
 """Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
-FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS)
+FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, *FIXED_BY)
 """The features that this release implements. Protocol 3.0 has none."""
 
 Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
@@ -91,16 +95,26 @@ Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
 
 
 class SyncSettings(BaseModel):
-    """Synchronisation settings shared by all learners of a run. Unset values come from the preset."""
+    """Synchronisation settings shared by all learners of a run.
+
+    A new run chooses its interval, outer step and grace window automatically, unless you set them or name a preset.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     preset: Preset = Field(
         default="decoupled",
-        description="Published method that provides the defaults for this section. Explicit settings override it.",
+        description="Published method that provides fixed values for this section. Explicit settings override it. "
+        "If unset, a new run synchronises automatically.",
     )
-    interval_steps: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
-        default=48, description="Inner steps between a learner's contributions to the same fragment (H)."
+    interval_steps: Annotated[int, Field(ge=1, le=INTERVAL_STEPS_MAX)] = Field(
+        default=48,
+        description="Inner steps between a learner's contributions to the same fragment (H). Automatic if unset.",
+    )
+    bandwidth_mbit: NotNegative | None = Field(
+        default=None,
+        description="Cap on each learner's mean payload traffic, in Mbit/s per direction. Needs the automatic "
+        "interval. 0 removes the cap.",
     )
     has_dynamic_interval: bool = Field(
         default=False,
@@ -134,20 +148,24 @@ class SyncSettings(BaseModel):
         default=0.9, description="Fraction of the spare overlap time that the grace window may use (gamma)."
     )
     grace_min_seconds: NotNegative = Field(default=0.0, description="Minimum grace window, in seconds.")
-    grace_max_seconds: NotNegative = Field(default=10.0, description="Maximum grace window, in seconds.")
+    grace_max_seconds: NotNegative = Field(
+        default=10.0, description="Maximum grace window, in seconds. Automatic if unset."
+    )
     has_cues: bool = Field(
         default=True, description="Send sync requests: an open round prompts the remaining learners to contribute."
     )
     merge_rule: MergeRule = Field(
         default="rda",
         description="Rule for merging deltas into the outer gradient: mean, or rda (averages norms and directions "
-        "separately).",
+        "separately). Automatic if unset.",
     )
     staleness_exponent: Annotated[float, Field(ge=0, le=4, allow_inf_nan=False)] = Field(
         default=0.0,
         description="Exponent a in the staleness weight (1 + versions behind)^-a. 0 disables down-weighting.",
     )
-    outer_learning_rate: Positive = Field(default=0.7, description="Peak learning rate of the outer optimizer.")
+    outer_learning_rate: Positive = Field(
+        default=0.7, description="Peak learning rate of the outer optimizer. Automatic if unset."
+    )
     outer_schedule: OuterSchedule = Field(default="constant", description="Decay schedule of the outer learning rate.")
     outer_warmup_share: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = Field(
         default=0.0,
@@ -158,7 +176,7 @@ class SyncSettings(BaseModel):
         description="Final outer learning rate of the linear and cosine schedules, as a fraction of the peak.",
     )
     outer_momentum: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = Field(
-        default=0.5, description="Nesterov momentum of the outer optimizer. 0 gives plain SGD."
+        default=0.5, description="Nesterov momentum of the outer optimizer. 0 gives plain SGD. Automatic if unset."
     )
     has_fractional_steps: bool = Field(
         default=True, description="Scale the outer step of a partial round by its participation fraction (f)."
@@ -193,10 +211,19 @@ class SyncSettings(BaseModel):
         """Whether `num_fragments` was given or stored. A default or preset value may be adapted to the model."""
         return "num_fragments" in self.model_fields_set
 
+    def with_fallbacks(self, values: Mapping[str, Any]) -> Self:
+        """Return a copy with other values for unset settings. They still count as unset, and so may be automatic."""
+        copied = self.model_copy(update={name: values[name] for name in values.keys() - self.model_fields_set})
+        copied.model_fields_set.intersection_update(self.model_fields_set)
+        return copied
+
     @model_serializer(mode="wrap")
     def _write_out(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialise all values even with `exclude_defaults`, since presets and other releases have other defaults."""
-        return {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
+        values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
+        if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
+            del values["bandwidth_mbit"]
+        return values
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -293,7 +320,20 @@ class RunRecord(BaseModel):
     past_sync: Annotated[tuple[SyncSettings, ...], Field(max_length=SETTINGS_EPOCHS_MAX, fail_fast=True)] = ()
     """Earlier sync settings, oldest first. `sync` belongs to settings epoch `len(past_sync)`."""
     features: Features = ()
-    """Changes to the arithmetic that this run uses, fixed at its start. A client that lacks one it needs is refused."""
+    """Additions to protocol 3.0 that this run was created with. A client that lacks one it needs is refused."""
+    bandwidth_mbit: Positive | None = None
+    """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
+
+    def with_sync(self, sync: SyncSettings) -> Self:
+        """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
+        if sync.bandwidth_mbit and (AUTO_INTERVAL not in self.features or sync.is_deterministic):
+            raise ConfigError(
+                f"sync.bandwidth_mbit = {sync.bandwidth_mbit:g} needs an automatic interval: a run that was created "
+                "with a budget in tokens or epochs, and has no sync.interval_steps, preset or sync.is_deterministic. "
+                "Set the cap to 0, or leave those out."
+            )
+        stored = sync.model_copy(update={"bandwidth_mbit": None})
+        return self.model_copy(update={"sync": stored, "bandwidth_mbit": sync.bandwidth_mbit or None})
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:
@@ -315,7 +355,10 @@ class RunRecord(BaseModel):
         `stated` has dotted keys such as `sync.interval_steps`. An unknown key counts as a difference.
         """
         mine = self.model_dump(mode="json")
+        mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         for key in sorted(stated):
+            if key in automatic_keys(self.features) & CHOSEN_KEYS:
+                return f"{key} is automatic in this run and {stated[key]!r} here: omit it"
             node: Any = mine
             for part in key.split("."):
                 if not isinstance(node, dict) or part not in node:

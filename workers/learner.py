@@ -22,6 +22,7 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.route import Route
@@ -137,7 +138,7 @@ class Learner:
         region: Region name for status output and relays. Defaults to `ISLES_WORKER__REGION`, or else `local`.
         run: Run name. Defaults to `ISLES_RUN__ID`. If empty, the learner joins the broker's run, or names a new one
             `main`.
-        sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else `SyncSettings()`.
+        sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else automatic ones.
         budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
             learner waits for another one to start the run.
         seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1. No generator is seeded.
@@ -934,6 +935,7 @@ class Learner:
             self._hello.incarnation,
             has_buffers=joined.manifest.fragments[-1].is_buffers,
             is_staggered=joined.is_staggered,
+            is_automatic=AUTO_INTERVAL in record.features,
             restored=None if checkpoint is None else checkpoint.books,
             anchor_versions={} if checkpoint is None else checkpoint.anchor_versions,
             cursor=None if counted is None else counted.cursor,
@@ -962,6 +964,8 @@ class Learner:
             clock=self._clock,
             log=self._log,
             check_model=watch.check_frozen if watch is not None else lambda: None,
+            features=record.features,
+            shares_cpu=all(parameter.is_cpu for parameter in self._model.parameters()),
         )
         executor.execute(instructions)
         loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
@@ -1018,7 +1022,9 @@ class Learner:
         discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
         if estimate is not None and self._counts_peers and not sync.is_deterministic and not discards_work:
             self._unmerged_max = max(self._unmerged_max, session.tokens_unmerged)
-            interval_tokens = sync.interval_steps * counters.tokens / max(1, counters.steps)
+            interval_tokens = (
+                max(sync.interval_steps, session.interval_steps) * counters.tokens / max(1, counters.steps)
+            )
             tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
         return started.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
 

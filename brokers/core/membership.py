@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
-from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, Workload
+from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, SyncCosts, Workload
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of throughput: a few heartbeats or rounds."""
@@ -55,6 +55,7 @@ class _Learner:
     steps: int = 0
     tokens_per_second: float = 0.0
     step_seconds: float = 0.0
+    costs: SyncCosts | None = None
     measured_at: float | None = None
     measured_tokens: int = 0
     key_name: str = ""
@@ -159,6 +160,7 @@ class Membership:
         known.stepless_seconds = now - known.stepped_at
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
+        known.costs = message.costs
         if known.measured_at is None:
             known.measured_at, known.measured_tokens, known.tokens_per_second = now, known.tokens, 0.0
             return
@@ -460,6 +462,7 @@ def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
         "steps": min(COUNT_MAX, known.steps_before + known.steps),
         "tokens_per_second": max(0.0, known.tokens_per_second),
         "step_seconds": known.step_seconds,
+        "costs": known.costs,
         "num_shards": num_shards,
         "is_draining": known.is_draining,
     }

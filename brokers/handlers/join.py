@@ -16,6 +16,7 @@ from isles.brokers.core.events import (
 from isles.brokers.core.replies import joined_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -37,7 +38,13 @@ from isles.proto.run_record import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS, RunRecord
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-FEATURE_ROLES: Final = {FIXED_ORDER_SUMS: ("outer",), ABSOLUTE_BUFFERS: ("outer", "worker", "relay")}
+FEATURE_ROLES: Final = {
+    FIXED_ORDER_SUMS: ("outer",),
+    ABSOLUTE_BUFFERS: ("outer", "worker", "relay"),
+    AUTO_INTERVAL: ("outer", "worker", "relay"),
+    AUTO_OUTER_STEP: ("outer",),
+    AUTO_GRACE: ("outer",),
+}
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"
 """Counts the incarnations stored in the index, per key name."""

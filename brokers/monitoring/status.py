@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.store.index import Index
+from isles.proto.automatic import FIXED_BY
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -16,6 +18,7 @@ from isles.proto.messages import (
     RelayInfo,
     Status,
     StoreInfo,
+    SyncInfo,
     Totals,
     VersionInfo,
     WarningInfo,
@@ -71,6 +74,30 @@ def make_status(
         store=store,
         num_required=num_required,
         relays=relays,
+        sync=None if record is None else make_sync_info(record, heads),
+    )
+
+
+def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo | None:
+    """Return the newest outer step, and the longest interval of any fragment, which is the one that learners use."""
+    sync = record.sync
+    recipes = [
+        head.recipe
+        for head in sorted(heads[: sync.num_fragments], key=lambda head: head.committed_unix)
+        if head.recipe and (head.recipe.settings_digest, head.recipe.features) == (sync.digest, record.features)
+    ]
+    if not recipes:
+        return None
+    newest, longest = recipes[-1], max(recipes, key=lambda recipe: recipe.interval_steps)
+    return SyncInfo(
+        automatic=tuple(feature for feature in record.features if feature in FIXED_BY),
+        interval_steps=longest.interval_steps or sync.interval_steps,
+        interval_limit=longest.interval_limit,
+        merge_rule=newest.merge_rule,
+        outer_learning_rate=sync.outer_learning_rate if newest.learning_rate is None else newest.learning_rate,
+        outer_momentum=sync.outer_momentum if newest.momentum is None else newest.momentum,
+        grace_seconds=newest.grace_seconds,
+        bandwidth_mbit=record.bandwidth_mbit,
     )
 
 

@@ -7,13 +7,14 @@ contributions and updates that learners still need remain readable in their orig
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from isles.brokers.core.ledger import RUN_RECORD, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
+from isles.proto.automatic import CHOSEN_KEYS, FIXED_BY, without_fixed
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
@@ -40,6 +41,8 @@ def record_overrides(record: RunRecord, asked: Config) -> list[Override]:
         )
     if PRESET in asked.stated and new["preset"] != sync["preset"]:
         sync = {"num_fragments": sync["num_fragments"]}
+    if record.bandwidth_mbit:
+        sync["bandwidth_mbit"] = record.bandwidth_mbit
     kept = {f"sync.{name}": value for name, value in sync.items()}
     if not {"run.tokens", "run.rounds", "run.epochs"} & asked.stated.keys():
         kept |= {f"run.{kind}": value for kind, value in record.budget.model_dump().items() if value is not None}
@@ -64,22 +67,26 @@ def check_budget(record: RunRecord, asked: Config) -> None:
             )
 
 
-def changed(record: RunRecord, sync: SyncSettings, budget: Budget) -> RunRecord:
-    """Return the updated record, in a new settings epoch if `sync` differs. Raises ConfigError if not allowed."""
+def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Collection[str] = ()) -> RunRecord:
+    """Return the updated record, in a new settings epoch if `sync` differs. Raises ConfigError if not allowed.
+
+    The sync settings named in `explicit` stop being automatic.
+    """
     if sync.num_fragments != record.sync.num_fragments:
         raise ConfigError(
             f"The run {record.run} cannot have {sync.num_fragments} fragments. The count is fixed when a run is "
             "created. Start another run."
         )
-    if sync == record.sync:
-        return record.model_copy(update={"budget": budget})
+    features = without_fixed(record.features, explicit)
+    new = record.model_copy(update={"budget": budget, "features": features}).with_sync(sync)
+    if new.sync == record.sync:
+        return new
     if len(record.past_sync) >= SETTINGS_EPOCHS_MAX:
         raise ConfigError(
             f"The settings of the run {record.run} were changed {SETTINGS_EPOCHS_MAX} times, which is the limit. "
             "Start another run."
         )
-    past = (*record.past_sync, record.sync)
-    return record.model_copy(update={"budget": budget, "sync": sync, "past_sync": past})
+    return new.model_copy(update={"past_sync": (*record.past_sync, record.sync)})
 
 
 def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
@@ -88,6 +95,11 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     for section, mine, other in (("sync", old.sync, new.sync), ("run", old.budget, new.budget)):
         before, after = mine.model_dump(mode="json"), other.model_dump(mode="json")
         found |= {f"{section}.{name}": [before[name], after[name]] for name in after if before[name] != after[name]}
+    for feature in (one for one in old.features if one not in new.features):
+        names = [name for name in sorted(FIXED_BY[feature]) if f"sync.{name}" in CHOSEN_KEYS]
+        found |= {f"sync.{name}": ["automatic", getattr(new.sync, name)] for name in names}
+    if old.bandwidth_mbit != new.bandwidth_mbit:
+        found["sync.bandwidth_mbit"] = [old.bandwidth_mbit or 0, new.bandwidth_mbit or 0]
     return found
 
 

@@ -75,7 +75,8 @@ def _change(*, stated: Sequence[Override], config_file: Path | None, assignments
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
     own = [one for key, one in requested.stated.items() if _is_changeable(key)]
     config = resolve(models, flags=[*record_overrides(record, requested), *own])
-    new = changed(record, config.section("sync", SyncSettings), config.section("run", RunSettings).budget)
+    sync, budget = config.section("sync", SyncSettings), config.section("run", RunSettings).budget
+    new = changed(record, sync, budget, requested.stated_in("sync"))
     changes = differences(record, new)
     if not changes:
         click.echo(f"run {record.run}: nothing to change, it has these settings already")

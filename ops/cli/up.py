@@ -157,7 +157,8 @@ def _up(
         if record is not None and "run.epochs" in config.stated:
             config = with_token_budget(config, budget)
             check_budget(record, config)
-        new = None if record is None else changed(record, config.section("sync", SyncSettings), budget)
+        sync = config.section("sync", SyncSettings)
+        new = None if record is None else changed(record, sync, budget, requested.stated_in("sync"))
         changes = {} if record is None or new is None else differences(record, new)
         if summary is not None and is_finished:
             if record is None:

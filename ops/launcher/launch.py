@@ -30,6 +30,7 @@ from isles.ops.settings import LogSettings, UpSettings
 from isles.ops.terminal.format import make_console
 from isles.ops.terminal.live import View, make_display
 from isles.proto.auth.key_files import client_file
+from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, RunSettings, flag_name
 from isles.proto.config.timeouts import check_times
 from isles.proto.observability.logs import Logger, identify, make_logger
@@ -98,7 +99,8 @@ class Launch:
         """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
-        atomic_write(folder.config, config.to_toml(unset_keys(config) if self.script else derived_keys(config)))
+        unset = unset_keys(config) if self.script else derived_keys(config)
+        atomic_write(folder.config, config.to_toml(unset | automatic_keys(self.record.features if self.record else ())))
         write_relay_settings(folder, self.state, config)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level

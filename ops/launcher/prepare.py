@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import click
 
+from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.comm.run_record import data_messages, make_task, own_task_settings, shared_task_settings, task_name
@@ -66,7 +67,7 @@ def with_absolute_paths(config: Config) -> Config:
 
 def derived_keys(config: Config) -> set[str]:
     """Return the settings that workers derive or take from the run record, which config.toml must leave unset."""
-    name, keys = task_name(config), {"sync.interval_steps", "sync.num_fragments"}
+    name, keys = task_name(config), {"sync.num_fragments", *automatic_keys(FIXED_BY)}
     if name in BUILT_IN_TASKS:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if name == PRETRAINED or key not in ALWAYS_RECORDED}
     if name == PRETRAINED:

@@ -13,6 +13,7 @@ from functools import partial
 import numpy as np
 
 from isles.outer.merge import rules
+from isles.outer.merge.whitening import whiten
 from isles.proto.codec import kernels
 from isles.proto.codec.chunks import Vector, spans
 from isles.proto.codec.compiled_codec import Levels, accumulate
@@ -70,6 +71,7 @@ class CompiledAccumulator(rules.NumpyAccumulator):
         """End the merge. Return the sum, and the factor for each range that turns it into the outer gradient."""
         self._check_complete()
         total = self._vector
+        whiten(total, self._whitened)
         norms = _norms(
             self.rda_tensors,
             lambda first, last, sums: kernels.add_squares(total[first:last], sums),

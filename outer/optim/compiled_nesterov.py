@@ -35,10 +35,9 @@ def finish_version(
     for part in (state.parameters, state.momentum, state.remainder):
         if part is not None and part.shape != total.shape:
             raise ValueError(f"a state of {total.size} values was expected, not of shape {part.shape}")
-    momentum, wanted = np.empty_like(total) if sync.outer_momentum else None, np.empty_like(total)
-    if not _take_step(
-        state, total, rescales, nesterov.step_factors(sync.outer_momentum, recipe, sync), momentum, wanted
-    ):
+    mu = nesterov.momentum_of(recipe, sync)
+    momentum, wanted = np.empty_like(total) if mu else None, np.empty_like(total)
+    if not _take_step(state, total, rescales, nesterov.step_factors(mu, recipe, sync), momentum, wanted):
         with np.errstate(over="ignore", invalid="ignore"):
             for (start, stop), rescale in rescales.items():
                 total[start:stop] *= np.float32(rescale)

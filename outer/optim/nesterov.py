@@ -87,7 +87,7 @@ def finish_version(
         parameters <- parameters + dec(update)
         remainder <- exact - parameters
 
-    lr comes from the merge record, falling back to the settings. With f = 1 this is Nesterov momentum as in
+    lr and mu come from the merge record, falling back to the settings. With f = 1 this is Nesterov momentum as in
     `torch.optim.SGD`. Buffers use no momentum, and their merge records have lr = 1. Those sent as values step as in
     `isles.outer.merge.buffers`. Recovery passes the committed `update`, which replaces Q.
 
@@ -121,7 +121,7 @@ def take_step(
     Both are [n] float32, reuse the memory of `gradient` and `spare`, and are computed in cache-sized chunks. Raises
     NonFiniteError.
     """
-    mu = 0.0 if slices[0].is_buffers else sync.outer_momentum
+    mu = 0.0 if slices[0].is_buffers else momentum_of(recipe, sync)
     fraction, decay, ahead, factor = step_factors(mu, recipe, sync)
     wanted = gradient if not mu else np.empty_like(gradient) if spare is None else spare
     scratch = np.empty((2, min(CHUNK_VALUES, gradient.size)), np.float32)
@@ -142,6 +142,11 @@ def take_step(
             if mu:
                 part[:] = momentum
     return gradient if mu else None, wanted
+
+
+def momentum_of(recipe: Recipe, sync: SyncSettings) -> float:
+    """Return mu for a fragment of parameters."""
+    return sync.outer_momentum if recipe.momentum is None else recipe.momentum
 
 
 def step_factors(mu: float, recipe: Recipe, sync: SyncSettings) -> tuple[np.float32, ...]:

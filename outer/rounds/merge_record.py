@@ -17,6 +17,7 @@ from isles.outer.rounds.weights import (
     token_weight,
 )
 from isles.outer.screening.outliers import OutlierDecision
+from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
 from isles.proto.run_record import FEATURES, Features, SyncSettings
@@ -115,7 +116,8 @@ def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
         return "the merge record has no inputs"
     if any(first >= second for first, second in pairwise(ids)):
         return "the inputs of the merge record are not in strictly increasing ID order"
-    if recipe.merge_rule != sync.merge_rule:
+    chosen = ("mean", WHITENED) if AUTO_OUTER_STEP in recipe.features else ()
+    if recipe.merge_rule not in (sync.merge_rule, *chosen):
         return f"the merge record uses rule {recipe.merge_rule!r}, but the run uses {sync.merge_rule!r}"
     if recipe.settings_digest != sync.digest:
         return f"the merge record was computed under other settings (digest {recipe.settings_digest[:12]})"

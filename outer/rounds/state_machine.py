@@ -14,11 +14,13 @@ are fetched and screened as soon as they are listed, so that a merge need not wa
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, Literal
 
 from isles.outer.optim.schedule import BUFFER_RATE, fragment_progress, outer_rate
+from isles.outer.rounds import automatic
 from isles.outer.rounds.events import (
     Commit,
     Event,
@@ -48,6 +50,7 @@ from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
+from isles.proto.automatic import AUTO_GRACE
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,
@@ -164,6 +167,7 @@ class RoundStateMachine:
         *,
         is_buffers: bool = False,
         features: Features = (),
+        bandwidth_mbit: float | None = None,
         list_seconds: float = LIST_SECONDS,
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
@@ -174,6 +178,9 @@ class RoundStateMachine:
         self.budget = budget
         self.is_buffers = is_buffers
         self._features = features
+        self._bandwidth_mbit = bandwidth_mbit
+        self._merged_at = -math.inf
+        """When this outer began the merge that it last committed."""
         self.state = State.STANDBY
         self.epoch = 0
         self._list_seconds = list_seconds
@@ -206,6 +213,7 @@ class RoundStateMachine:
         self._head = head
         self._opened_at = 0.0
         self._quorum_at = 0.0
+        self._close_at = 0.0
         self._grace_seconds = 0.0
         self._averages = Averages()
         self._plan: Plan | None = None
@@ -351,7 +359,6 @@ class RoundStateMachine:
         if not self._pending.keys() - self._rejecting:
             return [*out, *self._close_empty()]
         contributors = {contribution.id.learner for contribution in self._results.passed(self._pending)}
-        live = live_learners(self._learners)
         if self.state is State.GRACE and (not contributors or self._is_short):
             self.state = State.COLLECTING
         if self._is_short:
@@ -359,12 +366,31 @@ class RoundStateMachine:
             return out
         if self.state is State.COLLECTING and self._has_quorum(contributors):
             self._start_grace(now)
-        if self.state is not State.GRACE or now < self._not_before:
+        if self.state is not State.GRACE:
             return out
-        is_complete = has_everyone(contributors, live) and not self._results.are_awaited
-        if is_complete or now >= self._quorum_at + self._grace_seconds:
+        is_complete = has_everyone(contributors, live_learners(self._learners)) and not self._results.are_awaited
+        capped_until, grace_end = self._capped_until(contributors), self._quorum_at + self._grace(contributors)
+        self._close_at = max(capped_until, self._not_before, grace_end)
+        if is_complete and now < capped_until:
+            self._close_at = max(capped_until, self._not_before)
+        elif now >= (self._not_before if is_complete else self._close_at):
             out += self._close_round(now)
         return out
+
+    def _capped_until(self, contributors: set[str]) -> float:
+        """Return the earliest merge that the bandwidth cap allows. A learner that is leaving does not wait for it."""
+        if self._is_draining(contributors):
+            return -math.inf
+        return self._merged_at + automatic.capped_period_seconds(self._learners, self._bandwidth_mbit)
+
+    def _grace(self, contributors: set[str]) -> float:
+        """Return the window. An automatic one is bounded only for a learner that is leaving, whose wait times out."""
+        if self._is_draining(contributors):
+            return min(self._grace_seconds, self.sync.grace_max_seconds)
+        return self._grace_seconds
+
+    def _is_draining(self, contributors: set[str]) -> bool:
+        return any(info.is_draining and info.learner in contributors for info in self._learners)
 
     def _has_quorum(self, contributors: set[str]) -> bool:
         able = able_learners(self._expected(contributors), contributors)
@@ -411,7 +437,10 @@ class RoundStateMachine:
             quorum_seconds=now - self._opened_at,
             sync_seconds=self._sync_seconds,
         )
-        self._grace_seconds = grace_seconds(self._averages, self.sync)
+        if AUTO_GRACE in self._features:
+            self._grace_seconds = automatic.grace_seconds(self._learners, self._averages, self.sync)
+        else:
+            self._grace_seconds = grace_seconds(self._averages, self.sync)
 
     # -------------------------------------------------------------------------------------------- merging, committing
 
@@ -448,6 +477,10 @@ class RoundStateMachine:
             waited_seconds=now - self._opened_at,
             decision=decision,
         )
+        if not self.is_buffers:
+            recipe = automatic.RoundInputs(
+                self.sync, self.budget, self._head, contributions, self._learners, self._bandwidth_mbit
+            ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now
         self._num_live = len(live_learners(self._learners))
@@ -471,7 +504,7 @@ class RoundStateMachine:
         plan = self._plan
         if self.state is not State.COMMITTING or plan is None:
             return []
-        self._sync_seconds = now - self._merging_since
+        self._sync_seconds, self._merged_at = now - self._merging_since, self._merging_since
         out: list[Instruction] = [
             self._log(
                 "info",
@@ -521,7 +554,7 @@ class RoundStateMachine:
     def _set_timer(self) -> list[Instruction]:
         moments = [] if self._is_listing else [self._list_at]
         if self.state is State.GRACE:
-            moments.append(max(self._quorum_at + self._grace_seconds, self._not_before))
+            moments.append(max(self._close_at, self._not_before))
         at = min(moments, default=None)
         if at is None or at == self._timer_at:
             return []

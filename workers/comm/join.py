@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, without_fixed
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
@@ -91,26 +92,29 @@ class NewRun:
         return Manifest.build(tensors.specs, tensors.aliases, count)
 
     def record(self, manifest: Manifest) -> RunRecord:
-        """Build the run record for a model with this manifest."""
+        """Build the run record for a model with this manifest. Raises ConfigError for conflicting settings."""
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments
         is_used = {
             FIXED_ORDER_SUMS: True,
             ABSOLUTE_BUFFERS: has_averages,
             SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
+            AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
+            AUTO_OUTER_STEP: True,
+            AUTO_GRACE: not self.sync.is_deterministic,
         }
         return RunRecord(
             run=self.run,
             seed=self.seed,
-            sync=self.sync.model_copy(update={"num_fragments": count}),
+            sync=self.sync,
             budget=self.budget,
             manifest_digest=manifest.digest,
             manifest=manifest.to_text(),
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
-            features=tuple(feature for feature in is_used if is_used[feature]),
-        )
+            features=without_fixed((feature for feature in is_used if is_used[feature]), self.sync.model_fields_set),
+        ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ heartbeats are on time for a model of any size.
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -24,6 +25,7 @@ from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
 from isles.proto.errors import IslesError, NonFiniteError, RangeError, RefusedError, refusal_error
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
+    Accepted,
     Alive,
     AskHeads,
     Contribution,
@@ -45,7 +47,7 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.comm.delta_encoding import Encode, Encoded, encode_delta
 from isles.workers.comm.queues import (
@@ -58,6 +60,7 @@ from isles.workers.comm.queues import (
     RequestShards,
 )
 from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
+from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.sync.progress_estimate import Estimate
@@ -84,7 +87,7 @@ OFFER_AGAIN_CODES: Final = frozenset({"damaged", "internal", "not-initialised", 
 class CommThread:
     """A learner's network thread. Other threads use `start`, `stop`, `submit` and the public attributes."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - one statement per attribute
         self,
         connection: Connection,
         sync: SyncSettings,
@@ -100,11 +103,14 @@ class CommThread:
         log: Logger,
         check_model: Callable[[], None] = lambda: None,
         worker: Executor | None = None,
+        features: Features | None = None,
+        shares_cpu: bool = True,
     ) -> None:
         """Set up the thread. The initial `deltas` and `payloads` come from a checkpoint, `shards` from WELCOME.
 
         `check_model` runs before each contribution, to find changes for the training thread to confirm. `worker`
-        runs the CPU-heavy work and defaults to one thread.
+        runs the CPU-heavy work and defaults to one thread. The run must keep `features`, if they are given.
+        `shares_cpu` says whether the model trains on the CPU.
         """
         self.mailbox = Mailbox()
         self.traffic = connection.client.traffic
@@ -119,6 +125,11 @@ class CommThread:
         """The last request whose answer is in `shards`."""
         self.is_connected = True
         """Whether the home broker answers. A relay that has lost it does not count."""
+        self.costs = CostMeter(sync.num_fragments, shares_cpu=shares_cpu)
+        self._features = features
+        self._timed_report: tuple[Progress, float] | None = None
+        self._work_seconds = 0.0
+        """CPU time of the worker thread that no sample in `costs` includes yet."""
         self._unanswered_since: float | None = None
         self._shard_request = RequestShards(0, {})
         self._connection = connection
@@ -205,12 +216,24 @@ class CommThread:
 
         Received events are queued to keep their order. The queue is bounded because only requested bytes arrive.
         """
-        done = self._worker.submit(call)
+
+        def timed() -> _Result:
+            begun = time.thread_time()
+            try:
+                return call()
+            finally:
+                self._work_seconds += time.thread_time() - begun
+
+        done = self._worker.submit(timed)
         done.add_done_callback(lambda _: self._connection.wake())
         while not done.done():
             self._heartbeat()
             self._arrived += self._connection.poll(max(0.0, self._next_heartbeat - self._clock.now()))
         return done.result()
+
+    def _take_work_seconds(self) -> float:
+        seconds, self._work_seconds = self._work_seconds, 0.0
+        return seconds
 
     def _run_commands(self) -> None:
         while True:
@@ -242,6 +265,8 @@ class CommThread:
         if self._encoded.get(named.fragment) == named:
             return  # a duplicate: the training thread was interrupted just after submitting it
         self._encoded[named.fragment] = named
+        self.costs.cancel("upload", named.fragment)
+        self.costs.start("upload", self._clock.now(), named.fragment)
         self._work(self._check_model)  # may hash modified tensors
         try:
             encoded = self._work(partial(self._make_payload, command))
@@ -253,6 +278,8 @@ class CommThread:
             return
         if encoded is not None:
             self.payloads[named] = encoded.payload
+            self.costs.add("encode", self._take_work_seconds(), named.fragment)
+            self.costs.add("bytes_up", len(encoded.payload), named.fragment)
         self.mailbox.post(PayloadEncoded(named, is_zero=encoded is None), is_urgent=encoded is None)
         if encoded is not None:
             self._offer(encoded.contribution, encoded.payload)
@@ -306,7 +333,13 @@ class CommThread:
             own = row.id if row.state == "merged" else None
         payload = None if own is None else self.payloads.get(own)
         self._work(lambda: self._deltas.advance(fragment, held.version, held.values, own, payload))
-        self.mailbox.arrive(VersionArrived(fragment, held.version, row, built.tokens_total))
+        self.mailbox.arrive(VersionArrived(fragment, held.version, row, built.tokens_total, built.interval_steps))
+        work_seconds = self._take_work_seconds()
+        if built.update_bytes:
+            self.costs.add("decode", work_seconds, fragment)
+            self.costs.add("bytes_down", built.update_bytes, fragment)
+            self.costs.stop("download", self._clock.now(), fragment)
+        self.costs.cancel("download", fragment)
 
     def _handle_notification(self, hint: Hint) -> None:
         has_gap = self._last_seq is not None and hint.seq > self._last_seq + 1
@@ -318,6 +351,8 @@ class CommThread:
         if hint.kind == "contribution" and hint.learner != self._learner:
             self.mailbox.sync_request(SyncRequested(hint.fragment, hint.version))
         is_newer = hint.kind in ("contribution", "version") and hint.version > self._versions.version(hint.fragment)
+        if is_newer:
+            self.costs.start("download", self._clock.now(), hint.fragment)
         if is_newer or hint.kind == "settled":
             self._versions.want(hint.fragment)
 
@@ -326,6 +361,8 @@ class CommThread:
             case Offer(), Expired() | Merged() | Rejected():
                 self.mailbox.post(reply)
                 self._versions.want(reply.id.fragment)
+            case Offer(), Accepted():
+                self.costs.stop("upload", self._clock.now(), reply.id.fragment)
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
@@ -346,6 +383,8 @@ class CommThread:
                 self._log.warning("message.refused", code=reply.code, text=reply.text)
 
     def _handle_alive(self, report: Progress, alive: Alive) -> None:
+        if self._timed_report is not None and self._timed_report[0] is report:
+            self.costs.add("round_trip", self._clock.now() - self._timed_report[1])
         self._unanswered_since, self.is_connected = None, True
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
         if self._sync.has_dynamic_interval:
@@ -371,7 +410,7 @@ class CommThread:
                 f"The broker at {self._address} restarted without this run: its store was emptied. Restore the old "
                 "store, or restart all workers with empty checkpoint folders."
             )
-        if welcome.run_record.sync != self._sync:
+        if welcome.run_record.sync != self._sync or self._features not in (None, welcome.run_record.features):
             raise RefusedError(
                 f"The settings of the run were changed while the broker at {self._address} was down. Restart this "
                 "worker; it resumes from its checkpoint."
@@ -410,11 +449,13 @@ class CommThread:
         due = min([self._next_heartbeat, self._next_refresh, *(at for at, _ in self._offer_again.values())])
         return max(0.0, due - self._clock.now())
 
-    def _report(self) -> None:
-        """Send the newest counters."""
+    def _report(self) -> Progress:
+        """Send the newest counters, and return the message."""
         if self._unanswered_since is None:
             self._unanswered_since = self._clock.now()
-        self._connection.ask(self._progress())
+        report = self._progress().changed(costs=self.costs.report())
+        self._connection.ask(report)
+        return report
 
     def _heartbeat(self) -> None:
         now = self._clock.now()
@@ -422,7 +463,7 @@ class CommThread:
             self._next_heartbeat = now + self._connection.client.limits.heartbeat_seconds
             # Only here: reports may follow each other faster than a round trip, and their answers are needed.
             self._connection.client.forget(lambda ask: isinstance(ask, Progress))
-            self._report()
+            self._timed_report = self._report(), now
 
     def _run_timers(self) -> None:
         self._heartbeat()

@@ -67,6 +67,9 @@ class BuiltVersion:
     held: CachedVersion
     row: Row | None
     tokens_total: int
+    interval_steps: int = 0
+    update_bytes: int = 0
+    """Mean size of the updates that were downloaded; 0 if there were none, or if a snapshot came first."""
 
 
 @dataclass
@@ -297,7 +300,9 @@ class VersionBuilder:
         track.chain = None
         if track.is_wanted_again:
             self.want(track.fragment)
-        return [BuiltVersion(track.fragment, held, reply.row, reply.head.tokens_total)]
+        head, updates = reply.head, () if reply.snapshot else reply.updates
+        update_bytes = sum(blob.size_bytes for blob in updates) // max(1, len(updates))
+        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, update_bytes)]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

@@ -1,4 +1,4 @@
-"""Scale a learner's sync interval H by its speed. Pure.
+"""A learner's sync interval H: fixed or chosen by the outer, and optionally scaled by the learner's speed. Pure.
 
 With a fixed H, a full round waits for the slowest learner, and contributions drift apart without sync requests. With H
 proportional to speed, all learners take about the same time. Dynamic local updates (arXiv 2401.09135) scale by the
@@ -9,8 +9,37 @@ from __future__ import annotations
 
 from typing import Final
 
+from isles.proto.automatic import INTERVAL_MIN
+from isles.proto.run_record import SyncSettings
+
 INTERVAL_FACTOR_MAX: Final = 8
 """Largest multiple of H. Bounds staleness, and keeps a near-zero step time from suppressing all contributions."""
+
+
+class SyncInterval:
+    """Keeps `steps`, the interval in effect."""
+
+    def __init__(self, sync: SyncSettings, *, is_automatic: bool) -> None:
+        self.is_automatic: Final = is_automatic
+        starts_short = is_automatic and not sync.is_deterministic
+        self.steps = self._initial = min(INTERVAL_MIN, sync.interval_steps) if starts_short else sync.interval_steps
+        self._chosen: dict[int, int] = {}
+        self._typical_seconds = self._own_seconds = 0.0
+
+    def follow(self, fragment: int, interval_steps: int) -> None:
+        """Take the choice that came with a version, if any. The longest of all fragments applies."""
+        if self.is_automatic and interval_steps:
+            self._chosen[fragment] = interval_steps
+            self._update()
+
+    def set_step_times(self, *, typical_seconds: float, own_seconds: float) -> None:
+        """Scale the interval as `scaled_interval` does."""
+        self._typical_seconds, self._own_seconds = typical_seconds, own_seconds
+        self._update()
+
+    def _update(self) -> None:
+        shared = max(self._chosen.values(), default=self._initial)
+        self.steps = scaled_interval(shared, typical_seconds=self._typical_seconds, own_seconds=self._own_seconds)
 
 
 def scaled_interval(interval_steps: int, *, typical_seconds: float, own_seconds: float) -> int:

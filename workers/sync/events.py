@@ -52,6 +52,8 @@ class VersionArrived:
     version: int
     row: Row | None
     tokens_total: int = 0
+    interval_steps: int = 0
+    """The sync interval that the outer chose with this version, or 0 if it chose none."""
 
 
 @value

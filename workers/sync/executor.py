@@ -18,6 +18,7 @@ from isles.workers.checkpoint import Checkpoint
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import DropPayload, FetchVersion, Mailbox
 from isles.workers.comm.thread import CommThread
+from isles.workers.sync.costs import Measure
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import (
     ApplyVersion,
@@ -93,6 +94,7 @@ class SyncExecutor:
         self._awaited: set[int] = set()
         self._await_seconds = AWAIT_SECONDS * flat.wait_factor
         self._is_scanning = False
+        self._waits_charged = 0.0
         self.is_inconsistent = False
         """Whether the state machine may be ahead of the model, because a call is running or was interrupted."""
         self._comm_thread: CommThread
@@ -198,6 +200,7 @@ class SyncExecutor:
 
     def execute(self, instructions: Sequence[Instruction]) -> None:
         """Execute instructions in order. Raises FencedError or RefusedError for Stop."""
+        since = self._clock.now()
         if any(isinstance(one, SubmitDelta | ApplyVersion | Reset) for one in instructions):
             self.check_model()
         is_non_finite = False
@@ -206,8 +209,10 @@ class SyncExecutor:
             match one:
                 case SubmitDelta():
                     self._submit_delta(one, is_last=one is submitted[-1])
+                    since = self._charge("submit", one.fragment, since)
                 case ApplyVersion():
                     self._apply(one)
+                    since = self._charge("apply", one.fragment, since)
                 case Reset():
                     self._reset(one)
                     is_non_finite |= one.is_not_finite
@@ -226,6 +231,13 @@ class SyncExecutor:
                     raise failure
         if is_non_finite:
             self._reset_non_finite()
+
+    def _charge(self, measure: Measure, fragment: int, since: float) -> float:
+        """Record the time since `since`, and the optimizer's waits for snapshots, as overhead. Return the time now."""
+        now, waited = self._clock.now(), self.snapshots.seconds_waited
+        self._comm_thread.costs.add(measure, now - since + waited - self._waits_charged, fragment)
+        self._waits_charged = waited
+        return now
 
     def check_model(self) -> None:
         """Raise ManifestError, now and in later steps, if the model has changed in an unsupported way."""

@@ -18,7 +18,7 @@ from typing import Final
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.dynamic_interval import scaled_interval
+from isles.workers.sync.dynamic_interval import SyncInterval
 from isles.workers.sync.events import (
     Answer,
     ApplyVersion,
@@ -68,6 +68,7 @@ class SyncStateMachine:
 
     `restored`, `anchor_versions`, `cursor` and `num_steps` come from a checkpoint. `has_buffers` adds a last fragment,
     which may never change and is excluded from all means. Without `is_staggered`, all fragments are due at once.
+    With `is_automatic`, the interval comes from the versions held.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class SyncStateMachine:
         *,
         has_buffers: bool = False,
         is_staggered: bool = True,
+        is_automatic: bool = False,
         restored: Sequence[FragmentSyncState] | None = None,
         anchor_versions: Mapping[int, int] = MappingProxyType({}),
         cursor: Mapping[int, int] | None = None,
@@ -87,7 +89,7 @@ class SyncStateMachine:
         self.learner: Final = learner
         self.incarnation: Final = incarnation
         self._num_steps = num_steps
-        self._interval_steps = sync.interval_steps
+        self._interval = SyncInterval(sync, is_automatic=is_automatic)
         self._cursor: dict[int, int] = dict(cursor or {})
         self._is_draining = False
         self._is_stopped = False
@@ -101,7 +103,7 @@ class SyncStateMachine:
         count = sync.num_fragments + has_buffers
         self._is_staggered = is_staggered
         if restored is None:
-            restored = initial_states(count, sync.interval_steps if is_staggered else 1)
+            restored = initial_states(count, self._interval.steps if is_staggered else 1)
         assert [one.fragment for one in restored] == list(range(count)), "one entry per fragment, in order"
         self._states: tuple[FragmentSyncState, ...] = tuple(replace(one) for one in restored)
         self._pending = tuple(PendingEvents() for _ in self._states)
@@ -122,7 +124,7 @@ class SyncStateMachine:
     @property
     def interval_steps(self) -> int:
         """This learner's sync interval H. With dynamic intervals it follows the learner's speed."""
-        return self._interval_steps
+        return self._interval.steps
 
     @property
     def cursor(self) -> Mapping[int, int]:
@@ -253,9 +255,7 @@ class SyncStateMachine:
                 if base is None or event.version >= base:
                     self._pending[event.fragment].sync_request = event.version
             case StepTimesReported(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
-                self._interval_steps = scaled_interval(
-                    self.sync.interval_steps, typical_seconds=typical, own_seconds=own
-                )
+                self._interval.set_step_times(typical_seconds=typical, own_seconds=own)
             case VersionArrived():
                 pending = self._pending[event.fragment]
                 if pending.arrived is None or event.version >= pending.arrived.version:
@@ -292,7 +292,7 @@ class SyncStateMachine:
     def _handle_expired(self, state: FragmentSyncState, head: int) -> list[Instruction]:
         """Close an expired contribution. Its work stays in the delta and is offered again from a newer base."""
         state.hold = head
-        state.clock = max(state.clock, self._interval_steps)
+        state.clock = max(state.clock, self._interval.steps)
         return [*self._close(state), AskVersion(state.fragment, state.base)]
 
     def _handle_welcome(self, welcome: Welcomed) -> list[Instruction]:
@@ -349,7 +349,7 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        return 0 if self._is_draining else max(0, self._interval_steps - 1 - longest)
+        return 0 if self._is_draining else max(0, self._interval.steps - 1 - longest)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -365,6 +365,7 @@ class SyncStateMachine:
             return [Await(state.fragment)]
         if arrival is None or self._is_early(state):
             return []
+        self._interval.follow(state.fragment, arrival.interval_steps)
         if state.base is None:
             return self._adopt_head(state, arrival)
         instructions: list[Instruction] = []
@@ -451,12 +452,19 @@ class SyncStateMachine:
         due: list[FragmentSyncState] = []
         for state in self._states:
             is_urgent = self._is_urgent(state)
-            if (is_urgent or state.clock >= self._interval_steps) and self._is_able(state):
+            if (is_urgent or state.clock >= self._interval.steps) and self._is_able(state):
                 (urgent if is_urgent else due).append(state)
         due.sort(key=lambda state: (-state.clock, state.fragment))
         if self._is_staggered:
-            due = due[: ceil(len(self._states) / self._interval_steps)]
+            due = due[: ceil(len(self._states) / self._interval.steps)]
+        if due and self._interval.is_automatic and self._is_too_soon(due[0]):
+            due = []
         return [self._submit_delta(state) for state in (*urgent, *due)]
+
+    def _is_too_soon(self, due: FragmentSyncState) -> bool:
+        """Return whether another fragment was just submitted. Waiting spreads them out again after H has grown."""
+        spacing = self._interval.steps // (len(self._states) + 1)
+        return due.clock < 2 * self._interval.steps and min(state.clock for state in self._states) < spacing
 
     def _is_able(self, state: FragmentSyncState) -> bool:
         return state.can_contribute and self._has_work(state)

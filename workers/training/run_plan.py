@@ -5,15 +5,13 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from isles.proto.automatic import ROUNDS_MIN
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm.run_record import task_name
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import PRETRAINED, Task
-
-ROUNDS_MIN: Final = 10
-"""Rounds per fragment that a short run should get, so that learners build on each other's work."""
 
 FINE_TUNING_SYNC: Final = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge_rule": "mean"}
 """Plain averaging. Outer momentum pays off only over many rounds, and overshoots in a short fine-tuning run."""
@@ -36,7 +34,7 @@ def plan_budget(config: Config, task: Task) -> Budget:
 
 
 def plan_sync(config: Config, task: Task, budget: Budget, num_ranks: int = 1) -> SyncSettings:
-    """Return the sync settings, with the interval H shortened to fit the budget and the outer step set for the task."""
+    """Return the sync settings. Where they are not automatic, H fits the budget and the outer step fits the task."""
     sync, given = config.section("sync", SyncSettings), config.stated_in("sync")
     derived: dict[str, object] = {}
     if budget.tokens is not None:
@@ -47,4 +45,4 @@ def plan_sync(config: Config, task: Task, budget: Budget, num_ranks: int = 1) ->
         derived["interval_steps"] = min(sync.interval_steps, max(shortest, steps_per_learner // ROUNDS_MIN))
     if getattr(task, "is_fine_tuning", False) and "preset" not in given:
         derived |= FINE_TUNING_SYNC
-    return SyncSettings.model_validate(derived | given)
+    return SyncSettings.model_validate(given).with_fallbacks(derived)

@@ -315,7 +315,8 @@ class LearnerActor:
         self._values[fragment, version] = values
         self._avoiding.discard(fragment)
         self._advance_delta(fragment, version, values, reply.row)
-        self._dispatch(events.VersionArrived(fragment, version, reply.row, reply.head.tokens_total), now)
+        head = reply.head
+        self._dispatch(events.VersionArrived(fragment, version, reply.row, head.tokens_total, head.interval_steps), now)
 
     def _advance_delta(self, fragment: int, version: int, values: Pair, row: Row | None) -> None:
         """Advance the pending delta as a worker's `CommThread` does, independently of the state machine."""

@@ -1,0 +1,111 @@
+"""Whitening: equalise the singular values of a merged delta's matrices, at constant norm.
+
+Learners agree on a few dominant directions, so a mean keeps those and shrinks all others. Whitening moves the step
+back into the others. Each tile X, of at most TILE_ROWS x TILE_COLUMNS values, becomes
+
+    X (X'X + DAMPING * mean eigenvalue * I)^(-1/2),   scaled to the norm of X
+
+A value that is zero stays zero, so that weights which all learners mask or freeze never move.
+
+The bits do not depend on the processor or on the BLAS library. Every factor of a matrix product is rounded to a
+multiple of 2^-22, and no partial sum reaches 2^9, so float64 computes the product exactly in any order. Stored
+versions depend on every constant here: never change them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from isles.proto.codec.chunks import Vector
+from isles.proto.codec.parallel import TASK_VALUES, run_all
+from isles.proto.codec.sums import sum_of_squares
+from isles.proto.manifest import TensorSlice
+
+Matrix = npt.NDArray[np.float64]
+
+TILE_COLUMNS: Final = 64
+"""Limits the work per value, which is then the same for a model of any width."""
+TILE_ROWS: Final = 4096
+"""Limits the scratch memory to a few megabytes per thread."""
+BATCH_ROWS: Final = 64
+"""Rows per BLAS call. Products this small start no BLAS threads, which would spin on the learners' cores."""
+DAMPING: Final = 0.01
+"""Limits the amplification of directions that hold only rounding noise."""
+ITERATIONS: Final = 7
+"""Enough to bring the worst possible tile within 0.1 % of the exact result."""
+STACKED_SIZE_MIN: Final = 32
+"""A tensor of three dimensions whose last is this long is a stack of matrices, such as experts, not a convolution."""
+ROUNDER: Final = 1.5 * 2.0**30
+"""Adding and subtracting this rounds a float64 to a multiple of 2^-22."""
+
+
+def whiten(gradient: Vector, slices: Sequence[TensorSlice]) -> None:
+    """Whiten the matrices of a fragment's [n] float32 gradient in place. Embeddings and vectors stay as they are."""
+    tiles = [tile for one in slices for tile in _tiles(gradient, one)]
+    if gradient.size > TASK_VALUES:
+        run_all(partial(_whiten_tile, tile) for tile in tiles)
+    else:
+        for tile in tiles:
+            _whiten_tile(tile)
+
+
+def _tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
+    """Yield views of about equal size, each with at least as many rows as columns."""
+    shape = tensor.shape
+    if tensor.role != "parameter" or len(shape) <= 1:
+        return
+    is_stack = len(shape) == 3 and shape[-1] >= STACKED_SIZE_MIN
+    for matrix in gradient[tensor.start : tensor.stop].reshape(shape if is_stack else (1, shape[0], -1)):
+        tall = matrix if matrix.shape[0] > matrix.shape[1] else matrix.T
+        if tall.shape[1] > 1:
+            for band in np.array_split(tall, math.ceil(len(tall) / TILE_ROWS)):
+                yield from np.array_split(band, math.ceil(band.shape[1] / TILE_COLUMNS), axis=1)
+
+
+def _whiten_tile(tile: Vector) -> None:
+    rows, columns = tile.shape
+    values = np.zeros((rows + -rows % BATCH_ROWS, columns), np.float32)
+    values[:rows] = tile
+    norm = _norm(values)
+    if not 0 < norm < math.inf:  # the outer step reports non-finite values
+        return
+    batches = _rounded(np.multiply(values, 1 / norm, dtype=np.float64)).reshape(-1, BATCH_ROWS, columns)
+    gram = (batches.transpose(0, 2, 1) @ batches).sum(axis=0)
+    white = (batches @ _inverse_root(gram)).reshape(values.shape).astype(np.float32)
+    white *= values != 0
+    white += 0  # the sign of a zero depends on the order of a sum
+    with np.errstate(over="ignore"):
+        tile[:] = np.multiply(white[:rows], norm / _norm(white), dtype=np.float64)
+
+
+def _inverse_root(gram: Matrix) -> Matrix:
+    """Return a multiple of the damped inverse square root of a Gram matrix whose trace is 1.
+
+    This is the coupled Newton-Schulz iteration. Each step is scaled for the interval [low, 1], which contains the
+    square roots of the eigenvalues of `inverse @ root`.
+    """
+    identity, floor = np.eye(len(gram)), DAMPING / len(gram)
+    shrink = 1 / (1 + 2 * DAMPING)  # keeps the largest eigenvalue below 1 despite damping and rounding
+    root, inverse, low = _rounded(shrink * (gram + floor * identity)), identity, math.sqrt(shrink * floor)
+    for _ in range(ITERATIONS):
+        scale = math.sqrt(3 / (1 + low + low * low))
+        linear, cubic = 1.5 * scale, 0.5 * scale * scale * scale
+        step = _rounded(linear * identity - cubic * (inverse @ root))
+        root, inverse, low = _rounded(root @ step), _rounded(step @ inverse), low * (linear - cubic * low * low)
+    return inverse
+
+
+def _rounded(values: Matrix) -> Matrix:
+    values += ROUNDER
+    values -= ROUNDER
+    return values
+
+
+def _norm(values: Vector) -> float:
+    return math.sqrt(sum_of_squares(values.reshape(-1), np.float64))

@@ -1,0 +1,144 @@
+"""The rules of automatic synchronisation: the grace window, the sync interval and the outer step of a round. No I/O.
+
+All inputs come from one listing and the head's moving averages. The results go into the merge record, so replay never
+evaluates these rules, and a later release may change them.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from isles.outer.optim.schedule import fragment_progress
+from isles.outer.rounds.weights import median_of_known
+from isles.proto.automatic import AUTO_INTERVAL, AUTO_OUTER_STEP, INTERVAL_MIN, ROUNDS_MIN, WHITENED
+from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
+from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
+
+FREE_INTERVAL_MAX: Final = 48
+"""H late in a long run, even if synchronising costs nothing."""
+COSTLY_INTERVAL_MAX: Final = 500
+"""Largest H that measured times can cause. DiLoCo was published with this value."""
+OVERHEAD_MAX: Final = 0.03
+"""Fraction of a learner's time that synchronisation may take, on average over the run."""
+HEADROOM: Final = 2.0
+"""Ratio of the time allowed for a transfer or a merge to the time that it took."""
+CAP_HEADROOM: Final = 1.1
+"""The same for the bandwidth cap, so that rounds rarely have to wait for it."""
+STRAGGLER_FACTOR: Final = 4.0
+STRAGGLER_SECONDS: Final = 10.0
+"""A link that is slower than both this multiple of the median and this time does not hold up the others."""
+JITTER_SECONDS: Final = 0.1
+"""Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
+MOMENTUM_MAX: Final = 0.8
+
+
+def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
+    """Return a window in which learners can finish a step and upload. A round ends earlier once all have."""
+    upload = _slowest(learners, lambda costs: costs.round_trip_seconds + costs.upload_seconds)
+    seconds = sync.overlap_steps * averages.step_seconds + HEADROOM * upload + JITTER_SECONDS
+    return max(sync.grace_min_seconds, seconds)
+
+
+def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float | None) -> float:
+    """Return the shortest time between two versions of a fragment that the bandwidth cap allows; 0 without a cap."""
+    if not bandwidth_mbit:
+        return 0.0
+    sizes = [one.costs.cycle_bytes for one in learners if one.is_live and one.costs and one.costs.cycle_bytes]
+    largest = min(max(sizes), STRAGGLER_FACTOR * statistics.median_low(sizes)) if sizes else 0
+    return 8e-6 * largest / bandwidth_mbit
+
+
+@dataclass(frozen=True)
+class RoundInputs:
+    """The state of the run when a round of a trained fragment closes."""
+
+    sync: SyncSettings
+    budget: Budget
+    head: VersionInfo
+    contributions: Sequence[Contribution]
+    learners: Sequence[LearnerInfo]
+    bandwidth_mbit: float | None = None
+
+    def complete(self, recipe: Recipe) -> Recipe:
+        """Add the choices for the automatic features of `recipe`."""
+        interval = self.sync.interval_steps
+        if AUTO_INTERVAL in recipe.features:
+            interval, limit = self._interval(recipe.averages)
+            recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
+        if AUTO_OUTER_STEP in recipe.features:
+            rule, rate, momentum = self._outer_step(interval, recipe.averages)
+            recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
+        return recipe
+
+    @property
+    def _num_learners(self) -> int:
+        """Learners that train or are in this round. One that is still loading its model does not count."""
+        training = {one.learner for one in self.learners if one.is_live and one.steps and not one.is_draining}
+        return len(training | {one.id.learner for one in self.contributions})
+
+    @property
+    def _progress(self) -> float:
+        return fragment_progress(self.head, self.budget, self.sync.num_fragments)
+
+    @property
+    def _run_steps(self) -> float:
+        """Inner steps of one learner over the whole budget, with the present learners."""
+        if self.budget.rounds:
+            return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
+        batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
+        return (self.budget.tokens or 0) / (max(1.0, batch) * self._num_learners)
+
+    @property
+    def _step_seconds(self) -> float:
+        """Step time of the learner that opens the rounds; infinite if unknown, so that no time counts."""
+        times = [one.step_seconds for one in self.learners if one.is_live and not one.is_draining and one.step_seconds]
+        times = times or [one.seconds / one.steps for one in self.contributions if one.steps and one.seconds]
+        if not times or self.sync.is_deterministic:
+            return math.inf
+        return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
+
+    def _link_latency(self) -> float:
+        """Seconds on the links from a round's first delta to its version: two uploads in turn, then a download."""
+        return _slowest(self.learners, lambda costs: 2 * costs.upload_seconds + costs.download_seconds)
+
+    def _interval(self, averages: Averages) -> tuple[int, str]:
+        """Return H, and the name of the limit that decided it."""
+        sync, step = self.sync, self._step_seconds
+        longest = max(1, min(COSTLY_INTERVAL_MAX, int(self._run_steps / ROUNDS_MIN)))
+        if sync.is_deterministic:  # its one learner waits for each version, and gains nothing from more of them
+            return max(math.ceil(sync.overlap_steps), min(FREE_INTERVAL_MAX, longest)), "budget"
+        overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
+        transfer = _slowest(self.learners, _transfer_seconds)
+        bounds = {
+            "schedule": min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(self._progress * self._run_steps) / 2)),
+            "overhead": (0.5 + self._progress) * overhead / OVERHEAD_MAX / step,
+            "link": HEADROOM * max(self._link_latency(), sync.num_fragments * transfer) / step,
+            "outer": HEADROOM * sync.num_fragments * averages.sync_seconds / step,
+        }
+        limit = max(bounds, key=bounds.__getitem__)
+        interval, limit = min((bounds[limit], limit), (longest, "budget"))
+        capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / step
+        interval, limit = max((interval, limit), (capped, "cap"))
+        return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
+
+    def _outer_step(self, interval: int, averages: Averages) -> tuple[str, float, float]:
+        """Return the merge rule, the learning rate and the momentum."""
+        if self._num_learners == 1:  # the run then equals the learner's own loop
+            return "mean", 1.0, 0.0
+        return WHITENED, 1.0, 0.7
+
+
+def _transfer_seconds(costs: SyncCosts) -> float:
+    """Time for which one payload occupies the slower direction. Each transfer also waits for two round trips."""
+    return max(costs.upload_seconds, costs.download_seconds) - 2 * costs.round_trip_seconds
+
+
+def _slowest(learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float]) -> float:
+    """Return the longest time of the live learners, leaving out stragglers."""
+    times = [max(0.0, seconds(one.costs)) for one in learners if one.is_live and one.costs]
+    limit = max(STRAGGLER_SECONDS, STRAGGLER_FACTOR * statistics.median_low(times or [0.0]))
+    return max((time for time in times if time <= limit), default=0.0)

@@ -1,0 +1,68 @@
+"""Automatic synchronisation: which parts of it a run uses, and which settings switch each part off.
+
+Each part is a feature of the run record, added when the run is created. The record's `sync` section holds the fixed
+values that apply without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
+from typing import Final
+
+AUTO_INTERVAL: Final = "auto-interval"
+"""Feature: the outer chooses the sync interval H, and learners read it from each version."""
+AUTO_OUTER_STEP: Final = "auto-outer-step"
+"""Feature: the outer chooses its merge rule, learning rate and momentum for each version."""
+AUTO_GRACE: Final = "auto-grace"
+"""Feature: the grace window covers the measured latency."""
+
+FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
+    {
+        AUTO_INTERVAL: frozenset({"preset", "interval_steps"}),
+        AUTO_OUTER_STEP: frozenset(
+            {
+                "preset",
+                "merge_rule",
+                "outer_learning_rate",
+                "outer_momentum",
+                "outer_schedule",
+                "outer_warmup_share",
+                "outer_final_share",
+                "has_fractional_steps",
+                "apply_rule",
+            }
+        ),
+        AUTO_GRACE: frozenset({"preset", "overlap_steps", "grace_share", "grace_max_seconds"}),
+    }
+)
+"""Feature -> the sync settings that switch it off. The values of an outer step only work together."""
+
+CHOSEN_KEYS: Final = frozenset(
+    {
+        "sync.interval_steps",
+        "sync.merge_rule",
+        "sync.outer_learning_rate",
+        "sync.outer_momentum",
+        "sync.grace_max_seconds",
+    }
+)
+"""The settings whose stored value does not apply while their feature is on."""
+
+INTERVAL_MIN: Final = 5
+"""H at the start of a run. With the default codec, this sends under 1/100 of the bytes of fp32 data parallel."""
+ROUNDS_MIN: Final = 10
+"""Rounds per fragment that a short run should get, so that learners build on each other's work."""
+
+WHITENED: Final = "whitened"
+"""The merge rule of an automatic outer step: the mean, whitened."""
+
+
+def without_fixed(features: Iterable[str], explicit: Collection[str]) -> tuple[str, ...]:
+    """Return the features that remain if the sync settings named in `explicit` are given."""
+    return tuple(one for one in features if FIXED_BY.get(one, frozenset()).isdisjoint(explicit))
+
+
+def automatic_keys(features: Iterable[str]) -> set[str]:
+    """Return the dotted settings that must stay unset for a run to keep these features."""
+    return {f"sync.{name}" for feature in features for name in FIXED_BY.get(feature, ())}
