@@ -6,7 +6,7 @@ import json
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,7 +15,8 @@ import click
 from isles.ops.cli.options import Number, Timeout
 from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import BrokerEndpoint, key_option
-from isles.ops.terminal.format import amount, seconds_text, show
+from isles.ops.terminal.format import amount, printable, seconds_text, show
+from isles.proto.automatic import AUTO_INTERVAL, FIXED_BY
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -132,6 +133,7 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
     """Convert a version to JSON values, with times in seconds."""
     recipe = info.recipe
     inputs = recipe.ingredients if recipe is not None else ()
+    is_buffers = info.fragment >= record.sync.num_fragments
     behind = [max(0, info.version - 1 - one.base_version) for one in inputs]
     return {
         "fragment": info.fragment,
@@ -150,6 +152,10 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
         "settings_epoch": None if recipe is None else record.settings_epoch_of(recipe.settings_digest),
         "merge_rule": None if recipe is None else recipe.merge_rule,
         "learning_rate": None if recipe is None else _outer_rate(record, recipe),
+        "momentum": None if recipe is None or is_buffers else _momentum(record, recipe),
+        "interval_steps": None if recipe is None else _interval_steps(record, recipe),
+        "interval_limit": None if recipe is None else recipe.interval_limit,
+        "automatic": [] if recipe is None else [one for one in recipe.features if one in FIXED_BY],
         "epoch": info.epoch,
         "parameters_digest": info.parameters_digest,
         "optimizer_digest": info.optimizer_digest,
@@ -164,6 +170,21 @@ def _outer_rate(record: RunRecord, recipe: Recipe) -> float | None:
     return None if sync is None else sync.outer_learning_rate
 
 
+def _momentum(record: RunRecord, recipe: Recipe) -> float | None:
+    if recipe.momentum is not None:
+        return recipe.momentum
+    sync = record.sync_of(recipe.settings_digest)
+    return None if sync is None else sync.outer_momentum
+
+
+def _interval_steps(record: RunRecord, recipe: Recipe) -> int | None:
+    """Return the H after a version. An automatic run chooses none with the versions of its buffers."""
+    if AUTO_INTERVAL in recipe.features:
+        return recipe.interval_steps or None
+    sync = record.sync_of(recipe.settings_digest)
+    return None if sync is None else sync.interval_steps
+
+
 def as_json(
     record: RunRecord,
     versions: Mapping[int, list[dict[str, Any]]],
@@ -173,6 +194,8 @@ def as_json(
     return {
         "run": record.run,
         "settings": [sync.model_dump(mode="json") for sync in record.every_sync],
+        "automatic": [one for one in record.features if one in FIXED_BY],
+        "bandwidth_mbit": record.bandwidth_mbit,
         "fragments": [{"fragment": fragment, "versions": infos} for fragment, infos in versions.items()],
         "num_rejected": num_rejected,
         "rejections": rejections,
@@ -190,6 +213,10 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
     has_days = len({time.date() for time in known}) > 1
     has_changed = len(found["settings"]) > 1
     parts += [Text(line) for line in settings_lines(found["settings"])]
+    if found["automatic"]:
+        names = ", ".join(one.removeprefix("auto-").replace("-", " ") for one in found["automatic"])
+        cap = f"; cap {found['bandwidth_mbit']:g} Mbit/s" if found["bandwidth_mbit"] else ""
+        parts.append(Text(f"automatic: {names}{cap}"))
     all_learners = {
         one for fragment in found["fragments"] for info in fragment["versions"] for one in info["participants"]
     }
@@ -201,6 +228,7 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
             Text(),
             Text(f"fragment {fragment['fragment']}", style="bold"),
             _table(versions, all_learners, has_changed, has_days),
+            *map(Text, sync_lines(versions)),
         ]
     parts += [Text(line) for line in clip_lines(found["fragments"])]
     parts += [Text(line) for line in rejection_lines(found["num_rejected"], found["rejections"])]
@@ -222,6 +250,24 @@ def settings_lines(settings: list[dict[str, Any]]) -> Iterator[str]:
     for epoch, (old, new) in enumerate(pairwise(settings), start=1):
         changes = [f"{name} {old.get(name)} -> {value}" for name, value in new.items() if old.get(name) != value]
         yield f"settings epoch {epoch}: {', '.join(changes)}"
+
+
+def sync_lines(versions: Iterable[dict[str, Any]]) -> Iterator[str]:
+    """Yield the interval and outer step, in one line for consecutive versions that share them."""
+    for text, group in groupby(versions, _sync_text):
+        first, *rest = (one["version"] for one in group)
+        if text:
+            yield f" versions {first}-{rest[-1]}: {text}" if rest else f" version {first}: {text}"
+
+
+def _sync_text(one: Mapping[str, Any]) -> str:
+    from isles.ops.monitor.sync_text import LIMITS
+
+    if None in (one["interval_steps"], one["learning_rate"], one["momentum"]):
+        return ""
+    limit = f" ({LIMITS.get(name, name)})" if (name := one["interval_limit"]) else ""
+    step = f"{one['merge_rule']}, lr {one['learning_rate']:.3g}, momentum {one['momentum']:.3g}"
+    return printable(f"H {one['interval_steps']}{limit}, {step}")
 
 
 def _table(versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool) -> Table:

@@ -157,4 +157,5 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
         "num_required": status.num_required,
         "store": None if status.store is None else status.store.model_dump(mode="json"),
         "version": status.version,
+        "sync": None if status.sync is None else status.sync.model_dump(mode="json"),
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
 
 
@@ -14,6 +15,7 @@ def state_document(view: RunView) -> dict[str, Any]:
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
         "totals": view.totals.model_dump(mode="json"),
+        "sync": [part._asdict() for part in describe_sync(view.sync)],
         "regions": [_region(one) for one in view.regions],
         "last_event": view.events[-1].seq if view.events else 0,
     }

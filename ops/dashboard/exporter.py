@@ -14,7 +14,8 @@ from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.registry import Collector
 
 from isles.ops.monitor.view import WORKING_STATES, LearnerState, LearnerView, RunView, Verdict
-from isles.proto.messages import Status
+from isles.proto.automatic import FIXED_BY
+from isles.proto.messages import Status, SyncInfo
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 LEARNERS_MAX: Final = 1024
@@ -43,6 +44,13 @@ METRICS: Final = {
     "contributions_total": "Contributions by outcome.",
     "contributions_pending": "Contributions that wait for a merge.",
     "payload_bytes_total": "Payload bytes to (up) and from (down) the broker.",
+    "sync_info": "1, with the merge rule and the limit that sets an automatic interval as labels.",
+    "sync_automatic": "1 if a part of synchronisation is automatic, 0 if it is fixed.",
+    "sync_interval_steps": "Inner steps between a learner's contributions to the same fragment (H).",
+    "sync_grace_seconds": "Grace window of the newest round.",
+    "sync_cap_bytes_per_second": "Bandwidth cap per learner and direction, if the run has one.",
+    "outer_learning_rate": "Learning rate of the newest outer step.",
+    "outer_momentum": "Momentum of the newest outer step.",
     "learners": "Learners of a region by state.",
     "learner_info": "1, with a learner's state and device as labels.",
     "learner_tokens_total": "Tokens that a learner has trained on.",
@@ -95,6 +103,8 @@ def render(view: RunView) -> bytes:
         _add_activity(samples, view)
         _add_learners(samples, view.learners)
         _add_custom_metrics(samples, view.learners)
+    if view.is_live and view.sync is not None:
+        _add_sync(samples, view.sync)
     if view.is_live and view.status is not None:
         _add_broker(samples, view.status)
     registry = CollectorRegistry()
@@ -136,6 +146,17 @@ def _add_activity(samples: _Samples, view: RunView) -> None:
             if relay.is_live:
                 samples.add("relay_queued_bytes", relay.facts.waiting_bytes, **labels)
                 samples.add("relay_round_trip_seconds", relay.facts.round_trip_seconds or None, **labels)
+
+
+def _add_sync(samples: _Samples, sync: SyncInfo) -> None:
+    samples.add("sync_info", 1, merge_rule=sync.merge_rule, interval_limit=sync.interval_limit)
+    for feature in FIXED_BY:
+        samples.add("sync_automatic", feature in sync.automatic, part=feature.removeprefix("auto-"))
+    samples.add("sync_interval_steps", sync.interval_steps)
+    samples.add("sync_grace_seconds", sync.grace_seconds)
+    samples.add("sync_cap_bytes_per_second", sync.bandwidth_mbit * 1e6 / 8 if sync.bandwidth_mbit else None)
+    samples.add("outer_learning_rate", sync.outer_learning_rate)
+    samples.add("outer_momentum", sync.outer_momentum)
 
 
 def _add_learners(samples: _Samples, learners: Iterable[LearnerView]) -> None:

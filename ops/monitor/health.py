@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.ops.terminal.format import counted, percent, seconds_text
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
 
 START_SECONDS: Final = 60.0
@@ -45,13 +47,27 @@ def assess(view: RunView, status: Status, trends: Trends) -> Health:
     has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
     if blockers and not problems and not has_merged and age < START_SECONDS:
         return Health("waiting", f"The run is starting. {blockers[0].text}")
-    blockers = [*blockers, *_full_store(status)] or list(_overdue_rounds(trends))
+    blockers = [*blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
     findings = tuple(sorted([*blockers, *problems], key=lambda one: LEVELS.index(one.level)))
     if findings and findings[0].level != "info":
         return Health("critical" if blockers else "warning", findings[0].text, findings)
     working = [region.num_working for region in view.regions if region.num_working]
     where = f"{counted(sum(working), 'learner')} in {counted(len(working), 'region')}"
     return Health("healthy", f"Training on {where}.", findings)
+
+
+def automatic_cycle_seconds(status: Status) -> float:
+    """Return the cycle that an automatic interval and grace window imply, which can far exceed all earlier ones.
+
+    Fixed settings count as 0.
+    """
+    if (sync := status.sync) is None:
+        return 0.0
+    seconds = sync.grace_seconds if AUTO_GRACE in sync.automatic else 0.0
+    steps = [one.step_seconds for one in status.learners if one.is_live and one.step_seconds]
+    if steps and AUTO_INTERVAL in sync.automatic:
+        seconds += sync.interval_steps * statistics.median_low(steps)
+    return seconds
 
 
 def unreachable(text: str, remedy: str = "") -> Health:
@@ -82,9 +98,11 @@ def _full_store(status: Status) -> Iterator[Finding]:
         yield Finding("store.full", "critical", "The store's disk is full, so uploads pause.", remedy)
 
 
-def _overdue_rounds(trends: Trends) -> Iterator[Finding]:
-    cycle, waited = trends.cycle_seconds, trends.roundless_seconds
-    if cycle is not None and waited > max(OVERDUE_SECONDS_MIN, OVERDUE_CYCLES * cycle):
+def _overdue_rounds(status: Status, trends: Trends) -> Iterator[Finding]:
+    if trends.cycle_seconds is None:
+        return
+    cycle, waited = max(trends.cycle_seconds, automatic_cycle_seconds(status)), trends.roundless_seconds
+    if waited > max(OVERDUE_SECONDS_MIN, OVERDUE_CYCLES * cycle):
         text = f"Nothing was merged for {seconds_text(waited)}; a cycle usually takes {seconds_text(cycle)}."
         remedy = "Check the outer's log, and run `isles doctor` on a worker's machine to test its uploads."
         yield Finding("rounds.overdue", "critical", text, remedy)

@@ -8,7 +8,7 @@ from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, measure_progress
+from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, make_sync_info, measure_progress
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.places import read_store
 from isles.ops.monitor.view import RunView
@@ -54,6 +54,7 @@ def view_of_index(index: Index, place: str) -> RunView:
         fragments=tuple(heads),
         num_pending=index.num_pending(),
         totals=totals,
+        sync=None if record is None else make_sync_info(record, heads),
         unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
         telemetry=Telemetry(
             store=(index.value(ledger.STORE_NAME) or b"").decode(),

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from isles.proto.messages import RelayInfo, Status, Totals
+from isles.proto.messages import RelayInfo, Status, SyncInfo, Totals
 
 Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "stopped", "unreachable"]
 """`warning`: the run advances, but needs attention. `critical`: it does not advance. `waiting`: it has not begun."""
@@ -174,6 +174,8 @@ class RunView:
     bytes_down_per_second: float = 0.0
     last_round_seconds: float | None = None
     """Age of the newest merged version."""
+    sync: SyncInfo | None = None
+    """The sync values in effect. For a run that has ended, the last ones."""
     regions: tuple[RegionView, ...] = ()
     history: History = field(default_factory=History)
     events: tuple[TimelineEvent, ...] = ()

@@ -115,6 +115,7 @@ class ViewBuilder:
             bytes_up_per_second=(is_active and _last(history.bytes_up_per_second)) or 0.0,
             bytes_down_per_second=(is_active and _last(history.bytes_down_per_second)) or 0.0,
             last_round_seconds=_age(status, merged_unix),
+            sync=status.sync,
             regions=regions,
             history=history,
             events=self._events,

@@ -53,6 +53,11 @@ def make_table(left: Sequence[str], right: Sequence[str]) -> Table:
     return table
 
 
+def printable(text: str) -> str:
+    """Escape the terminal control characters in text from a client."""
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+
+
 def amount(value: float) -> str:
     """Format a count: `950`, `12,345`, `1.23 M`, `4.56 G`."""
     if value < 100_000:

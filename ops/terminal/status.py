@@ -11,6 +11,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.terminal.format import (
     amount,
@@ -19,6 +20,7 @@ from isles.ops.terminal.format import (
     counted,
     make_table,
     percent,
+    printable,
     rate,
     seconds_text,
     sparkline,
@@ -113,6 +115,7 @@ def render_line(view: RunView) -> Text:
     """Summarise a view in one line, for files and pipes."""
     figures = [_progress(view), f"{rate(view.tokens_per_second)} tokens/s"] if view.run else []
     figures += [] if view.train_loss is None else [f"loss {_number(view.train_loss)}"]
+    figures += [] if view.sync is None else [f"H {view.sync.interval_steps}"]
     return _plain(f"{time.strftime('%X')} {view.health.verdict}: {view.health.summary} {', '.join(figures)}".strip())
 
 
@@ -159,6 +162,7 @@ def _figures(view: RunView) -> list[Text]:
         lines.append(f"{rate(view.tokens_per_second)} tokens/s, {up}/s up, {down}/s down")
     if view.goodput is not None and view.participation is not None:
         lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round")
+    lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in describe_sync(view.sync)]
     for name, last, series in (
         ("training loss", view.train_loss, history.train_loss),
         ("validation loss", view.validation_loss, history.validation_loss),
@@ -229,7 +233,7 @@ def _fragment_table(status: Status, unix: float) -> Table:
 
 def _plain(text: str, kind: str = "") -> Text:
     """Show text from clients literally, with neither markup nor terminal control characters."""
-    return Text("".join(one if one.isprintable() else ascii(one)[1:-1] for one in text), STYLES.get(kind, ""))
+    return Text(printable(text), STYLES.get(kind, ""))
 
 
 def _one_line(texts: list[Text]) -> list[Text]:

@@ -30,6 +30,11 @@ export function showOverview(state) {
   update(byId("findings"), findings.map(finding));
   update(byId("progress"), state.run && progress(state));
   update(byId("tiles"), state.run && tiles(state));
+  update(byId("sync"), state.run && state.sync.map(syncPart));
+}
+
+function syncPart({ name, value, mode }) {
+  return h("div", {}, h("dt", {}, name), h("dd", {}, h("b", {}, value), ` ${mode}`));
 }
 
 function finding({ level, text, remedy }) {

@@ -1,0 +1,45 @@
+"""Describe the sync values in effect, for the terminal and the dashboard."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from isles.ops.terminal.format import brief, counted
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
+from isles.proto.messages import SyncInfo
+
+LIMITS: Final = {
+    "schedule": "the run's progress",
+    "overhead": "sync overhead",
+    "link": "link speed",
+    "outer": "the outer's speed",
+    "budget": "the run's length",
+    "cap": "the bandwidth cap",
+}
+"""`interval_limit` -> what it stands for. The names of a later release are shown as they are."""
+
+
+class SyncPart(NamedTuple):
+    """One part of synchronisation. It contains strings from the outer, so show it as plain text."""
+
+    name: str
+    value: str
+    mode: str
+
+
+def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:
+    """Return the interval, the outer step and the grace window, or nothing if they are unknown."""
+    if sync is None:
+        return ()
+
+    def mode(feature: str) -> str:
+        return "automatic" if feature in sync.automatic else "fixed"
+
+    cap = f", cap {sync.bandwidth_mbit:g} Mbit/s" if sync.bandwidth_mbit else ""
+    limit = f", set by {LIMITS.get(sync.interval_limit, sync.interval_limit)}" if sync.interval_limit else ""
+    step = f"{sync.merge_rule}, lr {sync.outer_learning_rate:.3g}, momentum {sync.outer_momentum:.3g}"
+    return (
+        SyncPart("sync interval", counted(sync.interval_steps, "step") + cap, mode(AUTO_INTERVAL) + limit),
+        SyncPart("outer step", step, mode(AUTO_OUTER_STEP)),
+        SyncPart("grace window", brief(sync.grace_seconds), mode(AUTO_GRACE)),
+    )
