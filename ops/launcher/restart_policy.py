@@ -32,6 +32,8 @@ REFUSAL_CODES: Final = frozenset({2, 3, 4, 6})
 """Exit codes that need user action: an unchanged restart cannot succeed."""
 STARTUP_FRACTION: Final = 1 / 3
 """Fraction of the stall timeout that applies until the run has been created."""
+STALL_CYCLES: Final = 3
+"""Automatic cycles that the stall timeout covers at least. A bandwidth cap can make one longer than the timeout."""
 WAIT_CODES: Final = frozenset({StoreFullError.exit_code, QuarantinedError.exit_code})
 """Exit codes of transient conditions (full disk, quarantined learner), which do not fail the run."""
 REFUSAL_MEMORY_SECONDS: Final = 60.0
@@ -83,6 +85,8 @@ class Observed:
     """Time of the status request. The status is not applied to children that exited later."""
     is_live: Mapping[str, bool] = field(default_factory=dict)
     """Whether each learner that the broker lists is still in the run."""
+    cycle_seconds: float = 0.0
+    """Length of a cycle under automatic synchronisation; 0 with fixed settings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +224,8 @@ class RestartPolicy:
     rounds: int = -1
     _pause_detector: PauseDetector = field(default_factory=lambda: PauseDetector(0.0))
     _progressed_at: float = 0.0
+    _cycle_seconds: float = 0.0
+    """Longest cycle reported since the last round, so that a restarting learner does not shorten the timeout."""
     _completed_at: float | None = None
     _stages: list[Role | Literal["conclude"]] = field(default_factory=list)
     _is_stage_begun: bool = False
@@ -345,6 +351,8 @@ class RestartPolicy:
         if observed.rounds != self.rounds:
             self._has_committed = self.rounds >= 0
             self.rounds, self._progressed_at = observed.rounds, now
+            self._cycle_seconds = 0.0
+        self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
         self.progress = observed.progress
         self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
         for name in observed.is_live.keys() & self.children.keys():
@@ -405,7 +413,8 @@ class RestartPolicy:
         seconds = self.stall_seconds * (1.0 if has_begun else STARTUP_FRACTION)
         if not self._has_committed:  # the ranks of a resumed run load in turns too
             seconds += self.stall_seconds * STARTUP_FRACTION * (self.num_load_turns - 1)
-        if not seconds or now - self._progressed_at < seconds:
+        seconds = max(seconds, round(STALL_CYCLES * self._cycle_seconds, 0))
+        if not self.stall_seconds or now - self._progressed_at < seconds:
             return ""
         text = (
             f"no round was committed for {seconds:g} s" if has_begun else f"no worker started the run in {seconds:g} s"

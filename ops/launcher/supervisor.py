@@ -32,6 +32,7 @@ from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import Script
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.terminal.faults import FaultSource, NoFaults
@@ -193,7 +194,8 @@ class Supervisor:
         self._note_changes(status)
         self._describe_model()
         is_live = {learner.learner: learner.is_live for learner in status.learners}
-        return [Observed(status.progress, status.totals.rounds_committed, self._poller.status_asked_at, is_live)]
+        rounds, asked_at = status.totals.rounds_committed, self._poller.status_asked_at
+        return [Observed(status.progress, rounds, asked_at, is_live, automatic_cycle_seconds(status))]
 
     def _describe_model(self) -> None:
         """Log once how the model's tensors are synchronised, according to the run record."""

@@ -286,6 +286,15 @@ def test_a_run_without_new_rounds_ends_after_the_stall_time() -> None:
     assert world.supervision.text == "no round was committed for 300 s"
 
 
+def test_the_stall_time_covers_long_automatic_cycles():
+    world = World(stall_seconds=300.0)
+    for rounds, cycle_seconds in ((2, 900.0), (3, 200.0), (3, 0.0)):
+        world.supervision.handle(Observed(0.1, rounds, world.now, cycle_seconds=cycle_seconds), world.now)
+    assert world.wait(599) == []
+    assert names(world.wait(1), Terminate) == ["us-0", "eu-0"]
+    assert world.supervision.text == "no round was committed for 600 s"
+
+
 def test_a_run_that_nobody_begins_is_given_up_sooner_and_names_the_last_warning() -> None:
     world = World(stall_seconds=300.0)
     world.supervision.last_warning = "last warning of us-0: no corpus"
