@@ -105,7 +105,9 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     learners = {ingredient.id.learner for ingredient in message.recipe.ingredients}
     where = {"fragment": answer.fragment, "version": answer.version}
     assert state.record is not None
-    warned = state.alerts.record_commit(learners, state.membership.training, where, state.record.sync, state.unix)
+    warned = state.alerts.record_commit(
+        learners, state.membership.training, where, state.record.sync, state.unix, state.record.features
+    )
     hint = state.hint("version", fragment=answer.fragment, version=answer.version)
     return [*reply(arrival, answer), hint, logged, *warned]
 

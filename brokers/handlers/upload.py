@@ -55,7 +55,9 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
     answer = ledger.check_offer(state.index, contribution, horizon_versions=horizon)
     if isinstance(answer, Expired):
         fields = {"base_version": contribution.base_version, "head": answer.head}
-        warned = state.alerts.record_expiry(name, answer.head - contribution.base_version, state.unix)
+        warned = state.alerts.record_expiry(
+            name, answer.head - contribution.base_version, state.unix, state.record.features
+        )
         return [*reply(arrival, answer), log("warning", "contribution.expired", **named(name), **fields), *warned]
     if answer is not None:
         return respond(arrival, for_offerer(session.role, name, answer))

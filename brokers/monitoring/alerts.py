@@ -13,6 +13,7 @@ from typing import Any, Final
 from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.replies import log
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.ids import ContributionId
 from isles.proto.messages import WarningInfo
 from isles.proto.run_record import SyncSettings
@@ -75,14 +76,17 @@ class Alerts:
         where: Mapping[str, int],
         sync: SyncSettings,
         unix: float,
+        features: Collection[str] = (),
     ) -> list[Log]:
         """Record a version merged from `learners` while the learners in `training` were taking steps.
 
-        `where` holds the `fragment` and `version` log fields.
+        `where` holds the `fragment` and `version` log fields. `features` are those of the run.
         """
         logs = []
-        if sync.quorum > 1 or sync.grace_max_seconds > 0:  # otherwise single-participant rounds are intended
-            logs += self._check_participation(learners, training, where, sync.num_fragments, unix)
+        is_automatic = AUTO_GRACE in features
+        has_window = is_automatic or sync.grace_max_seconds > 0
+        if sync.quorum > 1 or has_window:  # otherwise single-participant rounds are intended
+            logs += self._check_participation(learners, training, where, sync.num_fragments, unix, is_automatic)
         if not sync.is_deterministic:  # deterministic mode has a single learner
             logs += self._check_isolation(learners, training, sync.num_fragments, unix)
         return logs
@@ -104,7 +108,13 @@ class Alerts:
         return logs
 
     def _check_participation(
-        self, learners: Collection[str], training: Collection[str], where: Mapping[str, int], cycle: int, unix: float
+        self,
+        learners: Collection[str],
+        training: Collection[str],
+        where: Mapping[str, int],
+        cycle: int,
+        unix: float,
+        is_automatic: bool,
     ) -> list[Log]:
         name = "round.alone"
         others = set(training) - set(learners)
@@ -112,9 +122,14 @@ class Alerts:
             self._num_shared = 0
             self._num_single += 1
             [learner] = learners
+            remedy = (
+                "check their links and step times, or raise sync.grace_min_seconds"  # this keeps the window automatic
+                if is_automatic
+                else "check sync.overlap_steps and sync.grace_max_seconds"
+            )
             text = (
                 f"A round included only {learner} although {_few(others)} also trained. They missed the grace "
-                "window; check sync.overlap_steps and sync.grace_max_seconds."
+                f"window; {remedy}."
             )
             return self._begin(name, "", text, unix, **where, learner=learner, num_others=len(others))
         self._num_shared += 1
@@ -144,17 +159,20 @@ class Alerts:
 
     # --------------------------------------------------------------------------------------------------- contributions
 
-    def record_expiry(self, name: ContributionId, versions_behind: int, unix: float) -> list[Log]:
+    def record_expiry(
+        self, name: ContributionId, versions_behind: int, unix: float, features: Collection[str] = ()
+    ) -> list[Log]:
         """Record a contribution refused as too stale. Repeated offers of it count once."""
         last, num = self._expired.get(name.learner, (None, 0))
         num += last != name
         self._expired[name.learner] = name, num
         if num < EXPIRED_IN_A_ROW:
             return []
+        shorter = "" if AUTO_INTERVAL in features else "with a smaller sync.interval_steps or "
         text = (
             f"The last {EXPIRED_IN_A_ROW} contributions of learner {name.learner} all came too late: its steps or "
-            "its link are too slow for sync.horizon_versions. Raise that limit, or contribute more often with a "
-            "smaller sync.interval_steps or with sync.has_dynamic_interval."
+            "its link are too slow for sync.horizon_versions. Raise that limit, or contribute more often "
+            f"{shorter}with sync.has_dynamic_interval."
         )
         fields = {"learner": name.learner, "num_expired": num, "versions_behind": versions_behind}
         return self._begin("learner.outdated", name.learner, text, unix, **fields)

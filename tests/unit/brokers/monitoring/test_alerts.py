@@ -18,6 +18,7 @@ from isles.brokers.monitoring.alerts import (
     WARNINGS_MAX,
     Alerts,
 )
+from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.ids import ContributionId
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Welcome
 from isles.proto.observability.events import EVENTS
@@ -79,6 +80,16 @@ def test_rounds_of_one_among_others_are_said_once_and_end_with_a_cycle_that_hold
     assert case.said == ["round.alone", "round.shared"]
     assert case.logs[-1].fields["num_rounds"] == 3
     assert case.shown == []
+
+
+@pytest.mark.parametrize("features", [(), tuple(FIXED_BY)])
+def test_remedies_name_no_setting_that_ends_automatic_synchronisation(case, features):
+    case.warnings.record_commit(["a"], EVERYBODY, {"fragment": 0, "version": 1}, SYNC, 1.0, features)
+    for number in range(EXPIRED_IN_A_ROW):
+        case.warnings.record_expiry(ContributionId("b", 0, "aa" * 8, number), 70, 2.0, features)
+    named = [{key for key in automatic_keys(FIXED_BY) if key in one.text} for one in case.warnings.infos()]
+    fixed = [{"sync.overlap_steps", "sync.grace_max_seconds"}, {"sync.interval_steps"}]
+    assert named == ([set(), set()] if features else fixed)
 
 
 def test_a_round_of_one_is_nothing_to_say_where_nobody_else_trains(case: Case) -> None:
