@@ -6,11 +6,12 @@ The start-up checks, the broker's limits and `isles plan` share these formulas. 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from isles.proto.automatic import AUTO_OUTER_STEP
 from isles.proto.codec_names import step_hundredths
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
@@ -102,18 +103,21 @@ class ModelSize:
         """Return the typical size of one payload of every fragment."""
         return math.ceil(self.num_values * bits_of(codec) / 8)
 
-    def store_bytes_min(self, sync: SyncSettings) -> int:
+    def store_bytes_min(self, sync: SyncSettings, features: Collection[str] = ()) -> int:
         """Return the size of version 0 and one checkpoint. A smaller store can never prune."""
-        num_parts = 1 + (sync.outer_momentum > 0) + (sync.codec_down != "fp32")
+        has_momentum = AUTO_OUTER_STEP in features or sync.outer_momentum > 0
+        num_parts = 1 + has_momentum + (sync.codec_down != "fp32")
         return (1 + num_parts) * self.snapshot_bytes
 
-    def store_bytes(self, sync: SyncSettings, num_learners: int, num_versions: int = 24) -> int:
+    def store_bytes(
+        self, sync: SyncSettings, num_learners: int, num_versions: int = 24, features: Collection[str] = ()
+    ) -> int:
         """Return the store's peak: version 0, two checkpoints and the payloads of `num_versions` versions.
 
-        `num_versions` is `outer.checkpoint_versions` plus `broker.versions_kept`.
+        `num_versions` is `outer.checkpoint_versions` plus `broker.versions_kept`. `features` are those of the run.
         """
         version = num_learners * self.payload_bytes(sync.codec_up) + self.payload_bytes(sync.codec_down)
-        return 2 * self.store_bytes_min(sync) - self.snapshot_bytes + num_versions * version
+        return 2 * self.store_bytes_min(sync, features) - self.snapshot_bytes + num_versions * version
 
     def learner_memory_bytes(self, sync: SyncSettings) -> int:
         """Return a learner's host memory for anchors, payloads and two fragments.

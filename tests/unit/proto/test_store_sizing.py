@@ -1,0 +1,12 @@
+"""Estimates of a store's size."""
+
+from isles.proto.automatic import AUTO_OUTER_STEP
+from isles.proto.run_record import SyncSettings
+from isles.proto.sizing import ModelSize
+
+
+def test_an_automatic_outer_step_needs_room_for_momentum_whatever_the_fixed_value():
+    size, sync, features = ModelSize(1000, 1000, 1), SyncSettings(outer_momentum=0), (AUTO_OUTER_STEP,)
+    assert size.store_bytes_min(sync) == 3 * size.snapshot_bytes
+    assert size.store_bytes_min(sync, features) == 4 * size.snapshot_bytes
+    assert size.store_bytes(sync, 2, features=features) == size.store_bytes(sync, 2) + 2 * size.snapshot_bytes
