@@ -22,7 +22,7 @@ import tempfile
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
@@ -30,12 +30,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 import numpy as np
 
 from benchmarks.measure.host import announce
+from isles.ops.cli.history import pages
+from isles.ops.monitor.history_reader import open_history
 from isles.ops.planning.goodput.event_driven import GoodputSimulator
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import Floats, Stop, Trace
+from isles.proto.automatic import AUTO_GRACE
 
 POINTS_MAX = 3.0
+READ_TIMEOUT_SECONDS = 30.0
 NEVER_YEARS = 1e6
 """Time between chip failures, long enough that only the planned faults occur."""
 MESSAGE_SECONDS, TRANSFER_SECONDS, SYNC_SECONDS = 0.005, 0.03, 0.05
@@ -47,7 +51,20 @@ LENGTHS_TRIED = 8
 def read(folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     """The report of a run, and its settings."""
     report = json.loads((folder / "chaos.json").read_text(encoding="utf-8"))
-    return report, tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
+    settings = tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
+    return report, settings | {"sync": sync_of(folder)}
+
+
+def sync_of(folder: Path) -> dict[str, Any]:
+    """Read the sync settings from the store. The model has fixed ones, so automatic choices are averaged."""
+    with open_history(folder, None, READ_TIMEOUT_SECONDS) as reader:
+        sync = reader.record.sync.model_dump(mode="json")
+        recipes = [info.recipe for info in pages(reader, 0, 0) if info.recipe]
+    if intervals := [one.interval_steps for one in recipes if one.interval_steps]:
+        sync["interval_steps"] = round(mean(intervals))
+    if windows := [one.grace_seconds for one in recipes if AUTO_GRACE in one.features]:
+        sync["grace_min_seconds"] = sync["grace_max_seconds"] = median(windows)
+    return sync
 
 
 def workers_of(settings: dict[str, Any]) -> list[str]:
