@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from isles.brokers.core.limits import RoutingSettings
+from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
 from isles.ops.simulation.faults import Faults
 from isles.ops.simulation.relay_scenario import RelayScenario
 from isles.ops.simulation.values import LEARNERS_MAX
 from isles.outer.settings import OuterSettings
+from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import CHUNK_BYTES, Limits
 from isles.proto.run_record import ApplyRule, Budget, RunRecord, SyncSettings
@@ -71,6 +73,8 @@ class Scenario:
         """Sample a scenario. `rng` must be the seed's generator in its initial state."""
         faults = Faults.draw(rng)
         sync = _draw_sync(seed, rng)
+        if is_automatic_seed(seed):
+            sync = sync.model_copy(update={"num_fragments": NUM_FRAGMENTS})
         specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
         manifest = Manifest.build(specs, {}, sync.num_fragments)
         record = RunRecord(
@@ -87,7 +91,7 @@ class Scenario:
             seed,
             replace(faults, kinds=faults.kinds | relays.kinds),
             routing,
-            record,
+            with_automatic_sync(record),
             _draw_outer(rng),
             disk_seconds=rng.choice((0.001, 0.005, 0.02)),
             poll_steps=1 if sync.quorum >= QUORUM_LARGE else sync.num_fragments * rng.choice(POLL_STEPS),
@@ -95,15 +99,20 @@ class Scenario:
             relays=relays,
         )
 
+    @property
+    def is_automatic(self) -> bool:
+        return AUTO_INTERVAL in self.record.features
+
     def __str__(self) -> str:
         sync, routing = self.record.sync, self.routing
         parts = (
             f"{sync.num_fragments} fragments",
             sync.apply_rule,
-            f"H {sync.interval_steps}",
+            "H automatic" if self.is_automatic else f"H {sync.interval_steps}",
+            *([f"cap {self.record.bandwidth_mbit:g} Mbit/s"] if self.record.bandwidth_mbit else []),
             f"K {sync.quorum}",
             f"sync requests {'on' if sync.has_cues else 'off'}",
-            f"grace up to {sync.grace_max_seconds:g} s",
+            "grace automatic" if self.is_automatic else f"grace up to {sync.grace_max_seconds:g} s",
             f"max staleness {sync.horizon_versions}",
             f"{routing.versions_kept} versions kept",
             f"chunks of {routing.chunk_bytes} bytes",

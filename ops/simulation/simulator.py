@@ -508,6 +508,7 @@ class Simulator:
             self._increment,
             checkpoint,
             offered=self.invariants.offered,
+            is_automatic=self.scenario.is_automatic,
         )
         process = self._admit(slot.name, slot.region, actor, self.relays.initial_route(slot))
         process.region = self.relays.region_of(process, slot)

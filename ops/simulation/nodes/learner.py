@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from isles.ops.simulation.automatic_scenario import draw_costs
 from isles.ops.simulation.values import UP_QUANTUM, ZERO, ItemId, Pair, item_id_of, one_hot, ref_of
 from isles.proto.client.protocol import (
     Answered,
@@ -77,6 +78,8 @@ class LearnerActor:
     num_resets: int = 0
     offered: dict[ContributionId, int] = field(default_factory=dict)
     """Item counters of each offered contribution. If it is accepted, these items must reach the model."""
+    is_automatic: bool = False
+    """Whether it reports costs and takes its interval from the versions."""
 
     def __post_init__(self) -> None:
         kept = self.checkpoint
@@ -84,6 +87,7 @@ class LearnerActor:
             self.sync,
             self.learner,
             self.incarnation,
+            is_automatic=self.is_automatic,
             restored=None if kept is None else kept.books,
             cursor=None if kept is None else kept.cursor,
             num_steps=0 if kept is None else kept.num_steps,
@@ -133,9 +137,9 @@ class LearnerActor:
         """Report liveness and progress to the broker."""
         if not self.client.is_asking(Progress):
             steps, is_draining = self.session.num_steps, self.session.is_draining
-            self._handle_client_output(
-                self.client.ask(Progress(steps=steps, tokens=steps, is_draining=is_draining), now), now
-            )
+            costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
+            progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, costs=costs)
+            self._handle_client_output(self.client.ask(progress, now), now)
 
     def step(self, now: float) -> None:
         """Take an inner step on the next item, if the learner has parameters."""

@@ -1,0 +1,32 @@
+"""The invariants hold while the outer changes the sync interval."""
+
+from isles.ops.simulation.nodes.learner import LearnerActor
+from isles.ops.simulation.simulator import Simulator
+from isles.outer.rounds.automatic import RoundInputs
+from isles.proto.automatic import FIXED_BY
+
+WITH_CAP = 74
+
+
+def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
+    step, complete, used, recipes, costs = LearnerActor.step, RoundInputs.complete, set(), [], []
+
+    def watch_step(self, now):
+        step(self, now)
+        used.add(self.session.interval_steps)
+
+    def watch_round(self, recipe):
+        costs.extend(one.costs for one in self.learners)
+        recipes.append(complete(self, recipe))
+        return recipes[-1]
+
+    monkeypatch.setattr(LearnerActor, "step", watch_step)
+    monkeypatch.setattr(RoundInputs, "complete", watch_round)
+    simulator = Simulator(WITH_CAP)
+    assert "H automatic, cap" in str(simulator.scenario)
+    assert not simulator.run().fault
+    assert any(costs)
+    assert all(one.features == tuple(FIXED_BY) and one.momentum is not None for one in recipes)
+    followed = used - {simulator.scenario.record.sync.interval_steps}
+    assert len(followed) > 1
+    assert followed <= {one.interval_steps for one in recipes}
