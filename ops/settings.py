@@ -91,7 +91,8 @@ class UpSettings(BaseModel):
     stall_seconds: NotNegative = Field(
         default=900.0,
         description="stop the run after this many seconds without a committed round, or after a third of that if "
-        "it has not started and no process is loading or uploading the model; 0 disables the check",
+        "it has not started and no process is loading or uploading the model; at least three automatic sync intervals; "
+        "0 disables the check",
     )
     drain_seconds: NotNegative = Field(
         default=60.0, description="seconds that a stopping process may make no progress before it is killed"

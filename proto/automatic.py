@@ -51,16 +51,21 @@ CHOSEN_KEYS: Final = frozenset(
 
 INTERVAL_MIN: Final = 5
 """H at the start of a run. With the default codec, this sends under 1/100 of the bytes of fp32 data parallel."""
+COSTLY_INTERVAL_MAX: Final = 500
+"""Largest H that measured times can cause. DiLoCo was published with this value."""
 ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""
 
 WHITENED: Final = "whitened"
-"""The merge rule of an automatic outer step: the mean, whitened."""
+"""The merge rule of an automatic outer step: `rda`, followed by whitening."""
 
 
-def without_fixed(features: Iterable[str], explicit: Collection[str]) -> tuple[str, ...]:
+def without_fixed(
+    features: Iterable[str], explicit: Collection[str], *, is_deterministic: bool = False
+) -> tuple[str, ...]:
     """Return the features that remain if the sync settings named in `explicit` are given."""
-    return tuple(one for one in features if FIXED_BY.get(one, frozenset()).isdisjoint(explicit))
+    timed = (AUTO_INTERVAL, AUTO_GRACE) if is_deterministic else ()
+    return tuple(one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit))
 
 
 def automatic_keys(features: Iterable[str]) -> set[str]:

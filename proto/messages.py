@@ -361,7 +361,8 @@ class LearnerInfo(Part):
     is_draining: bool = False
     """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
     costs: SyncCosts | None = None
-    """From its last PROGRESS to this broker process."""
+    """From its last PROGRESS to this broker process, like `uses_muon`."""
+    uses_muon: bool = False
 
 
 class LeaseInfo(Part):
@@ -663,6 +664,8 @@ class Progress(Message):
     """For each trained fragment: the version held, and this learner's tokens that are not in it."""
     telemetry: LearnerReport | None = None
     costs: SyncCosts | None = None
+    uses_muon: bool = False
+    """An inner optimizer has Muon in its class name. Such deltas get another automatic outer step."""
 
 
 class Alive(Message):

@@ -21,7 +21,7 @@ from pydantic import (
     model_validator,
 )
 
-from isles.proto.automatic import AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys
+from isles.proto.automatic import AUTO_INTERVAL, FIXED_BY, automatic_keys
 from isles.proto.codec_names import CodecName
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
@@ -326,7 +326,7 @@ class RunRecord(BaseModel):
 
     def with_sync(self, sync: SyncSettings) -> Self:
         """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
-        if sync.bandwidth_mbit and (AUTO_INTERVAL not in self.features or sync.is_deterministic):
+        if sync.bandwidth_mbit and AUTO_INTERVAL not in self.features:
             raise ConfigError(
                 f"sync.bandwidth_mbit = {sync.bandwidth_mbit:g} needs an automatic interval: a run that was created "
                 "with a budget in tokens or epochs, and has no sync.interval_steps, preset or sync.is_deterministic. "
@@ -357,8 +357,8 @@ class RunRecord(BaseModel):
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         for key in sorted(stated):
-            if key in automatic_keys(self.features) & CHOSEN_KEYS:
-                return f"{key} is automatic in this run and {stated[key]!r} here: omit it"
+            if key in automatic_keys(self.features):
+                return f"{key} = {stated[key]!r} would fix values that are automatic in this run: omit it"
             node: Any = mine
             for part in key.split("."):
                 if not isinstance(node, dict) or part not in node:

@@ -68,7 +68,7 @@ from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import check_optimizer, describe
 from isles.workers.tensors.load_watch import LoadWatch
 from isles.workers.tensors.model_watch import ModelWatch
-from isles.workers.tensors.optimizers import as_optimizers
+from isles.workers.tensors.optimizers import as_optimizers, uses_muon
 from isles.workers.training.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 
 LEAVE_SECONDS: Final = 2.0
@@ -1006,7 +1006,7 @@ class Learner:
             return self._counters.progress(is_draining=False)
         session = self._started.session
         progress = self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
-        return progress.changed(telemetry=self._reporter.report)
+        return progress.changed(telemetry=self._reporter.report, uses_muon=uses_muon(self._optimizers))
 
     def _report_now(self) -> None:
         """Report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""

@@ -56,6 +56,7 @@ class _Learner:
     tokens_per_second: float = 0.0
     step_seconds: float = 0.0
     costs: SyncCosts | None = None
+    uses_muon: bool = False
     measured_at: float | None = None
     measured_tokens: int = 0
     key_name: str = ""
@@ -160,7 +161,7 @@ class Membership:
         known.stepless_seconds = now - known.stepped_at
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
-        known.costs = message.costs
+        known.costs, known.uses_muon = message.costs, message.uses_muon
         if known.measured_at is None:
             known.measured_at, known.measured_tokens, known.tokens_per_second = now, known.tokens, 0.0
             return
@@ -463,6 +464,7 @@ def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
         "tokens_per_second": max(0.0, known.tokens_per_second),
         "step_seconds": known.step_seconds,
         "costs": known.costs,
+        "uses_muon": known.uses_muon,
         "num_shards": num_shards,
         "is_draining": known.is_draining,
     }

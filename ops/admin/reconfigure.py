@@ -77,7 +77,7 @@ def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Col
             f"The run {record.run} cannot have {sync.num_fragments} fragments. The count is fixed when a run is "
             "created. Start another run."
         )
-    features = without_fixed(record.features, explicit)
+    features = without_fixed(record.features, explicit, is_deterministic=sync.is_deterministic)
     new = record.model_copy(update={"budget": budget, "features": features}).with_sync(sync)
     if new.sync == record.sync:
         return new

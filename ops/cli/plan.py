@@ -32,7 +32,7 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
 
 TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egress cost of a run.
 
-With --model, H and P default to those of a new run. Otherwise the defaults are the published case: 5B parameters,
+With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
 8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training.
 """
 

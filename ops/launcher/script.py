@@ -13,6 +13,7 @@ from typing import Any, Final
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
+from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import RunRecord
@@ -111,6 +112,7 @@ def plan_script(
     """Build each worker's environment. GPUs are dealt to the ranks in order, and shared if there are too few."""
     up, shared, gpus = config.section("up", UpSettings), _shared_settings(config), visible_gpus()
     if record is not None:
+        shared = {key: value for key, value in shared.items() if key not in automatic_keys(record.features)}
         shared |= {"run.id": record.run, "run.seed": record.seed}
     variables = {}
     for number, (worker, region) in enumerate(up.worker_ids.items()):

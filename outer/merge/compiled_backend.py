@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta
+from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled
 from isles.outer.merge.interface import Merge, Screening, Unreadable
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
 from isles.outer.optim.compiled_nesterov import finish_version
-from isles.outer.optim.nesterov import FragmentState, NewVersion
+from isles.outer.optim.nesterov import FragmentState, NewVersion, outer_gradient
 from isles.outer.screening.metadata import codec_error
 from isles.outer.screening.payload_cache import Payload
+from isles.proto.automatic import WHITENED
 from isles.proto.codec import kernels
 from isles.proto.codec.compiled_codec import Levels, read_levels
 from isles.proto.codec.parallel import run_all
@@ -66,6 +67,9 @@ class CompiledMerge:
         self._flush()
         self._decoder.take_memory()
         total, rescales = self._sum.unscaled_result()
+        if self._recipe.merge_rule == WHITENED:
+            total = outer_gradient(rescaled(total, rescales), start, self._recipe, self._slices)
+            rescales = dict.fromkeys(rescales, 1.0)
         try:
             return finish_version(start, total, rescales, self._recipe, self._sync, self._slices, update=update)
         except (NonFiniteError, PayloadError, RangeError) as error:

@@ -6,14 +6,13 @@ A delta is never expanded to float32, except for a tensor whose magnitude needs 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
 
 from isles.outer.merge import rules
-from isles.outer.merge.whitening import whiten
 from isles.proto.codec import kernels
 from isles.proto.codec.chunks import Vector, spans
 from isles.proto.codec.compiled_codec import Levels, accumulate
@@ -71,7 +70,6 @@ class CompiledAccumulator(rules.NumpyAccumulator):
         """End the merge. Return the sum, and the factor for each range that turns it into the outer gradient."""
         self._check_complete()
         total = self._vector
-        whiten(total, self._whitened)
         norms = _norms(
             self.rda_tensors,
             lambda first, last, sums: kernels.add_squares(total[first:last], sums),
@@ -87,6 +85,14 @@ class CompiledAccumulator(rules.NumpyAccumulator):
                     with np.errstate(over="ignore", invalid="ignore"):
                         rules.set_norm(total[start:stop], norm, radius)
         return total, factors
+
+
+def rescaled(total: Vector, factors: Mapping[Range, float]) -> Vector:
+    """Apply the factors of `unscaled_result` in place."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        for (start, stop), factor in factors.items():
+            total[start:stop] *= np.float32(factor)
+    return total
 
 
 def pieces(start: int, stop: int) -> Iterator[Range]:

@@ -11,7 +11,14 @@ import numpy as np
 
 from isles.outer.merge.interface import Input, Merge, Screening, Unreadable
 from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
-from isles.outer.optim.nesterov import FragmentState, NewVersion, finish_version, optimizer_digest, parameters_digest
+from isles.outer.optim.nesterov import (
+    FragmentState,
+    NewVersion,
+    finish_version,
+    optimizer_digest,
+    outer_gradient,
+    parameters_digest,
+)
 from isles.outer.screening.metadata import NOT_FINITE, codec_error
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
@@ -127,7 +134,7 @@ class TensorMerge(DeltaDecoder):
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
-        gradient = self._merge.result()
+        gradient = outer_gradient(self._merge.result(), start, self._recipe, self._slices)
         try:
             return finish_version(
                 start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update

@@ -8,7 +8,7 @@ mean of dissimilar deltas has a small norm, which would shrink the outer step as
 payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings always
 use the mean: a row's norm depends on its token's frequency, so a norm shared by all rows is meaningless.
 
-`whitened` is the mean, followed by `whitening`.
+`whitened` is `rda`, followed by `whitening`.
 
 For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`).
 
@@ -27,7 +27,6 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.outer.merge.buffers import interpolate, is_absolute
-from isles.outer.merge.whitening import whiten
 from isles.outer.rounds.weights import normalise_weights
 from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec.sums import sum_of_squares
@@ -104,7 +103,7 @@ def tensor_rule(one: TensorSlice, merge_rule: str) -> Rule:
     """Return a tensor's merge rule. Counters use `advance`, which selects the largest increase."""
     if one.role == "buffer_maximum":
         return "advance"
-    return "rda" if one.role == "parameter" and merge_rule == "rda" else "mean"
+    return "rda" if one.role == "parameter" and merge_rule in ("rda", WHITENED) else "mean"
 
 
 class _Region(NamedTuple):
@@ -126,7 +125,6 @@ class NumpyAccumulator:
         self._parts = parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
         self._clips = clips = [merge_input.clip for merge_input in recipe.ingredients]
         self._regions = regions = _regions_of(recipe, slices, sync)
-        self._whitened = slices if recipe.merge_rule == WHITENED else ()
         self._is_fixed_order = FIXED_ORDER_SUMS in recipe.features
         self._norm = fixed_order_norm if self._is_fixed_order else _float32_norm
         self._totals = list(accumulate(part * clip for part, clip in zip(parts, clips, strict=True)))
@@ -198,7 +196,6 @@ class NumpyAccumulator:
                     if region.rule == "rda":
                         values = self._vector[region.start : region.stop]
                         set_norm(values, self._norm(values), radius)
-            whiten(self._vector, self._whitened)
         return self._vector
 
 

@@ -1,11 +1,11 @@
 """Whitening: equalise the singular values of a merged delta's matrices, at constant norm.
 
-Learners agree on a few dominant directions, so a mean keeps those and shrinks all others. Whitening moves the step
+Learners agree on a few dominant directions, so averaging keeps those and shrinks all others. Whitening moves the step
 back into the others. Each tile X, of at most TILE_ROWS x TILE_COLUMNS values, becomes
 
     X (X'X + DAMPING * mean eigenvalue * I)^(-1/2),   scaled to the norm of X
 
-A value that is zero stays zero, so that weights which all learners mask or freeze never move.
+A zero stays zero if its outer momentum is zero too, so that weights which all learners mask or freeze never move.
 
 The bits do not depend on the processor or on the BLAS library. Every factor of a matrix product is rounded to a
 multiple of 2^-22, and no partial sum reaches 2^9, so float64 computes the product exactly in any order. Stored
@@ -15,6 +15,7 @@ versions depend on every constant here: never change them.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
@@ -41,24 +42,30 @@ ITERATIONS: Final = 7
 """Enough to bring the worst possible tile within 0.1 % of the exact result."""
 STACKED_SIZE_MIN: Final = 32
 """A tensor of three dimensions whose last is this long is a stack of matrices, such as experts, not a convolution."""
+OUTPUT_LAYER: Final = re.compile(r"(^|\.)(head|lm_head|classifier|router|gate)\.")
+"""Names of layers whose rows score separate choices. Like an embedding's, they move with each choice's frequency."""
 ROUNDER: Final = 1.5 * 2.0**30
 """Adding and subtracting this rounds a float64 to a multiple of 2^-22."""
 
 
-def whiten(gradient: Vector, slices: Sequence[TensorSlice]) -> None:
-    """Whiten the matrices of a fragment's [n] float32 gradient in place. Embeddings and vectors stay as they are."""
-    tiles = [tile for one in slices for tile in _tiles(gradient, one)]
+def whiten(gradient: Vector, slices: Sequence[TensorSlice], momentum: Vector | None = None) -> None:
+    """Whiten the hidden matrices in a fragment's [n] float32 gradient, in place."""
+    tasks = [
+        partial(_whiten_tile, *pair)
+        for one in slices
+        for pair in zip(_tiles(gradient, one), _tiles(gradient if momentum is None else momentum, one), strict=True)
+    ]
     if gradient.size > TASK_VALUES:
-        run_all(partial(_whiten_tile, tile) for tile in tiles)
+        run_all(tasks)
     else:
-        for tile in tiles:
-            _whiten_tile(tile)
+        for task in tasks:
+            task()
 
 
 def _tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
     """Yield views of about equal size, each with at least as many rows as columns."""
     shape = tensor.shape
-    if tensor.role != "parameter" or len(shape) <= 1:
+    if tensor.role != "parameter" or len(shape) <= 1 or OUTPUT_LAYER.search(tensor.name):
         return
     is_stack = len(shape) == 3 and shape[-1] >= STACKED_SIZE_MIN
     for matrix in gradient[tensor.start : tensor.stop].reshape(shape if is_stack else (1, shape[0], -1)):
@@ -68,7 +75,7 @@ def _tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
                 yield from np.array_split(band, math.ceil(band.shape[1] / TILE_COLUMNS), axis=1)
 
 
-def _whiten_tile(tile: Vector) -> None:
+def _whiten_tile(tile: Vector, momentum: Vector) -> None:
     rows, columns = tile.shape
     values = np.zeros((rows + -rows % BATCH_ROWS, columns), np.float32)
     values[:rows] = tile
@@ -78,7 +85,7 @@ def _whiten_tile(tile: Vector) -> None:
     batches = _rounded(np.multiply(values, 1 / norm, dtype=np.float64)).reshape(-1, BATCH_ROWS, columns)
     gram = (batches.transpose(0, 2, 1) @ batches).sum(axis=0)
     white = (batches @ _inverse_root(gram)).reshape(values.shape).astype(np.float32)
-    white *= values != 0
+    white[:rows] *= (tile != 0) | (momentum != 0)
     white += 0  # the sign of a zero depends on the order of a sum
     with np.errstate(over="ignore"):
         tile[:] = np.multiply(white[:rows], norm / _norm(white), dtype=np.float64)

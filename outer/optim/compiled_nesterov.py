@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from isles.outer.merge.compiled_rules import Range, pieces
+from isles.outer.merge.compiled_rules import Range, pieces, rescaled
 from isles.outer.merge.rules import spans
 from isles.outer.optim import nesterov
 from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector
@@ -38,9 +38,7 @@ def finish_version(
     mu = nesterov.momentum_of(recipe, sync)
     momentum, wanted = np.empty_like(total) if mu else None, np.empty_like(total)
     if not _take_step(state, total, rescales, nesterov.step_factors(mu, recipe, sync), momentum, wanted):
-        with np.errstate(over="ignore", invalid="ignore"):
-            for (start, stop), rescale in rescales.items():
-                total[start:stop] *= np.float32(rescale)
+        total = rescaled(total, rescales)
         return nesterov.finish_version(state, total, recipe, sync, slices, [wanted], update=update)  # names the value
     new = FragmentState(total, momentum, wanted)
 

@@ -16,6 +16,8 @@ import numpy.typing as npt
 
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
+from isles.outer.merge.whitening import whiten
+from isles.proto.automatic import WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
@@ -62,7 +64,14 @@ def make_version(
     merge = start_merge(recipe, slices, sync)
     for delta in deltas:
         merge.add(delta)
-    return finish_version(state, merge.result(), recipe, sync, slices)
+    return finish_version(state, outer_gradient(merge.result(), state, recipe, slices), recipe, sync, slices)
+
+
+def outer_gradient(merged: Vector, state: FragmentState, recipe: Recipe, slices: Sequence[TensorSlice]) -> Vector:
+    """Return the merged delta, whitened in place if the merge record says so."""
+    if recipe.merge_rule == WHITENED:
+        whiten(merged, slices, state.momentum)
+    return merged
 
 
 def finish_version(

@@ -10,18 +10,24 @@ import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from isles.outer.optim.schedule import fragment_progress
 from isles.outer.rounds.weights import median_of_known
-from isles.proto.automatic import AUTO_INTERVAL, AUTO_OUTER_STEP, INTERVAL_MIN, ROUNDS_MIN, WHITENED
+from isles.proto.automatic import (
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    COSTLY_INTERVAL_MAX,
+    INTERVAL_MIN,
+    ROUNDS_MIN,
+    WHITENED,
+)
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
 
 FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""
-COSTLY_INTERVAL_MAX: Final = 500
-"""Largest H that measured times can cause. DiLoCo was published with this value."""
 OVERHEAD_MAX: Final = 0.03
 """Fraction of a learner's time that synchronisation may take, on average over the run."""
 HEADROOM: Final = 2.0
@@ -33,7 +39,11 @@ STRAGGLER_SECONDS: Final = 10.0
 """A link that is slower than both this multiple of the median and this time does not hold up the others."""
 JITTER_SECONDS: Final = 0.1
 """Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
-MOMENTUM_MAX: Final = 0.8
+MOMENTUM_MAX: Final = 0.7
+MOMENTUM_ROUNDS_MIN: Final = 9
+"""Rounds per fragment that a run needs before momentum pays off."""
+GAIN_MAX: Final = 2.0
+"""Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
 
 
 def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
@@ -70,15 +80,15 @@ class RoundInputs:
             interval, limit = self._interval(recipe.averages)
             recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
         if AUTO_OUTER_STEP in recipe.features:
-            rule, rate, momentum = self._outer_step(interval, recipe.averages)
+            rule, rate, momentum = self._outer_step(interval)
             recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
         return recipe
 
-    @property
-    def _num_learners(self) -> int:
-        """Learners that train or are in this round. One that is still loading its model does not count."""
-        training = {one.learner for one in self.learners if one.is_live and one.steps and not one.is_draining}
-        return len(training | {one.id.learner for one in self.contributions})
+    @cached_property
+    def _active(self) -> set[str]:
+        """Learners that have trained and are live, or are in this round. One that is still loading its model does not count."""
+        training = {one.learner for one in self.learners if one.is_live and one.steps}
+        return training | {one.id.learner for one in self.contributions}
 
     @property
     def _progress(self) -> float:
@@ -90,14 +100,14 @@ class RoundInputs:
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
-        return (self.budget.tokens or 0) / (max(1.0, batch) * self._num_learners)
+        return (self.budget.tokens or 0) / (max(1.0, batch) * len(self._active))
 
     @property
     def _step_seconds(self) -> float:
         """Step time of the learner that opens the rounds; infinite if unknown, so that no time counts."""
         times = [one.step_seconds for one in self.learners if one.is_live and not one.is_draining and one.step_seconds]
         times = times or [one.seconds / one.steps for one in self.contributions if one.steps and one.seconds]
-        if not times or self.sync.is_deterministic:
+        if not times:
             return math.inf
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
 
@@ -109,8 +119,6 @@ class RoundInputs:
         """Return H, and the name of the limit that decided it."""
         sync, step = self.sync, self._step_seconds
         longest = max(1, min(COSTLY_INTERVAL_MAX, int(self._run_steps / ROUNDS_MIN)))
-        if sync.is_deterministic:  # its one learner waits for each version, and gains nothing from more of them
-            return max(math.ceil(sync.overlap_steps), min(FREE_INTERVAL_MAX, longest)), "budget"
         overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
         transfer = _slowest(self.learners, _transfer_seconds)
         bounds = {
@@ -125,11 +133,16 @@ class RoundInputs:
         interval, limit = max((interval, limit), (capped, "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
 
-    def _outer_step(self, interval: int, averages: Averages) -> tuple[str, float, float]:
+    def _outer_step(self, interval: int) -> tuple[str, float, float]:
         """Return the merge rule, the learning rate and the momentum."""
-        if self._num_learners == 1:  # the run then equals the learner's own loop
+        num_learners, rounds = len(self._active), max(MOMENTUM_ROUNDS_MIN, self._run_steps / interval)
+        if num_learners == 1:  # the run then follows the learner's own loop
             return "mean", 1.0, 0.0
-        return WHITENED, 1.0, 0.7
+        if 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= num_learners:
+            return WHITENED, 1.0, 0.0
+        momentum = round(min(MOMENTUM_MAX, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds)), 2)
+        gain = min(GAIN_MAX, math.sqrt(num_learners))
+        return WHITENED, round(min(1.0, gain * (1 - momentum)), 2), momentum
 
 
 def _transfer_seconds(costs: SyncCosts) -> float:

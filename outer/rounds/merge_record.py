@@ -116,7 +116,7 @@ def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
         return "the merge record has no inputs"
     if any(first >= second for first, second in pairwise(ids)):
         return "the inputs of the merge record are not in strictly increasing ID order"
-    chosen = ("mean", WHITENED) if AUTO_OUTER_STEP in recipe.features else ()
+    chosen = ("mean", "rda", WHITENED) if AUTO_OUTER_STEP in recipe.features else ()
     if recipe.merge_rule not in (sync.merge_rule, *chosen):
         return f"the merge record uses rule {recipe.merge_rule!r}, but the run uses {sync.merge_rule!r}"
     if recipe.settings_digest != sync.digest:

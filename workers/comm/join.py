@@ -101,8 +101,9 @@ class NewRun:
             SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
             AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
             AUTO_OUTER_STEP: True,
-            AUTO_GRACE: not self.sync.is_deterministic,
+            AUTO_GRACE: True,
         }
+        used = (feature for feature in is_used if is_used[feature])
         return RunRecord(
             run=self.run,
             seed=self.seed,
@@ -113,7 +114,7 @@ class NewRun:
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
-            features=without_fixed((feature for feature in is_used if is_used[feature]), self.sync.model_fields_set),
+            features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
 
 
@@ -347,7 +348,7 @@ def check_new_run(new_run: NewRun, manifest: Manifest, ask: Callable[..., Messag
             return False
         if status.limits is not None:
             check_limits(manifest, status.limits)
-        check_store(ModelSize.of(manifest), new_run.sync, status, log)
+        check_store(ModelSize.of(manifest), new_run.sync, status, log, new_run.record(manifest).features)
     if (count := manifest.num_parameter_fragments) != new_run.sync.num_fragments:
         text = f"sync.num_fragments is unset, so this model gets {count}."
         log.info("fragments.chosen", num_fragments=count, text=text)

@@ -14,7 +14,7 @@ from isles.proto.ids import FRAGMENTS_MAX
 from isles.proto.manifest import Manifest
 from isles.proto.messages import COUNT_MAX, Limits, Status
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import Features, SyncSettings
 from isles.proto.runtime.resources import free_disk_bytes, free_memory
 from isles.proto.sizing import VALUE_BYTES, ModelSize, blob_bytes_bound, bytes_text
 
@@ -50,7 +50,7 @@ def _other_remedy(manifest: Manifest, bytes_max: int) -> str:
     return ""
 
 
-def check_store(size: ModelSize, sync: SyncSettings, status: Status, log: Logger) -> None:
+def check_store(size: ModelSize, sync: SyncSettings, status: Status, log: Logger, features: Features = ()) -> None:
     """Check the space in a store that has no run yet. Blobs of an interrupted start count as free."""
     if (store := status.store) is None:
         return
@@ -60,7 +60,8 @@ def check_store(size: ModelSize, sync: SyncSettings, status: Status, log: Logger
         space = COUNT_MAX
     if store.stored_bytes_max is not None and store.stored_bytes_max < space:
         space, remedy = store.stored_bytes_max, "Raise broker.stored_bytes_max."
-    least, peak = size.store_bytes_min(sync), size.store_bytes(sync, max(1, len(status.learners)))
+    least = size.store_bytes_min(sync, features=features)
+    peak = size.store_bytes(sync, max(1, len(status.learners)), features=features)
     text = (
         f"The broker's store has space for {bytes_text(space)}, but this model needs {bytes_text(least)} for its first "
         f"checkpoint and about {bytes_text(peak)} later. {remedy}"

@@ -394,6 +394,7 @@ class CommThread:
 
     def _handle_offer_error(self, offer: Offer, error: Error) -> None:
         named = offer.contribution.id
+        self.costs.cancel("upload", named.fragment)
         num_failed = self._num_failed[named] = self._num_failed.get(named, 0) + 1
         if error.code not in OFFER_AGAIN_CODES or num_failed >= OFFERS_MAX:
             times = f", {num_failed} times in a row" if num_failed > 1 else ""
@@ -415,6 +416,7 @@ class CommThread:
                 f"The settings of the run were changed while the broker at {self._address} was down. Restart this "
                 "worker; it resumes from its checkpoint."
             )
+        self.costs.cancel_all()
         self._last_seq = welcome.seq
         self._set_shards(welcome.shards)
         self._compare(welcome.heads, welcome.rows)
@@ -497,4 +499,5 @@ class CommThread:
             self._log.warning("broker.lost", address=address, silent_seconds=round(silent, 1))
         elif self._lost_at is not None and silent <= LOST_SECONDS:
             self._lost_at = None
+            self.costs.cancel_all()
             self._log.info("broker.joined", address=address, run=self._connection.client.hello.run)

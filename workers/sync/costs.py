@@ -9,6 +9,9 @@ from isles.proto.messages import COST_SECONDS_MAX, SyncCosts
 
 Measure = Literal["round_trip", "upload", "download", "bytes_up", "bytes_down", "submit", "apply", "encode", "decode"]
 
+BLOCKING: Final[tuple[Measure, ...]] = ("submit", "apply")
+BACKGROUND: Final[tuple[Measure, ...]] = ("encode", "decode")
+
 SAMPLES: Final = 3
 """Samples kept per measure and fragment. Their median ignores one outage, and follows a change in two rounds."""
 UNMEASURED_ROUND_TRIPS: Final = 3
@@ -21,7 +24,7 @@ class CostMeter:
     def __init__(self, num_fragments: int, *, shares_cpu: bool) -> None:
         """With `shares_cpu`, the model trains on the CPU, so that background coding also takes time from it."""
         self._num_fragments = num_fragments
-        self._overheads: tuple[Measure, ...] = ("submit", "apply", "encode", "decode")[: 4 if shares_cpu else 2]
+        self._overheads: tuple[Measure, ...] = BLOCKING + BACKGROUND if shares_cpu else BLOCKING
         self._samples: dict[tuple[Measure, int], tuple[float, ...]] = {}
         self._medians: dict[Measure, dict[int, float]] = {}
         self._started: dict[tuple[Measure, int], float] = {}
@@ -43,6 +46,10 @@ class CostMeter:
 
     def cancel(self, measure: Measure, fragment: int = 0) -> None:
         self._started.pop((measure, fragment), None)
+
+    def cancel_all(self) -> None:
+        """Drop the timings in progress, which an outage has made meaningless."""
+        self._started.clear()
 
     def report(self) -> SyncCosts:
         """Summarise the samples for PROGRESS."""

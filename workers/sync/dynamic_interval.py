@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.proto.automatic import INTERVAL_MIN
+from isles.proto.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN
 from isles.proto.run_record import SyncSettings
 
 INTERVAL_FACTOR_MAX: Final = 8
@@ -21,14 +21,15 @@ class SyncInterval:
 
     def __init__(self, sync: SyncSettings, *, is_automatic: bool) -> None:
         self.is_automatic: Final = is_automatic
-        starts_short = is_automatic and not sync.is_deterministic
-        self.steps = self._initial = min(INTERVAL_MIN, sync.interval_steps) if starts_short else sync.interval_steps
+        self.steps = self._initial = min(INTERVAL_MIN, sync.interval_steps) if is_automatic else sync.interval_steps
         self._chosen: dict[int, int] = {}
         self._typical_seconds = self._own_seconds = 0.0
 
-    def follow(self, fragment: int, interval_steps: int) -> None:
+    def follow(self, fragment: int, interval_steps: int, *, is_new: bool = True) -> None:
         """Take the choice that came with a version, if any. The longest of all fragments applies."""
-        if self.is_automatic and interval_steps:
+        if self.is_automatic and interval_steps and (is_new or fragment not in self._chosen):
+            if fragment not in self._chosen:  # it may stem from a bandwidth cap that was since lifted
+                interval_steps = min(interval_steps, COSTLY_INTERVAL_MAX)
             self._chosen[fragment] = interval_steps
             self._update()
 

@@ -365,7 +365,7 @@ class SyncStateMachine:
             return [Await(state.fragment)]
         if arrival is None or self._is_early(state):
             return []
-        self._interval.follow(state.fragment, arrival.interval_steps)
+        self._interval.follow(state.fragment, arrival.interval_steps, is_new=arrival.version != state.base)
         if state.base is None:
             return self._adopt_head(state, arrival)
         instructions: list[Instruction] = []

@@ -32,6 +32,12 @@ def single_optimizer(made: Optimizer) -> Optimizer:
     return made
 
 
+def uses_muon(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether one of them is Muon. Its many implementations have only the name in common."""
+    wrapped = [getattr(one, "optimizer", one) for one in optimizers]  # as by Accelerate
+    return any("muon" in kind.__name__.lower() for one in (*optimizers, *wrapped) for kind in type(one).__mro__)
+
+
 class InnerOptimizers:
     """The optimizers' state and their copies of the parameters. Use it only on the training thread."""
 
