@@ -67,8 +67,6 @@ class Case:
     """Row of the same group that its loss is compared with."""
     spread: float = EVEN
     outage: tuple[float, float] | None = None
-    rate_factor: float | None = None
-    """If set, train data-parallel in one process with this multiple of the task's learning rate."""
 
     def sync(self, stated: Mapping[str, Any]) -> SyncSettings:
         """The settings of the row; `stated` ones win."""
@@ -76,8 +74,6 @@ class Case:
 
     def key(self, stated: Mapping[str, Any]) -> str:
         """Return a cache key. Cases with equal keys have equal results."""
-        if self.rate_factor is not None:
-            return f"data parallel, rate x{self.rate_factor:g}"
         outage = "" if self.outage is None else f", outage {self.outage[0]:g}-{self.outage[1]:g}"
         return f"sync {self.sync(stated).digest[:16]}, spread {self.spread:g}{outage}"
 
@@ -117,26 +113,14 @@ def one_way() -> Iterator[Case]:
 
 # -------------------------------------------------------------------------------------------------------------- methods
 
-DATA_PARALLEL: Final = "data parallel"
 DECOUPLED: Final = "decoupled"
 NOBODY_WAITS: Final = MappingProxyType({"grace_max_seconds": 0.0, "has_cues": False})
 
 
-def methods() -> Iterator[Case]:
-    """Yield cases that compare presets and apply rules with data-parallel training."""
-    yield Case("methods", DATA_PARALLEL, rate_factor=1.0)
-    rows: dict[str, dict[str, Any]] = {
-        "diloco": {"preset": "diloco"},
-        "streaming": {"preset": "streaming"},
-        "local-sgd": {"preset": "local-sgd"},
-        "async": {"preset": "async"},
-    }
-    for rule, apply_rule in product(RULES, ("rebase", "overwrite", "blend", "hybrid")):
-        rows[f"{DECOUPLED}, {apply_rule}, {rule}"] = {"apply_rule": apply_rule, "merge_rule": rule}
-    for name, settings in rows.items():
-        yield Case("methods", name, settings, reference=DATA_PARALLEL)
-    for factor in (2.0, 4.0):
-        yield Case("methods", f"{DATA_PARALLEL}, {factor:g} x the rate", reference=DATA_PARALLEL, rate_factor=factor)
+def apply_rules() -> Iterator[Case]:
+    """Yield a case for each apply rule."""
+    for rule in ("rebase", "overwrite", "blend", "hybrid"):
+        yield Case("apply", rule, {"apply_rule": rule}, reference="rebase")
 
 
 def faults() -> Iterator[Case]:
@@ -184,7 +168,7 @@ def merging() -> Iterator[Case]:
         yield Case(group, name, settings, reference="wide", spread=WIDE)
 
 
-CASES: Final = (*both_ways(), *one_way(), *methods(), *faults(), *merging())
+CASES: Final = (*both_ways(), *one_way(), *apply_rules(), *faults(), *merging())
 
 
 def chosen(only: list[str], *, is_short: bool) -> list[Case]:

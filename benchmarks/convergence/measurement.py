@@ -14,7 +14,7 @@ import torch
 
 from benchmarks.convergence.cases import Case, Size
 from benchmarks.convergence.results import Run
-from benchmarks.convergence.world import SHARDS_EACH, Outage, World
+from benchmarks.convergence.world import Outage, World
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.workers.tasks.base import Task
 from isles.workers.tasks.discovery import load_task
@@ -34,9 +34,6 @@ def measure(case: Case, seed: int, size: Size, stated: Mapping[str, Any]) -> Run
     begun = time.process_time()
     task = _task(tuple(sorted(size.task.items())))
     key = case.key(stated)
-    if case.rate_factor is not None:
-        loss = data_parallel(task, size, seed=seed, rate_factor=case.rate_factor)
-        return Run(key=key, seed=seed, loss=loss, cpu_seconds=time.process_time() - begun)
     world = World(
         task,
         case.sync(stated),
@@ -61,25 +58,6 @@ def measure(case: Case, seed: int, size: Size, stated: Mapping[str, Any]) -> Run
         waited=statistics.fmean(world.waits) if world.waits else None,
         cpu_seconds=time.process_time() - begun,
     )
-
-
-def data_parallel(task: Task, size: Size, *, seed: int, rate_factor: float) -> float:
-    """The loss of one model that takes a step on all learners' batches together: gradients averaged in every step."""
-    model = task.build_model(seed)
-    optimizer = task.make_optimizer(model)
-    readers = [
-        task.batches({SHARDS_EACH * number + shard: 0 for shard in range(SHARDS_EACH)}, seed)
-        for number in range(size.num_learners)
-    ]
-    for step in range(size.num_steps):
-        for group in optimizer.param_groups:
-            group["lr"] = rate_factor * task.schedule.at(step / size.num_steps)
-        batches = [reader.next_batch() for reader in readers]
-        task.loss(model, tuple(torch.cat(parts) for parts in zip(*batches, strict=True))).backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), task.gradient_norm_max)
-        optimizer.step()
-        optimizer.zero_grad()
-    return task.validation_loss(model)
 
 
 @lru_cache(maxsize=1)

@@ -1,11 +1,11 @@
-"""Compare loss and communication across sync settings, training a small GPT on equal tokens.
+"""Compare loss and communication across fixed sync settings, training a small GPT on equal tokens.
 
     .venv/bin/python -P benchmarks/convergence/run.py [--json PATH] [--seeds 3] [--jobs 2] [--only TEXT] [--short]
     .venv/bin/python -P benchmarks/convergence/run.py --json PATH --no-runs [--table PATH] [--plot PATH]
 
 codecs     uplink and downlink codecs under both merge rules, against fp32 in both directions
 up, down   one codec at a time
-methods    presets and apply rules, against one process that averages all learners' gradients at every step
+apply      the rules by which a learner applies a version
 faults     unequal speeds, a learner that fails and returns, single-participant rounds
 merging    merge rules, presets and dynamic steps
 

@@ -23,18 +23,21 @@ import torch
 from benchmarks.convergence.fleet import Fleet
 from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.outer.optim.schedule import outer_rate
+from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds
 from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, SyncCosts, VersionInfo
+from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.dynamic_interval import scaled_interval
+from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.sync.fragment_state import first_clock
 from isles.workers.tasks.base import Task
+from isles.workers.tensors.optimizers import uses_muon
 
 Vector = npt.NDArray[np.float32]
 
@@ -44,6 +47,14 @@ LATENCY: Final = 0.5
 LEASE: Final = 8.0
 """How long rounds still count a learner that is dead, in the same unit."""
 SHARDS_EACH: Final = 32
+COSTS: Final = SyncCosts(round_trip_seconds=2 * LATENCY, upload_seconds=LATENCY, download_seconds=LATENCY)
+AVERAGES: Final = Averages(step_seconds=1.0)
+"""With COSTS, the measurements that automatic synchronisation gets. Coding and merging take no time."""
+
+
+def shards_of(number: int, shards_each: int) -> dict[int, int]:
+    """Return the unread data shards of one learner."""
+    return dict.fromkeys(range(shards_each * number, shards_each * (number + 1)), 0)
 
 
 @dataclass(frozen=True)
@@ -102,6 +113,7 @@ class Round:
 
     pending: dict[str, Open] = field(default_factory=dict)
     version: int = 0
+    tokens: int = 0
     opened_at: float = 0.0
     merge_at: float | None = None
 
@@ -136,15 +148,21 @@ class World:
         seed: int,
         spread: float,
         outage: Outage | None = None,
+        features: Features = (),
+        shards_each: int = SHARDS_EACH,
     ) -> None:
         self.task, self.sync, self.seed = task, sync, seed
+        self.features, self.shards_each = features, shards_each
         self.num_steps_all = num_learners * num_steps
+        self.budget = Budget(tokens=self.num_steps_all * task.tokens_per_batch)
+        self.interval = SyncInterval(sync, is_automatic=AUTO_INTERVAL in features)
         self.num_done = 0.0
         """Inner steps of all learners, less those whose work was lost."""
         model = task.build_model(seed)
         specs = [
             TensorSpec(name, tuple(p.shape), "float32", "embedding" if name.startswith("embedding") else "parameter")
             for name, p in model.named_parameters()
+            if p.requires_grad
         ]
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
         self.fragments = range(sync.num_fragments)
@@ -159,6 +177,8 @@ class World:
         self.grace = grace_seconds(Averages(step_seconds=1.0, sync_seconds=2 * LATENCY), sync)
         times = [1 + spread * (number / max(1, num_learners - 1) - 0.5) for number in range(num_learners)]
         self.learners = [self.make_learner(number, step_time) for number, step_time in enumerate(times)]
+        if AUTO_GRACE in features:
+            self.grace = automatic.grace_seconds(list(map(self.info_of, self.learners)), AVERAGES, sync)
         for learner in self.learners:
             self.begin_step(0.0, learner)
         if outage is not None:
@@ -167,14 +187,14 @@ class World:
             self.at(outage.returns_at * num_steps, self.on_return, learner)
 
     def make_learner(self, number: int, step_time: float) -> Learner:
-        interval = self.sync.interval_steps
+        interval = self.interval.steps
         if self.sync.has_dynamic_interval:
             interval = scaled_interval(interval, typical_seconds=1.0, own_seconds=step_time)
         return Learner(
             member=number,
             theta=self.fleet.fragments_of(number),
             optimizer=self.task.make_optimizer(self.fleet.models[number]),
-            batches=self.task.batches({SHARDS_EACH * number + shard: 0 for shard in range(SHARDS_EACH)}, self.seed),
+            batches=self.task.batches(shards_of(number, self.shards_each), self.seed),
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
             interval_steps=interval,
@@ -200,7 +220,7 @@ class World:
             now, _, what, details = heapq.heappop(self.events)
             what(now, *details)
         self.drain(now)
-        model = self.task.build_model(0)
+        model = self.fleet.models[0]
         parameters = dict(model.named_parameters())
         for fragment, state in enumerate(self.states):
             for one in self.manifest.slices(fragment):
@@ -280,6 +300,8 @@ class World:
             is_in = was_in or (opened is not None and opened.contribution.id in ids)
             learner.arrived[fragment] = (version, values, is_in)
             learner.cues.discard(fragment)
+            if self.interval.is_automatic:
+                learner.interval_steps = self.interval.steps
 
     # -------------------------------------------------------------------------------------------------------- a death
 
@@ -343,16 +365,22 @@ class World:
     def merge(self, now: float, fragment: int) -> None:
         one = self.rounds[fragment]
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
+        contributions, infos = [opened.contribution for opened in merged], list(map(self.info_of, self.learners))
         recipe = make_merge_record(
-            [opened.contribution for opened in merged],
-            [self.info_of(learner) for learner in self.learners],
+            contributions,
+            infos,
             self.sync,
             head_version=one.version,
             learning_rate=outer_rate(self.sync, self.progress),
-            averages=Averages(),
+            features=self.features,
+            averages=AVERAGES,
             grace_seconds=self.grace,
             waited_seconds=0.0,
         )
+        head = VersionInfo(fragment=fragment, version=one.version, parameters_digest="0" * 64, tokens_total=one.tokens)
+        recipe = automatic.RoundInputs(self.sync, self.budget, head, contributions, infos).complete(recipe)
+        self.interval.follow(fragment, recipe.interval_steps)
+        one.tokens += sum(contribution.tokens for contribution in contributions)
         deltas = (opened.decoded for opened in merged)
         made = make_version(self.states[fragment], deltas, recipe, self.sync, self.manifest.slices(fragment))
         self.states[fragment] = made.state
@@ -372,6 +400,9 @@ class World:
             is_live=learner.is_live,
             last_seen_unix=0.0,
             tokens=1,
+            steps=1,
+            costs=COSTS,
+            uses_muon=uses_muon([learner.optimizer]),
             tokens_per_second=rate,
             step_seconds=learner.step_time,
         )

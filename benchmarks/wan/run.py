@@ -9,7 +9,7 @@ total items per second, relative to learners that never synchronise.
     data-parallel   Gloo all-reduce of the gradients at every step; overlapping it with the backward pass could save at
                     most the length of one pass
     diloco          blocking Gloo all-reduce of the deltas every H steps
-    isles           default settings
+    isles           default settings, except for H
 
 Exits with 0 if isles reaches 0.95 on the slowest links while data-parallel stays below 0.1, otherwise 1. --short is a
 smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
@@ -82,7 +82,7 @@ class Crew:
             for site in range(len(self._sites.namespaces)):
                 self._learners.append(self._start(site))
             for learner in self._learners:
-                _answer(learner)
+                read_answer(learner)
         except BaseException:
             self._close()
             raise
@@ -97,7 +97,7 @@ class Crew:
             assert learner.stdin is not None
             learner.stdin.write(f"measure {num_steps} {num_warm_up}\n")
             learner.stdin.flush()
-        return [_answer(learner) for learner in self._learners]
+        return [read_answer(learner) for learner in self._learners]
 
     def _start(self, site: int) -> subprocess.Popen[str]:
         given = self._arguments
@@ -126,7 +126,7 @@ class Crew:
             end(learner)
 
 
-def _answer(learner: subprocess.Popen[str]) -> dict[str, Any]:
+def read_answer(learner: subprocess.Popen[str]) -> dict[str, Any]:
     assert learner.stdout is not None
     line = learner.stdout.readline()
     if not line:

@@ -86,7 +86,7 @@ class RoundInputs:
 
     @cached_property
     def _active(self) -> set[str]:
-        """Learners that have trained and are live, or are in this round. One that is still loading its model does not count."""
+        """Learners that are live or in this round, except any that is still loading its model."""
         training = {one.learner for one in self.learners if one.is_live and one.steps}
         return training | {one.id.learner for one in self.contributions}
 

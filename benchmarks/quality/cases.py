@@ -1,0 +1,100 @@
+"""The rows of the quality benchmark, and the runs that each one still needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from benchmarks.convergence.results import Results
+
+DATA_PARALLEL: Final = "data parallel"
+ISLES: Final = "isles"
+FIXED: Final = "fixed settings"
+AVERAGING: Final = "federated averaging"
+LONGER: Final = "isles, 4/3 of the steps"
+"""AdamW for about as long as Muon takes on a CPU."""
+
+SWEEP_SEED: Final = 1
+EXTENSIONS_MAX: Final = 2
+"""Doublings or halvings by which a sweep grows while a method's best rate is at its edge."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A model, its data and its learners. All methods share its tokens, rates and seeds."""
+
+    data: str
+    """`gpt`, `lora`, `images` or `skewed`."""
+    rate: float
+    """Centre of the learning-rate sweep."""
+    optimizer: str = "adamw"
+    num_learners: int = 4
+    num_steps: int = 600
+    methods: tuple[str, ...] = (DATA_PARALLEL, ISLES)
+    seeds: tuple[int, ...] = (2, 3, 4)
+    """Seeds of the comparison. They exclude the sweep's, on which the best rate also had the best luck."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.data}-{self.optimizer}-{self.num_learners}"
+
+    def shortened(self) -> Workload:
+        return replace(self, num_steps=12, seeds=self.seeds[:1])
+
+
+WORKLOADS: Final = (
+    Workload("gpt", 0.004, methods=(DATA_PARALLEL, ISLES, FIXED)),
+    Workload("gpt", 0.016, "muon"),
+    Workload("images", 0.008),
+    Workload("skewed", 0.008, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
+    Workload("lora", 0.002, num_steps=64, seeds=(2,)),
+    Workload("gpt", 0.004, num_learners=2),
+    Workload("gpt", 0.004, num_learners=8),
+)
+
+
+class Trial(NamedTuple):
+    """One training run."""
+
+    workload: Workload
+    method: str
+    rate: float
+    seed: int = SWEEP_SEED
+
+    @property
+    def key(self) -> str:
+        """Its name in the results file, without the seed."""
+        return f"{self.workload.name}, {self.workload.num_steps} steps, {self.method}, rate {self.rate:g}"
+
+    def is_in(self, results: Results) -> bool:
+        return self.seed in results.losses(self.key)
+
+
+def sweep(workload: Workload, results: Results) -> tuple[list[float], dict[str, float]]:
+    """Return the rates that all methods try, and each method's best one. There is none while runs are missing."""
+    rates = [workload.rate / 2, workload.rate, workload.rate * 2]
+    while all(Trial(workload, method, rate).is_in(results) for method in workload.methods for rate in rates):
+        best = {
+            method: min((results.losses(Trial(workload, method, rate).key)[SWEEP_SEED], rate) for rate in rates)[1]
+            for method in workload.methods
+        }
+        if len(rates) == 3 + EXTENSIONS_MAX or not {rates[0], rates[-1]} & {*best.values()}:
+            return rates, best
+        rates = [rates[0] / 2, *rates] if rates[0] in best.values() else [*rates, rates[-1] * 2]
+    return rates, {}
+
+
+def compared(workload: Workload, best: dict[str, float]) -> list[tuple[str, float]]:
+    """List each method at its best rate. With four learners, add isles at data parallel's: an unchanged recipe."""
+    unchanged = [(ISLES, best[DATA_PARALLEL])] if best and workload.num_learners == 4 else []
+    longer = [(LONGER, best[ISLES])] if best and workload.name == "gpt-adamw-4" else []
+    return list(dict.fromkeys([*best.items(), *unchanged, *longer]))
+
+
+def missing(workload: Workload, results: Results) -> Iterator[Trial]:
+    """Yield the runs that can start now. Their results may call for more."""
+    rates, best = sweep(workload, results)
+    trials = [Trial(workload, method, rate) for rate in rates for method in workload.methods]
+    trials += [Trial(workload, *row, seed) for seed in workload.seeds for row in compared(workload, best)]
+    return (trial for trial in trials if not trial.is_in(results))

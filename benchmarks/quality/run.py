@@ -1,0 +1,123 @@
+"""Compare the loss of isles, with default settings, to that of tuned data parallel at equal tokens.
+
+    .venv/bin/python -P benchmarks/quality/run.py --text FILE --fine-tuning-text FILE --json PATH [--jobs 2]
+
+gpt       a byte-level GPT from scratch, with AdamW or Muon
+lora      a LoRA fine-tune of a pretrained language model
+images    a convolutional classifier on Fashion-MNIST, dealt to the learners at random
+skewed    the same with 90 % of the images dealt by label
+
+All methods of a workload try the same learning rates on one seed. They are then compared at their best rates on other
+seeds, paired. The learners run in one process on a virtual clock, with the production rules, codecs and merges;
+`benchmarks/wan/loss.py` uses real processes. With --json, each run is saved as it ends and saved runs are skipped.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import statistics
+import sys
+from collections.abc import Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from dataclasses import replace
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
+
+from benchmarks.convergence.results import Results, Run, difference
+from benchmarks.measure.host import announce, commit
+from benchmarks.quality.cases import DATA_PARALLEL, WORKLOADS, Trial, Workload, compared, missing, sweep
+from isles.proto.digests import digest_of
+
+
+def parse() -> tuple[argparse.Namespace, list[Workload]]:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--text", type=Path, help="text file for the GPT; without it, Python's standard library")
+    parser.add_argument("--fine-tuning-text", type=Path, help="text file for LoRA; without it, LoRA is left out")
+    parser.add_argument("--model", default="distilbert/distilgpt2", help="pretrained model for LoRA")
+    parser.add_argument(
+        "--images",
+        type=Path,
+        default=Path("/usr/share/datasets/fashion-mnist"),
+        help="folder of the IDX files; the default is that of Debian's dataset-fashion-mnist",
+    )
+    parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
+    parser.add_argument("--only", action="append", default=[], help="part of a workload's name, such as gpt-muon-4")
+    parser.add_argument("--jobs", type=int, default=1, help="number of single-threaded processes")
+    parser.add_argument("--no-runs", action="store_true", help="show saved results without training")
+    parser.add_argument("--short", action="store_true", help="smoke test: few steps, one seed")
+    arguments = parser.parse_args()
+    workloads = [
+        one.shortened() if arguments.short else one
+        for one in WORKLOADS
+        if any(text in one.name for text in arguments.only or [""])
+        and (one.data != "lora" or arguments.fine_tuning_text)
+    ]
+    if not workloads:
+        parser.error(f"choose from {', '.join(one.name for one in WORKLOADS)}; lora needs --fine-tuning-text")
+    for path in filter(None, (arguments.text, arguments.fine_tuning_text)):
+        if not path.is_file():
+            parser.error(f"there is no file {path}")
+    if any(one.data in ("images", "skewed") for one in workloads) and not arguments.images.is_dir():
+        parser.error(f"there is no folder {arguments.images}: install dataset-fashion-mnist, or pass --images")
+    return arguments, workloads
+
+
+def train_missing(workloads: Sequence[Workload], results: Results, arguments: argparse.Namespace) -> None:
+    from benchmarks.convergence.measurement import settle
+    from benchmarks.quality.training import Sources, train
+
+    sources, here = Sources(arguments.text, arguments.fine_tuning_text, arguments.model, arguments.images), commit()
+    running: dict[Future[Run], Trial] = {}
+    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn"), settle) as pool:
+        while trials := [trial for workload in workloads for trial in missing(workload, results)]:
+            for trial in trials:
+                if len(running) < arguments.jobs and trial not in running.values():
+                    running[pool.submit(train, trial, sources)] = trial
+            for done in wait(running, return_when=FIRST_COMPLETED).done:
+                del running[done]
+                run = replace(done.result(), commit=here)
+                results.add(run)
+                results.save(arguments.json)
+                print(f"{run.key}, seed {run.seed}: {run.loss:.4f}, {run.cpu_seconds:.0f} CPU seconds", flush=True)
+
+
+def rows(workload: Workload, results: Results) -> Iterator[str]:
+    rates, best = sweep(workload, results)
+    for method, rate in compared(workload, best):
+        runs = [run for run in results.of(Trial(workload, method, rate).key).values() if run.seed in workload.seeds]
+        if not runs:
+            continue
+        losses = {run.seed: run.loss for run in runs}
+        gap = difference(losses, results.losses(Trial(workload, DATA_PARALLEL, best[DATA_PARALLEL]).key))
+        bits = statistics.fmean((run.bits_up or 0) + (run.bits_down or 0) for run in runs)
+        cells = (
+            workload.name,
+            method + ("" if rate == best.get(method, rate) else ", unchanged rate"),
+            f"{rate:g}" + (" (edge)" if rate in (rates[0], rates[-1]) else ""),
+            len(runs),
+            f"{statistics.fmean(losses.values()):.4f}",
+            "" if method == DATA_PARALLEL else gap,
+            f"1/{64 / bits:.0f}",
+            f"{statistics.fmean(run.cpu_seconds for run in runs):.0f}",
+        )
+        yield f"| {' | '.join(map(str, cells))} |"
+
+
+def main() -> int:
+    arguments, workloads = parse()
+    announce()
+    texts = [path and digest_of(path.read_bytes())[:16] for path in (arguments.text, arguments.fine_tuning_text)]
+    results = Results.load(arguments.json, {"texts": texts, "model": arguments.model, "images": str(arguments.images)})
+    if not arguments.no_runs:
+        train_missing(workloads, results, arguments)
+    print("\n| Workload | Method | Rate | Seeds | Loss | Against data parallel | Bytes | CPU s |\n" + "|---" * 8 + "|")
+    for workload in workloads:
+        print(*rows(workload, results), sep="\n")
+    print(f"\n{len(results.runs)} runs took {sum(run.cpu_seconds for run in results.runs) / 60:.0f} CPU minutes")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
