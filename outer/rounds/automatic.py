@@ -118,7 +118,7 @@ class RoundInputs:
     def _interval(self, averages: Averages) -> tuple[int, str]:
         """Return H, and the name of the limit that decided it."""
         sync, step = self.sync, self._step_seconds
-        longest = max(1, min(COSTLY_INTERVAL_MAX, int(self._run_steps / ROUNDS_MIN)))
+        longest = max(1, int(self._run_steps / ROUNDS_MIN))
         overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
         transfer = _slowest(self.learners, _transfer_seconds)
         bounds = {
@@ -128,7 +128,7 @@ class RoundInputs:
             "outer": HEADROOM * sync.num_fragments * averages.sync_seconds / step,
         }
         limit = max(bounds, key=bounds.__getitem__)
-        interval, limit = min((bounds[limit], limit), (longest, "budget"))
+        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (longest, "budget"))
         capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / step
         interval, limit = max((interval, limit), (capped, "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit

@@ -1,0 +1,86 @@
+"""The quality benchmark treats all methods alike, resumes, and shows that the defaults match data parallel."""
+
+import math
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture(autouse=True)
+def _importable(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+
+
+def run(program, *arguments):
+    command = [sys.executable, "-P", ROOT / "benchmarks" / program, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def cells(table, start):
+    return next(line for line in table.splitlines() if line.startswith(f"| {start} |")).strip("| ").split(" | ")
+
+
+def test_the_sweep_grows_for_both_sides_and_other_seeds_decide():
+    from benchmarks.convergence.results import Results, Run
+    from benchmarks.quality.cases import DATA_PARALLEL, ISLES, Workload, missing
+
+    workload, results, best, trials = Workload("images", 2), Results({}), {DATA_PARALLEL: 4, ISLES: 2}, []
+    while trial := next(missing(workload, results), None):
+        trials.append(trial[1:])
+        results.add(Run(trial.key, trial.seed, 1 + abs(math.log(trial.rate / best[trial.method]))))
+    swept = [(method, rate, 1) for method in best for rate in (1, 2, 4, 8)]
+    paired = [(*row, seed) for row in (*best.items(), (ISLES, 4)) for seed in (2, 3, 4)]
+    assert sorted(trials) == sorted(swept + paired)
+
+
+def test_a_skewed_split_deals_every_image_once_and_most_by_label():
+    from benchmarks.quality.images import partition
+
+    labels = torch.arange(4000) % 4
+    parts = partition(labels, 4, 0.9, seed=1)
+    assert sorted(torch.cat(parts).tolist()) == list(range(4000))
+    own = statistics.fmean((labels[part] == number).float().mean() for number, part in enumerate(parts))
+    assert own == pytest.approx(0.925, abs=0.02)
+
+
+@pytest.mark.long
+def test_the_defaults_beat_plain_averaging_in_a_short_run():
+    from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, ISLES, Trial, Workload
+    from benchmarks.quality.training import Sources, train
+
+    sources = Sources(None, None, "", Path("/usr/share/datasets/fashion-mnist"))
+    workload = Workload("images", 0.004, num_steps=100)
+    parallel, isles, averaging = (
+        train(Trial(workload, one, 0.004), sources) for one in (DATA_PARALLEL, ISLES, AVERAGING)
+    )
+    assert isles.loss < (parallel.loss + averaging.loss) / 2 < averaging.loss
+    assert isles.bits_up + isles.bits_down < 64 / 100
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(4 * 3600)
+def test_the_defaults_match_tuned_data_parallel_and_saved_runs_are_skipped(tmp_path):
+    text = tmp_path / "manual.txt"
+    text.write_bytes(b"\n".join(page.read_bytes() for page in sorted(ROOT.glob("docs/**/*.md"))))
+    arguments = ("quality/run.py", "--jobs=2", f"--json={tmp_path}/runs.json", f"--fine-tuning-text={text}")
+    assert "CPU seconds" in run(*arguments)
+    table = run(*arguments)
+    assert "CPU seconds" not in table
+    for name in ("gpt-adamw-4", "images-adamw-4", "lora-adamw-4"):
+        assert float(cells(table, f"{name} | isles")[4]) < 1.03 * float(cells(table, f"{name} | data parallel")[4])
+
+
+@pytest.mark.soak
+def test_real_processes_on_slow_links_match_data_parallel():
+    table = run("wan/loss.py", "--only=isles", "--only=data-parallel")
+    isles, parallel = cells(table, "isles"), cells(table, "data parallel")
+    assert float(isles[1]) < 1.03 * float(parallel[1])
+    assert float(isles[5]) < float(parallel[5]) / 100

@@ -1,0 +1,143 @@
+"""The automatic interval, outer step and grace window, as a round records them. Steps take 0.1 s and 100 tokens."""
+
+import pytest
+
+from isles.outer.rounds.events import LeaseGranted, Merge, Merged
+from isles.outer.rounds.merge_record import merge_record_error
+from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.proto.automatic import AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.messages import Committed, SyncCosts
+from isles.proto.run_record import Budget, SyncSettings
+
+SYNC = SyncSettings()
+FAR = SyncCosts(round_trip_seconds=0.25, upload_seconds=0.5, download_seconds=0.5)
+
+
+@pytest.fixture
+def start(make_bench):
+    def make(tokens=10**9, sync=SYNC, features=tuple(FIXED_BY), **options):
+        bench = make_bench(has_lease=False)
+        bench.rounds = RoundStateMachine(0, sync, Budget(tokens=tokens), features=features, list_seconds=1e6, **options)
+        bench.tell(LeaseGranted(1))
+        return bench
+
+    return make
+
+
+@pytest.fixture
+def choose(start, make_learner, make_contribution):
+    def close_round(steps=10_000, progress=0.5, count=4, every=(), last=(), **options):
+        names, tokens = [f"l{number}" for number in range(count)], 100 * steps * count
+        learners = [make_learner(name, steps=1, **dict(every)) for name in names]
+        learners[-1] = learners[-1].changed(**dict(last))
+        bench, rows = start(tokens, **options), list(map(make_contribution, names))
+        bench.look(rows, learners, tokens_total=round(progress * tokens))
+        bench.pass_screen(*rows)
+        recipe = bench.one(Merge).plan.recipe
+        assert merge_record_error(recipe, bench.rounds.sync) is None
+        return recipe
+
+    return close_round
+
+
+def commit(bench, rows, learners, seconds=0.0):
+    bench.tell(Merged(bench.merge_all(rows, learners), bench.blobs))
+    bench.clock.advance(seconds)
+    bench.tell(Committed(fragment=0, version=1))
+
+
+@pytest.mark.parametrize(
+    ("situation", "expected"),
+    [
+        ({"progress": 0}, (5, "schedule")),
+        ({"progress": 0.16}, (20, "schedule")),
+        ({"steps": 10**6}, (48, "schedule")),
+        ({"steps": 30}, (3, "budget")),
+        ({"steps": 3}, (1, "budget")),
+        ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}}, (67, "overhead")),
+        ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "progress": 0}, (34, "overhead")),
+        ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
+        ({"last": {"costs": FAR.changed(download_seconds=2.5)}}, (160, "link")),
+        ({"every": {"costs": FAR}, "last": {"step_seconds": 0.05}}, (60, "link")),
+        ({"every": {"costs": FAR}, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (30, "link")),
+        ({"every": {"costs": SyncCosts(upload_seconds=99)}}, (500, "link")),
+        ({"every": {"costs": SyncCosts(cycle_bytes=10**7)}, "bandwidth_mbit": 0.7}, (1258, "cap")),
+        ({"every": {"costs": FAR, "step_seconds": 1e-320}}, (500, "link")),
+    ],
+)
+def test_the_interval_follows_its_tightest_limit(choose, situation, expected):
+    recipe = choose(**situation)
+    assert (recipe.interval_steps, recipe.interval_limit) == expected
+
+
+def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
+    bench = start()
+    commit(bench, rows, learners, seconds=2)
+    recipe = bench.merge_all(rows, learners, version=1).recipe
+    assert (recipe.interval_steps, recipe.interval_limit) == (160, "outer")
+
+
+@pytest.mark.parametrize(
+    ("situation", "expected"),
+    [
+        ({}, ("whitened", 0.6, 0.7)),
+        ({"count": 8}, ("whitened", 0.6, 0.7)),
+        ({"count": 2}, ("whitened", 0.42, 0.7)),
+        ({"count": 1}, ("mean", 1.0, 0.0)),
+        ({"steps": 80}, ("whitened", 1.0, 0.25)),
+        ({"steps": 5}, ("whitened", 1.0, 0.0)),
+        ({"sync": SyncSettings(interval_steps=400), "features": (AUTO_OUTER_STEP,)}, ("whitened", 1.0, 0.4)),
+        ({"every": {"uses_muon": True}}, ("whitened", 1.0, 0.0)),
+        ({"last": {"uses_muon": True}}, ("whitened", 0.6, 0.7)),
+        ({"features": ()}, ("rda", None, None)),
+        ({"is_buffers": True}, ("rda", 1.0, None)),
+    ],
+)
+def test_the_outer_step_follows_the_rounds_and_the_learners(choose, situation, expected):
+    recipe = choose(**situation)
+    assert (recipe.merge_rule, recipe.learning_rate, recipe.momentum) == expected
+
+
+def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
+    recipe = choose(features=(), every={"costs": FAR})
+    assert not {"momentum", "interval_steps", "interval_limit"} & recipe.model_dump(exclude_defaults=True).keys()
+    assert "uses rule 'whitened'" in merge_record_error(recipe.changed(merge_rule="whitened"), SYNC)
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [
+        ({"step_seconds": 0.001}, 0.104),
+        ({"step_seconds": 0.001, "costs": FAR}, 1.604),
+        ({"step_seconds": 30.0, "costs": SyncCosts(upload_seconds=40)}, 200.1),
+        ({"step_seconds": 30.0, "is_draining": True}, 10.0),
+    ],
+)
+def test_a_round_waits_for_a_step_and_an_upload(start, rows, learners, fields, seconds):
+    bench = start()
+    bench.look(rows[:1], [one.changed(**fields) for one in learners])
+    bench.pass_screen(rows[0])
+    assert bench.timer_at - bench.clock.now() == pytest.approx(seconds)
+    bench.wait(0.99 * seconds)
+    assert not bench.has(Merge)
+    bench.wait(0.02 * seconds)
+    assert bench.has(Merge)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_cap_spaces_out_partial_and_full_rounds(start, rows, learners, count):
+    bench, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
+    commit(bench, rows, learners)
+    bench.look(rows[:count], learners, version=1)
+    bench.pass_screen(*rows[:count])
+    assert not bench.has(Merge)
+    assert bench.timer_at - bench.clock.now() == pytest.approx(8)
+    bench.wait(8)
+    assert bench.has(Merge)
+
+
+def test_a_learner_that_leaves_does_not_wait_for_the_cap(start, rows, learners):
+    bench, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
+    commit(bench, rows, learners)
+    learners[0] = learners[0].changed(is_draining=True)
+    assert len(bench.merge_all(rows, learners, version=1).contributions) == 3

@@ -1,0 +1,74 @@
+"""Which parts of a run are automatic: at its creation, at a join, and after a change."""
+
+import pytest
+
+from isles.ops.admin.reconfigure import changed, differences
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.errors import ConfigError
+from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
+from isles.workers.comm.join import NewRun
+
+MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)
+TOKENS = Budget(tokens=1000)
+
+
+def create(budget=TOKENS, **settings):
+    sync = SyncSettings(**settings).with_fallbacks({"interval_steps": 9, "outer_momentum": 0.0})
+    return RunRecord.model_validate_json(NewRun("main", sync, budget).record(MANIFEST).model_dump_json())
+
+
+@pytest.mark.parametrize(
+    ("settings", "fixed"),
+    [
+        ({}, set()),
+        ({"codec_up": "int4", "num_fragments": 4, "quorum": 2, "grace_min_seconds": 1}, set()),
+        ({"interval_steps": 48}, {AUTO_INTERVAL}),
+        ({"budget": Budget(rounds=8)}, {AUTO_INTERVAL}),
+        ({"outer_momentum": 0.5}, {AUTO_OUTER_STEP}),
+        ({"outer_schedule": "cosine"}, {AUTO_OUTER_STEP}),
+        ({"grace_max_seconds": 0}, {AUTO_GRACE}),
+        ({"is_deterministic": True}, {AUTO_INTERVAL, AUTO_GRACE}),
+        ({"preset": "decoupled"}, set(FIXED_BY)),
+        ({"preset": "streaming"}, set(FIXED_BY)),
+    ],
+)
+def test_explicit_settings_win_even_at_their_default(settings, fixed):
+    record = create(**settings)
+    stated = {f"sync.{name}": value for name, value in settings.items() if name != "budget"}
+    assert FIXED_BY.keys() - record.features == fixed
+    assert record.first_difference(stated) is None
+
+
+@pytest.mark.parametrize("stated", [{"sync.interval_steps": 9}, {"sync.preset": "decoupled"}])
+def test_a_joiner_is_refused_if_its_setting_would_be_ignored(stated):
+    assert "automatic in this run" in create().first_difference(stated)
+
+
+def test_a_cap_adds_no_key_that_the_first_release_would_refuse():
+    record = create(bandwidth_mbit=20)
+    assert record.model_dump()["sync"].keys() == SETTINGS_ALWAYS_IN_DIGEST
+    assert (record.bandwidth_mbit, record.sync.digest) == (20, create().sync.digest)
+    assert record.first_difference({"sync.bandwidth_mbit": 20}) is None
+    assert "20.0 in this run" in record.first_difference({"sync.bandwidth_mbit": 5})
+
+
+@pytest.mark.parametrize("settings", [{"interval_steps": 8}, {"is_deterministic": True}, {"budget": Budget(rounds=8)}])
+def test_a_cap_without_effect_is_refused(settings):
+    with pytest.raises(ConfigError, match="needs an automatic interval"):
+        create(bandwidth_mbit=20, **settings)
+
+
+def test_a_change_fixes_only_its_part():
+    old = create()
+    assert changed(old, old.sync, TOKENS) == old
+    new = changed(old, old.sync, TOKENS, ["interval_steps"])
+    assert set(old.features) - set(new.features) == {AUTO_INTERVAL}
+    assert differences(old, new) == {"sync.interval_steps": ["automatic", 9]}
+
+
+def test_a_cap_can_be_lifted():
+    old = create(bandwidth_mbit=20)
+    new = changed(old, old.sync.model_copy(update={"bandwidth_mbit": 0}), TOKENS, ["bandwidth_mbit"])
+    assert new == create()
+    assert differences(old, new) == {"sync.bandwidth_mbit": [20, 0]}

@@ -1,0 +1,32 @@
+"""A learner's measurements for automatic synchronisation."""
+
+import pytest
+
+from isles.workers.sync.costs import CostMeter
+
+
+@pytest.mark.parametrize(("shares_cpu", "seconds"), [(False, 8), (True, 48)])
+def test_a_cycle_counts_all_fragments_and_background_work_only_on_a_cpu(shares_cpu, seconds):
+    meter = CostMeter(4, shares_cpu=shares_cpu)
+    for sample in (("submit", 1, 0), ("submit", 3, 1), ("encode", 10, 0), ("bytes_up", 5, 0), ("bytes_down", 7, 0)):
+        meter.add(*sample)
+    assert (meter.report().cycle_seconds, meter.report().cycle_bytes) == (seconds, 28)
+
+
+def test_one_slow_upload_is_ignored_and_two_are_not():
+    meter, reported = CostMeter(1, shares_cpu=True), []
+    meter.add("round_trip", 0.5)
+    assert meter.report().upload_seconds == 1.5
+    for seconds in (2, 60, 60):
+        meter.start("upload", 100)
+        meter.stop("upload", 100 + seconds)
+        reported.append(meter.report().upload_seconds)
+    assert reported == [2, 2, 60]
+
+
+def test_an_outage_is_no_sample():
+    meter = CostMeter(1, shares_cpu=True)
+    meter.start("upload", 0)
+    meter.cancel_all()
+    meter.stop("upload", 600)
+    assert meter.report().upload_seconds == 0
