@@ -41,7 +41,7 @@ PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
 FEATURE_ROLES: Final = {
     FIXED_ORDER_SUMS: ("outer",),
     ABSOLUTE_BUFFERS: ("outer", "worker", "relay"),
-    AUTO_INTERVAL: ("outer", "worker", "relay"),
+    AUTO_INTERVAL: ("outer",),  # older workers follow through sync requests, and the outer enforces the cap
     AUTO_OUTER_STEP: ("outer",),
     AUTO_GRACE: ("outer",),
 }

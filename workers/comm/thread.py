@@ -103,7 +103,7 @@ class CommThread:
         log: Logger,
         check_model: Callable[[], None] = lambda: None,
         worker: Executor | None = None,
-        features: Features | None = None,
+        features: Features = (),
         shares_cpu: bool = True,
     ) -> None:
         """Set up the thread. The initial `deltas` and `payloads` come from a checkpoint, `shards` from WELCOME.
@@ -411,7 +411,8 @@ class CommThread:
                 f"The broker at {self._address} restarted without this run: its store was emptied. Restore the old "
                 "store, or restart all workers with empty checkpoint folders."
             )
-        if welcome.run_record.sync != self._sync or self._features not in (None, welcome.run_record.features):
+        features = welcome.run_record.features  # a 3.0 relay drops them
+        if welcome.run_record.sync != self._sync or (features and self._features and features != self._features):
             raise RefusedError(
                 f"The settings of the run were changed while the broker at {self._address} was down. Restart this "
                 "worker; it resumes from its checkpoint."

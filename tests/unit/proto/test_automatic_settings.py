@@ -2,8 +2,12 @@
 
 import pytest
 
-from isles.ops.admin.reconfigure import changed, differences
+from isles.ops.admin.reconfigure import changed, differences, record_overrides
+from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.launcher.script import plan_script
+from isles.ops.settings import section_models
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
@@ -72,3 +76,11 @@ def test_a_cap_can_be_lifted():
     new = changed(old, old.sync.model_copy(update={"bandwidth_mbit": 0}), TOKENS, ["bandwidth_mbit"])
     assert new == create()
     assert differences(old, new) == {"sync.bandwidth_mbit": [20, 0]}
+
+
+def test_a_resumed_script_gets_no_stored_value_of_an_automatic_part(tmp_path):
+    record = create(codec_up="int8", bandwidth_mbit=20)
+    config = resolve(section_models(), flags=record_overrides(record, resolve(section_models())))
+    script = plan_script(["true"], RunFolder(tmp_path), State(), config, record)
+    assert not script.conflict(record)
+    assert script.settings["sync.codec_up"] == "int8"

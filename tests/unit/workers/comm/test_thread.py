@@ -35,6 +35,7 @@ from isles.proto.messages import (
     Row,
     Shards,
     ShardsLeased,
+    SyncCosts,
     VersionInfo,
     VersionReply,
     Welcome,
@@ -248,7 +249,23 @@ def test_a_contribution_that_was_closed_while_a_version_was_built_is_no_part_of_
 def test_progress_is_sent_each_heartbeat_and_only_the_newest_is_repeated(harness: Any) -> None:
     for _ in range(3):
         harness.pass_time(Limits().heartbeat_seconds)
-        assert harness.connection.take(Progress) == [Progress(steps=7)]
+        assert harness.connection.take(Progress) == [Progress(steps=7, costs=SyncCosts())]
+
+
+def test_progress_reports_the_measured_link_times(harness):
+    harness.pass_time(1.0)
+    [heartbeat] = harness.connection.take(Progress)
+    harness.encode(torch.ones(harness.flat.num_values[0]))
+    harness.clock.advance(0.25)
+    harness.answer(heartbeat, Alive())
+    harness.clock.advance(0.5)
+    harness.answer(*harness.connection.take(Offer), Accepted(id=ID))
+    harness.comm_thread.mailbox.take()
+    harness.hint("version", 1, fragment=0, version=4)
+    bring_own_version(harness, lambda: harness.clock.advance(2.0))
+    harness.pass_time(1.0)
+    costs = harness.connection.take(Progress)[-1].costs
+    assert (costs.round_trip_seconds, costs.upload_seconds, costs.download_seconds) == (0.25, 0.75, 2.0)
 
 
 @pytest.mark.parametrize(("has_dynamic_interval", "wanted"), [(False, []), (True, [StepTimesReported(0.25, 0.5)])])

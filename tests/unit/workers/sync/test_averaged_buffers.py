@@ -184,4 +184,8 @@ def test_an_idle_learner_ends_at_the_version_with_nothing_to_send(dtype):
 )
 def test_a_new_run_uses_absolute_buffers_only_if_it_has_some(model, features):
     manifest = Manifest.build(describe(model).specs, {}, 1)
-    assert NewRun("run", SYNC, Budget(rounds=1)).record(manifest).features == features
+    assert NewRun("run", SYNC, Budget(rounds=1)).record(manifest).features == (
+        *features,
+        "auto-outer-step",
+        "auto-grace",
+    )

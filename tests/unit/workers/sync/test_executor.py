@@ -19,6 +19,7 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import Mailbox
+from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
 from isles.workers.sync.executor import SyncExecutor, prefetched_first
 from isles.workers.sync.state_machine import SyncStateMachine
@@ -33,6 +34,7 @@ class OnePayload:
 
     def __init__(self, payloads: dict[ContributionId, bytes]) -> None:
         self.mailbox = Mailbox()
+        self.costs = CostMeter(1, shares_cpu=True)
         self.payloads = payloads
 
     def submit(self, order: Any, *, is_urgent: bool = True) -> None:
