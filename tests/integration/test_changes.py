@@ -43,7 +43,9 @@ def test_a_run_goes_on_under_other_settings_with_other_workers_and_rejects_nothi
 
     changed = next(one for one in small_run.events("up") if one["event"] == "run.changed")
     assert changed["settings_epoch"] == 1
-    assert {key.removeprefix("sync."): after for key, (_, after) in changed["changes"].items()} == CHANGES
+    changes = {key.removeprefix("sync."): pair for key, pair in changed["changes"].items()}
+    assert changes.pop("outer_learning_rate") == ["automatic", 0.7]  # fixed with the rest of the outer step
+    assert {key: after for key, (_, after) in changes.items()} == CHANGES
     history = small_run.ask("history", small_run.run_dir)
     epochs = [[one["settings_epoch"] for one in part["versions"][1:]] for part in history["fragments"]]
     assert all(one == sorted(one) and set(one) == {0, 1} for one in epochs)
