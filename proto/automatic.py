@@ -55,6 +55,8 @@ COSTLY_INTERVAL_MAX: Final = 500
 """Largest H that measured times can cause. DiLoCo was published with this value."""
 ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""
+TRANSFER_ROUND_TRIPS: Final = 2
+"""Round trips that an upload or a download waits for, whatever its size."""
 
 WHITENED: Final = "whitened"
 """The merge rule of an automatic outer step: `rda`, followed by whitening."""

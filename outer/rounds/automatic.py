@@ -21,6 +21,7 @@ from isles.proto.automatic import (
     COSTLY_INTERVAL_MAX,
     INTERVAL_MIN,
     ROUNDS_MIN,
+    TRANSFER_ROUND_TRIPS,
     WHITENED,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
@@ -36,7 +37,7 @@ CAP_HEADROOM: Final = 1.1
 """The same for the bandwidth cap, so that rounds rarely have to wait for it."""
 STRAGGLER_FACTOR: Final = 4.0
 STRAGGLER_SECONDS: Final = 10.0
-"""A link that is slower than both this multiple of the median and this time does not hold up the others."""
+"""A slow link counts with at most this multiple of the median, or this time if that is more."""
 JITTER_SECONDS: Final = 0.1
 """Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
 MOMENTUM_MAX: Final = 0.7
@@ -96,11 +97,11 @@ class RoundInputs:
 
     @property
     def _run_steps(self) -> float:
-        """Inner steps of one learner over the whole budget, with the present learners."""
+        """Inner steps of one learner over the whole budget, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
-        return (self.budget.tokens or 0) / (max(1.0, batch) * len(self._active))
+        return max(self.budget.tokens or 0, self.head.tokens_total) / (max(1.0, batch) * len(self._active))
 
     @property
     def _step_seconds(self) -> float:
@@ -146,12 +147,11 @@ class RoundInputs:
 
 
 def _transfer_seconds(costs: SyncCosts) -> float:
-    """Time for which one payload occupies the slower direction. Each transfer also waits for two round trips."""
-    return max(costs.upload_seconds, costs.download_seconds) - 2 * costs.round_trip_seconds
+    """Time for which one payload occupies the slower direction."""
+    return max(costs.upload_seconds, costs.download_seconds) - TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
 
 
 def _slowest(learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float]) -> float:
-    """Return the longest time of the live learners, leaving out stragglers."""
-    times = [max(0.0, seconds(one.costs)) for one in learners if one.is_live and one.costs]
-    limit = max(STRAGGLER_SECONDS, STRAGGLER_FACTOR * statistics.median_low(times or [0.0]))
-    return max((time for time in times if time <= limit), default=0.0)
+    """Return the longest time of the live learners. It is limited if fewer than half of them are far slower."""
+    times = [max(0.0, seconds(one.costs)) for one in learners if one.is_live and one.costs] or [0.0]
+    return min(max(times), max(STRAGGLER_SECONDS, STRAGGLER_FACTOR * statistics.median_high(times)))

@@ -336,9 +336,10 @@ class CommThread:
         self.mailbox.arrive(VersionArrived(fragment, held.version, row, built.tokens_total, built.interval_steps))
         work_seconds = self._take_work_seconds()
         if built.update_bytes:
-            self.costs.add("decode", work_seconds, fragment)
+            share = built.update_bytes / built.chain_bytes  # below 1 while catching up
+            self.costs.add("decode", share * work_seconds, fragment)
             self.costs.add("bytes_down", built.update_bytes, fragment)
-            self.costs.stop("download", self._clock.now(), fragment)
+            self.costs.stop("download", self._clock.now(), fragment, share)
         self.costs.cancel("download", fragment)
 
     def _handle_notification(self, hint: Hint) -> None:

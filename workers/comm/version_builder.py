@@ -69,7 +69,9 @@ class BuiltVersion:
     tokens_total: int
     interval_steps: int = 0
     update_bytes: int = 0
-    """Mean size of the updates that were downloaded; 0 if there were none, or if a snapshot came first."""
+    """Mean size of the updates that were downloaded; 0 if there were none."""
+    chain_bytes: int = 0
+    """Size of all those updates, and of the snapshot before them if there was one."""
 
 
 @dataclass
@@ -300,9 +302,10 @@ class VersionBuilder:
         track.chain = None
         if track.is_wanted_again:
             self.want(track.fragment)
-        head, updates = reply.head, () if reply.snapshot else reply.updates
-        update_bytes = sum(blob.size_bytes for blob in updates) // max(1, len(updates))
-        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, update_bytes)]
+        head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
+        snapshot = reply.snapshot.parameters if reply.snapshot else None
+        sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
+        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes)]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from typing import Final, Literal
 
+from isles.proto.automatic import TRANSFER_ROUND_TRIPS
 from isles.proto.messages import COST_SECONDS_MAX, SyncCosts
 
 Measure = Literal["round_trip", "upload", "download", "bytes_up", "bytes_down", "submit", "apply", "encode", "decode"]
@@ -39,10 +40,11 @@ class CostMeter:
         """Start timing, unless this measure is being timed already."""
         self._started.setdefault((measure, fragment), now)
 
-    def stop(self, measure: Measure, now: float, fragment: int = 0) -> None:
-        """Record the time since `start`, if there was one."""
+    def stop(self, measure: Measure, now: float, fragment: int = 0, share: float = 1.0) -> None:
+        """Record the time since `start`, if there was one, as if only `share` of the bytes had been transferred."""
         if (started := self._started.pop((measure, fragment), None)) is not None:
-            self.add(measure, now - started, fragment)
+            latency = min(now - started, TRANSFER_ROUND_TRIPS * self._largest("round_trip"))
+            self.add(measure, latency + share * (now - started - latency), fragment)
 
     def cancel(self, measure: Measure, fragment: int = 0) -> None:
         self._started.pop((measure, fragment), None)

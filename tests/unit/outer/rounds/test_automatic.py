@@ -11,6 +11,7 @@ from isles.proto.run_record import Budget, SyncSettings
 
 SYNC = SyncSettings()
 FAR = SyncCosts(round_trip_seconds=0.25, upload_seconds=0.5, download_seconds=0.5)
+SLOW_STEPS = {"step_seconds": 2, "costs": FAR}
 
 
 @pytest.fixture
@@ -59,7 +60,9 @@ def commit(bench, rows, learners, seconds=0.0):
         ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
         ({"last": {"costs": FAR.changed(download_seconds=2.5)}}, (160, "link")),
         ({"every": {"costs": FAR}, "last": {"step_seconds": 0.05}}, (60, "link")),
-        ({"every": {"costs": FAR}, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (30, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (40, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "count": 2}, (396, "link")),
+        ({"steps": 1, "progress": 1600}, (20, "schedule")),
         ({"every": {"costs": SyncCosts(upload_seconds=99)}}, (500, "link")),
         ({"every": {"costs": SyncCosts(cycle_bytes=10**7)}, "bandwidth_mbit": 0.7}, (1258, "cap")),
         ({"every": {"costs": FAR, "step_seconds": 1e-320}}, (500, "link")),
@@ -68,6 +71,14 @@ def commit(bench, rows, learners, seconds=0.0):
 def test_the_interval_follows_its_tightest_limit(choose, situation, expected):
     recipe = choose(**situation)
     assert (recipe.interval_steps, recipe.interval_limit) == expected
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+def test_a_slower_link_never_shortens_the_interval(choose, count):
+    slower = [{"costs": SyncCosts(upload_seconds=one, download_seconds=one)} for one in (1, 4, 9.9, 10.1, 30, 600)]
+    intervals = [choose(count=count, every=SLOW_STEPS, last=one, progress=0).interval_steps for one in slower]
+    assert intervals == sorted(intervals)
+    assert intervals[-1] >= 40
 
 
 def test_a_slow_outer_lengthens_the_interval(start, rows, learners):

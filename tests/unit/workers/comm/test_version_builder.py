@@ -202,6 +202,16 @@ def test_a_checkpoint_is_brought_forward_by_the_updates_after_it_bit_by_bit() ->
     assert torch.equal(built.held.values, history.values[4])
 
 
+def test_a_catch_up_reports_the_size_of_one_update_and_of_all_downloads():
+    history, (builder, connection, _) = History(), make()
+    builder.want(0)
+    answer(builder, connection, history.reply(3, None, snapshot=1))
+    payloads = [encode("fp32", history.values[1]), *history.updates[2:4]]
+    *_, (built,) = (deliver(builder, payload) for payload in payloads)
+    assert built.update_bytes == (len(payloads[1]) + len(payloads[2])) // 2
+    assert built.chain_bytes == sum(map(len, payloads))
+
+
 def test_a_checkpoint_that_is_not_what_was_committed_is_left_at_once() -> None:
     history = History()
     builder, connection, log = make()

@@ -30,3 +30,12 @@ def test_an_outage_is_no_sample():
     meter.cancel_all()
     meter.stop("upload", 600)
     assert meter.report().upload_seconds == 0
+
+
+@pytest.mark.parametrize(("elapsed", "seconds"), [(41, 5), (0.75, 0.75)])
+def test_a_catch_up_counts_as_one_update_with_all_of_its_latency(elapsed, seconds):
+    meter = CostMeter(1, shares_cpu=True)
+    meter.add("round_trip", 0.5)
+    meter.start("download", 0)
+    meter.stop("download", elapsed, share=0.1)
+    assert meter.report().download_seconds == seconds
