@@ -352,18 +352,19 @@ class RunRecord(BaseModel):
     def first_difference(self, stated: dict[str, Any]) -> str | None:
         """Describe the first explicit setting that differs from the run's, or return None if all match.
 
-        `stated` has dotted keys such as `sync.interval_steps`. An unknown key counts as a difference.
+        `stated` has dotted keys such as `sync.interval_steps`. An unknown key counts as a difference. A setting of an
+        automatic part matches its stored value, so that a process which spells out the defaults can join.
         """
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         for key in sorted(stated):
-            if key in automatic_keys(self.features):
-                return f"{key} = {stated[key]!r} would fix values that are automatic in this run: omit it"
             node: Any = mine
             for part in key.split("."):
                 if not isinstance(node, dict) or part not in node:
                     return f"this run has no setting {key}"
                 node = node[part]
+            if node != stated[key] and key in automatic_keys(self.features):
+                return f"{key} = {stated[key]!r} would fix values that are automatic in this run: omit it"
             if node != stated[key]:
                 return f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
         return None

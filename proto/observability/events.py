@@ -88,6 +88,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.unblocked": ("fragment",),
     "resources.low": ("text",),
     "fragments.chosen": ("num_fragments", "text"),
+    "settings.ignored": ("keys", "text"),
     "join.progressed": ("num_done", "num_fragments", "bytes", "text"),
     "checkpoint.stored": ("fragment", "version", "bytes", "seconds"),
     "round.opened": ("fragment", "version", "learner"),

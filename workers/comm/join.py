@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, without_fixed
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, automatic_keys, without_fixed
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
@@ -253,6 +253,12 @@ class Joiner:
         update = {"run": record.run, "manifest_digest": manifest.digest}
         self._connection.client.hello = hello.model_copy(update=update)
         self._log.info("broker.joined", address=self._address, run=record.run)
+        if ignored := sorted(hello.stated.keys() & automatic_keys(record.features)):
+            text = (
+                f"Run {record.run} synchronises automatically, although this worker sets {', '.join(ignored)}. To fix "
+                "these values, give them to the process that creates a run, or use `isles change`."
+            )
+            self._log.warning("settings.ignored", keys=ignored, text=text)
         return Joined(welcome, record, manifest, tensors)
 
     # --------------------------------------------------------------------------------------------------------- waiting

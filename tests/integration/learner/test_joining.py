@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedError, UnreachableError
+from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm import join
 
@@ -138,6 +139,18 @@ def test_a_stated_setting_that_is_not_the_runs_is_refused_by_name(world: Any) ->
     with pytest.raises(RefusedError, match=r"sync\.interval_steps"):
         world.make("us-1", stated={"sync.interval_steps": 99}).learner.start()
     first.learner.close()
+
+
+def test_stating_a_default_that_the_run_chooses_automatically_gives_a_warning(world):
+    warnings = []
+
+    class Log(SilentLogger):
+        def warning(self, event, **fields):
+            warnings.append((event, fields.get("keys")))
+
+    stated = {"sync.interval_steps": 48, "sync.quorum": 1}
+    with world.make(sync=SyncSettings(num_fragments=2)), world.make("us-1", stated=stated, log=Log()):
+        assert ("settings.ignored", ["sync.interval_steps"]) in warnings
 
 
 def test_a_model_of_another_type_is_refused_with_the_tensor_that_differs(world: Any) -> None:

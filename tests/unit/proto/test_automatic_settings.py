@@ -44,9 +44,14 @@ def test_explicit_settings_win_even_at_their_default(settings, fixed):
     assert record.first_difference(stated) is None
 
 
-@pytest.mark.parametrize("stated", [{"sync.interval_steps": 9}, {"sync.preset": "decoupled"}])
+@pytest.mark.parametrize("stated", [{"sync.interval_steps": 10}, {"sync.preset": "diloco"}])
 def test_a_joiner_is_refused_if_its_setting_would_be_ignored(stated):
     assert "automatic in this run" in create().first_difference(stated)
+
+
+def test_a_joiner_may_state_the_stored_values_as_in_the_first_release():
+    record = create()
+    assert record.first_difference({f"sync.{name}": one for name, one in record.sync.model_dump().items()}) is None
 
 
 def test_a_cap_adds_no_key_that_the_first_release_would_refuse():
