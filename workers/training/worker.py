@@ -182,7 +182,7 @@ class _Worker:
             found = learner.record
             if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
                 seed,
-                sync,
+                sync.model_copy(update={"bandwidth_mbit": None}),  # the record keeps the cap elsewhere
                 shared_task_settings(task),
                 task.corpus_digest,
             ):
