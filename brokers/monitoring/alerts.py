@@ -123,7 +123,7 @@ class Alerts:
             self._num_single += 1
             [learner] = learners
             remedy = (
-                "check their links and step times, or raise sync.grace_min_seconds"  # this keeps the window automatic
+                "check their links and step times, or raise sync.grace_min_seconds up to 10"  # it stays automatic
                 if is_automatic
                 else "check sync.overlap_steps and sync.grace_max_seconds"
             )
