@@ -88,6 +88,7 @@ class FragmentDriver:
             is_buffers=manifest.fragments[fragment].is_buffers,
             features=record.features,
             bandwidth_mbit=record.bandwidth_mbit,
+            num_values=manifest.fragments[fragment].num_values,
         )
         self.timer_at: float | None = None
         self._fragment = fragment

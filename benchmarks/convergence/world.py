@@ -31,7 +31,7 @@ from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, SyncCosts, VersionInfo
+from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -114,6 +114,7 @@ class Round:
     pending: dict[str, Open] = field(default_factory=dict)
     version: int = 0
     tokens: int = 0
+    recipe: Recipe | None = None
     opened_at: float = 0.0
     merge_at: float | None = None
 
@@ -377,8 +378,16 @@ class World:
             grace_seconds=self.grace,
             waited_seconds=0.0,
         )
-        head = VersionInfo(fragment=fragment, version=one.version, parameters_digest="0" * 64, tokens_total=one.tokens)
-        recipe = automatic.RoundInputs(self.sync, self.budget, head, contributions, infos).complete(recipe)
+        head = VersionInfo(
+            fragment=fragment,
+            version=one.version,
+            parameters_digest="0" * 64,
+            tokens_total=one.tokens,
+            recipe=one.recipe,
+        )
+        rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in merged), merged[0].decoded.size)
+        inputs = automatic.RoundInputs(self.sync, self.budget, head, contributions, infos, delta_rms=rms)
+        recipe = one.recipe = inputs.complete(recipe)
         self.interval.follow(fragment, recipe.interval_steps)
         one.tokens += sum(contribution.tokens for contribution in contributions)
         deltas = (opened.decoded for opened in merged)

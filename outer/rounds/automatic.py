@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -45,6 +45,10 @@ MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
 GAIN_MAX: Final = 2.0
 """Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
+WHITENING_DISTANCE: Final = 0.004
+"""Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
+EARLY_ROUNDS_MAX: Final = 50
+"""Rounds after which it begins anyway, since a fragment of sparse embeddings moves little on average."""
 
 
 def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
@@ -63,6 +67,12 @@ def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float
     return 8e-6 * largest / bandwidth_mbit
 
 
+def delta_rms(norms: Iterable[float | None], num_values: int) -> float:
+    """Return the root mean square of the median delta from the deltas' L2 norms, or infinity if there is none."""
+    known = [norm for norm in norms if norm is not None]
+    return statistics.median(known) / math.sqrt(num_values) if known else math.inf
+
+
 @dataclass(frozen=True)
 class RoundInputs:
     """The state of the run when a round of a trained fragment closes."""
@@ -73,6 +83,8 @@ class RoundInputs:
     contributions: Sequence[Contribution]
     learners: Sequence[LearnerInfo]
     bandwidth_mbit: float | None = None
+    delta_rms: float = math.inf
+    """Root mean square of the median contribution; infinite if unmeasured."""
 
     def complete(self, recipe: Recipe) -> Recipe:
         """Add the choices for the automatic features of `recipe`."""
@@ -112,6 +124,13 @@ class RoundInputs:
             return math.inf
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
 
+    @property
+    def _is_early(self) -> bool:
+        """Whether the weights have barely moved. The dominant directions, which whitening slows, then matter most."""
+        if self.head.version >= EARLY_ROUNDS_MAX or (self.head.recipe and self.head.recipe.merge_rule == WHITENED):
+            return False
+        return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
+
     def _link_latency(self) -> float:
         """Seconds on the links from a round's first delta to its version: two uploads in turn, then a download."""
         return _slowest(self.learners, lambda costs: 2 * costs.upload_seconds + costs.download_seconds)
@@ -139,11 +158,12 @@ class RoundInputs:
         num_learners, rounds = len(self._active), max(MOMENTUM_ROUNDS_MIN, self._run_steps / interval)
         if num_learners == 1:  # the run then follows the learner's own loop
             return "mean", 1.0, 0.0
+        rule = "rda" if self._is_early else WHITENED
         if 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= num_learners:
-            return WHITENED, 1.0, 0.0
+            return rule, 1.0, 0.0
         momentum = round(min(MOMENTUM_MAX, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds)), 2)
         gain = min(GAIN_MAX, math.sqrt(num_learners))
-        return WHITENED, round(min(1.0, gain * (1 - momentum)), 2), momentum
+        return rule, round(min(1.0, gain * (1 - momentum)), 2), momentum
 
 
 def _transfer_seconds(costs: SyncCosts) -> float:

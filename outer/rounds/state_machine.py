@@ -168,6 +168,7 @@ class RoundStateMachine:
         is_buffers: bool = False,
         features: Features = (),
         bandwidth_mbit: float | None = None,
+        num_values: int = 1,
         list_seconds: float = LIST_SECONDS,
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
@@ -179,6 +180,7 @@ class RoundStateMachine:
         self.is_buffers = is_buffers
         self._features = features
         self._bandwidth_mbit = bandwidth_mbit
+        self._num_values = num_values
         self._merged_at = -math.inf
         """When this outer began the merge that it last committed."""
         self.state = State.STANDBY
@@ -478,8 +480,10 @@ class RoundStateMachine:
             decision=decision,
         )
         if not self.is_buffers:
+            norms = (one.norm for one in self._results.candidates(contributions, self._learners))
+            delta_rms = automatic.delta_rms(norms, self._num_values)
             recipe = automatic.RoundInputs(
-                self.sync, self.budget, self._head, contributions, self._learners, self._bandwidth_mbit
+                self.sync, self.budget, self._head, contributions, self._learners, self._bandwidth_mbit, delta_rms
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

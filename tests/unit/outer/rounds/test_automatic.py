@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.outer.rounds.events import LeaseGranted, Merge, Merged
+from isles.outer.rounds.events import LeaseGranted, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTO_OUTER_STEP, FIXED_BY
@@ -107,6 +107,28 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
 def test_the_outer_step_follows_the_rounds_and_the_learners(choose, situation, expected):
     recipe = choose(**situation)
     assert (recipe.merge_rule, recipe.learning_rate, recipe.momentum) == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "last_rule", "norms", "rule"),
+    [
+        (0, None, (0.01, 0.03, 0.05), "rda"),
+        (0, None, (0.03, 0.05, 0.06), "whitened"),
+        (2, "rda", (0.01, 0.01, 0.01), "rda"),
+        (4, "rda", (0.01, 0.01, 0.01), "whitened"),
+        (5, "whitened", (1e-6, 1e-6, 1e-6), "whitened"),
+        (49, "rda", (1e-6, 1e-6, 1e-6), "rda"),
+        (50, "rda", (1e-6, 1e-6, 1e-6), "whitened"),
+    ],
+)
+def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learners, version, last_rule, norms, rule):
+    bench, last = start(num_values=100), last_rule and choose().changed(merge_rule=last_rule)
+    bench.look(rows, learners, version, recipe=last)
+    for row, norm in zip(rows, norms, strict=True):
+        bench.tell(PayloadScreened(row.id, norm=norm))
+    recipe = bench.one(Merge).plan.recipe
+    assert (recipe.merge_rule, recipe.momentum) == (rule, 0.7)
+    assert merge_record_error(recipe, SYNC) is None
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
