@@ -70,6 +70,8 @@ def derived_keys(config: Config) -> set[str]:
     name, keys = task_name(config), {"sync.num_fragments", *automatic_keys(FIXED_BY)}
     if name in BUILT_IN_TASKS:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if name == PRETRAINED or key not in ALWAYS_RECORDED}
+        if config.section("task", TaskSettings).optimizer == "muon":
+            keys.add("task.learning_rate")
     if name == PRETRAINED:
         keys |= {f"sync.{key}" for key in type(config.sections["sync"]).model_fields}
     return keys - config.stated.keys()

@@ -13,7 +13,7 @@ from typing import cast
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, REQUIRED, Task, defines, is_task_name
-from isles.workers.tasks.settings import parse_settings, scratch_defaults
+from isles.workers.tasks.settings import parse_settings
 
 
 def check_task(name: str) -> None:
@@ -98,7 +98,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
     if name == BUILT_IN:
         from isles.workers.tasks.gpt import make_gpt_task
 
-        return make_gpt_task(parse_settings(scratch_defaults() | dict(settings or {})))
+        return make_gpt_task(parse_settings(settings or {}))
     if name == PRETRAINED:
         from isles.workers.tasks.pretrained import make_pretrained_task
 

@@ -25,12 +25,16 @@ if TYPE_CHECKING:
 
 VALIDATION_BATCH: Final = 32
 """Rows per forward pass of a validation: enough for full speed, few enough for small memories."""
+MUON_RATE: Final = 8e-3
+"""Default peak learning rate with Muon, which is stable at higher rates than AdamW."""
 
 
 def make_gpt_task(settings: TaskSettings) -> GPTTask | GPTDataTask:
     """Choose the task for `data` or for `corpus`. Raises ConfigError for settings that it would ignore."""
     settings.refuse(MODEL_ONLY, "needs --model.")
     settings.refuse(frozenset({"model"}), "cannot be used in a run of the built-in GPT. Leave out --model.")
+    if settings.optimizer == "muon" and "learning_rate" not in settings.model_fields_set:
+        settings = settings.model_copy(update={"learning_rate": MUON_RATE})
     if settings.data:
         settings.refuse(frozenset({"corpus"}), "and --data both name the training data. Pass only --data.")
         return GPTDataTask(settings)

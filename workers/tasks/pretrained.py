@@ -24,7 +24,7 @@ from isles.workers.models.lora import add_lora
 from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import Batch, DataTask, TextTask
-from isles.workers.tasks.settings import TaskSettings, parse_settings, scratch_defaults
+from isles.workers.tasks.settings import TaskSettings, parse_settings
 from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
 
 METADATA_PREFIX: Final = "meta_"
@@ -56,8 +56,7 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | I
         settings.refuse(frozenset({"dtype"}), reason)
     source = ModelSource(settings.model, settings.revision, settings.trust_remote_code)
     rate = SCRATCH_RATE if settings.from_scratch else LORA_RATE if settings.lora_rank else FULL_RATE
-    defaults: dict[str, Scalar] = scratch_defaults() if settings.from_scratch else {"weight_decay": 0.0}
-    defaults["learning_rate"] = rate
+    defaults = {"learning_rate": rate} | ({} if settings.from_scratch else {"weight_decay": 0.0})
     given = settings.model_dump(exclude_unset=True)
     if source.is_image_classifier:
         return ImageClassificationTask(parse_settings(defaults | given), source, metadata)

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import NotNegative, Positive, Scalar, Share
 from isles.workers.data.settings import DataSettings, Text
-
-OptimizerName = Literal["adamw", "muon"]
-SCRATCH_OPTIMIZER: Final[OptimizerName] = "adamw"
-"""Default of new runs from random weights. The field's own default is what a record without the entry means."""
 
 
 class _TrainingSettings(BaseModel):
@@ -34,14 +30,13 @@ class _TrainingSettings(BaseModel):
         default=64, description="tokens per example; with --model the default is the model's limit, at most 1024"
     )
     batch_size: Annotated[int, Field(ge=1, le=65_536)] = Field(default=4, description="examples per batch and worker")
-    optimizer: OptimizerName = Field(
-        default="adamw",
-        description="inner optimizer; muon leaves embeddings, heads and vectors to AdamW; "
-        f"a new run from scratch defaults to {SCRATCH_OPTIMIZER}",
+    optimizer: Literal["adamw", "muon"] = Field(
+        default="adamw", description="inner optimizer; muon leaves embeddings, heads and vectors to AdamW"
     )
     learning_rate: Positive = Field(
         default=2e-3,
-        description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch",
+        description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch; "
+        "8e-3 for the built-in GPT with muon",
     )
     warmup_fraction: Annotated[float, Field(ge=0, lt=1)] = Field(
         default=0.05, description="fraction of the run spent on learning-rate warm-up"
@@ -100,11 +95,6 @@ class TaskSettings(DataSettings, _TrainingSettings):
         """Raise ConfigError if one of these settings, which would have no effect, differs from its default."""
         for name, value in self.model_dump(include=set(names), exclude_defaults=True).items():
             raise ConfigError(f"task.{name} = {value!r} {reason}")
-
-
-def scratch_defaults() -> dict[str, Scalar]:
-    """Return the defaults of a new run that starts from random weights."""
-    return {"optimizer": SCRATCH_OPTIMIZER}
 
 
 def parse_settings(settings: Mapping[str, Scalar]) -> TaskSettings:

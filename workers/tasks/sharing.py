@@ -54,7 +54,6 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
         ConfigError: If a setting given here contradicts the run.
     """
     merged = {name: value for name, value in record.items() if name not in LOCAL}
-    merged.setdefault("optimizer", "adamw")  # whatever the default of new runs is
     is_private = bool(record.get("private_data"))
     free = PER_WORKER | (TaskSettings.data_fields() if is_private else frozenset())
     if is_private:

@@ -6,7 +6,11 @@ import pytest
 import torch
 from torch import nn
 
+from isles.ops.cli.options import load_config
+from isles.ops.launcher.prepare import derived_keys
+from isles.ops.settings import section_models
 from isles.proto.errors import ConfigError
+from isles.workers.comm.run_record import own_task_settings
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.custom import CustomTask
 from isles.workers.tasks.discovery import load_task
@@ -16,7 +20,7 @@ from isles.workers.training import muon
 from isles.workers.training.muon import Muon, orthogonalise, parameter_groups
 from isles.workers.training.step import InnerStep
 
-TINY = {"layers": 2, "width": 8, "heads": 1, "context": 16}
+TINY = {"layers": 2, "width": 8, "heads": 1, "context": 16, "learning_rate": 0.002}
 
 
 @pytest.fixture(autouse=True)
@@ -155,20 +159,30 @@ def test_only_hidden_linear_maps_use_muon():
         assert {0.5 if one.dim() > 1 else 0.0 for one in group["params"]} == {group["weight_decay"]}
 
 
-@pytest.mark.parametrize("default", ["adamw", "muon"])
 @pytest.mark.parametrize("chosen", ["adamw", "muon"])
-def test_a_run_keeps_its_optimizer_whatever_the_default_of_new_runs(monkeypatch, default, chosen):
+def test_a_run_keeps_its_optimizer(chosen):
     def name_of(settings):
         task = load_task("gpt", settings)
         return type(task.make_optimizer(task.build_model(1))).__name__.lower()
 
-    monkeypatch.setattr("isles.workers.tasks.settings.SCRATCH_OPTIMIZER", default)
     record = gpt(optimizer=chosen)[0].shared_settings
     assert record.keys() - ALWAYS_RECORDED == ({"optimizer"} if chosen == "muon" else set())
-    assert name_of(TINY) == default
+    assert name_of(TINY) == "adamw"
     assert name_of(adopt(record, {})) == name_of(adopt(record, {"optimizer": chosen})) == chosen
     with pytest.raises(ConfigError, match=f"optimizer is '{chosen}' in this run"):
         adopt(record, {"optimizer": "muon" if chosen == "adamw" else "adamw"})
+
+
+@pytest.mark.parametrize(
+    ("flags", "rate"),
+    [([], 0.002), (["task.optimizer=muon"], 0.008), (["task.optimizer=muon", "task.learning_rate=0.002"], 0.002)],
+)
+def test_the_default_rate_of_the_gpt_follows_its_optimizer_also_through_a_run_folder(tmp_path, flags, rate):
+    given = load_config(section_models(), file=None, stated=[], assignments=flags)
+    (tmp_path / "config.toml").write_text(given.to_toml(derived_keys(given)))
+    for config in (given, load_config(section_models(), file=tmp_path / "config.toml", stated=[])):
+        record = load_task("gpt", own_task_settings(config)).shared_settings
+        assert record["learning_rate"] == load_task("gpt", adopt(record, {})).schedule.peak == rate
 
 
 def test_a_custom_task_obeys_the_setting_unless_it_makes_its_own_optimizer():
@@ -179,9 +193,9 @@ def test_a_custom_task_obeys_the_setting_unless_it_makes_its_own_optimizer():
 
 
 @pytest.mark.slow
-def test_fine_tuning_ignores_the_default_for_training_from_scratch(monkeypatch, tiny_model):
-    monkeypatch.setattr("isles.workers.tasks.settings.SCRATCH_OPTIMIZER", "muon")
-    for settings, kind in [({}, torch.optim.AdamW), ({"from_scratch": True}, Muon), ({"optimizer": "muon"}, Muon)]:
+def test_a_pretrained_model_uses_muon_only_if_asked(tiny_model):
+    adamw = torch.optim.AdamW
+    for settings, kind in [({}, adamw), ({"from_scratch": True}, adamw), ({"optimizer": "muon"}, Muon)]:
         task = load_task("hf", {"model": str(tiny_model()), **settings})
         assert type(task.make_optimizer(nn.Linear(2, 2))) is kind
 
