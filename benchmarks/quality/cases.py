@@ -25,7 +25,7 @@ class Workload:
     """A model, its data and its learners. All methods share its tokens, rates and seeds."""
 
     data: str
-    """`gpt`, `lora`, `images` or `skewed`."""
+    """`gpt`, `lora`, `full`, `images` or `skewed`."""
     rate: float
     """Centre of the learning-rate sweep."""
     optimizer: str = "adamw"
@@ -34,6 +34,12 @@ class Workload:
     methods: tuple[str, ...] = (DATA_PARALLEL, ISLES)
     seeds: tuple[int, ...] = (2, 3, 4)
     """Seeds of the comparison. They exclude the sweep's, on which the best rate also had the best luck."""
+    is_swept: bool = True
+    """Without a sweep, all methods use `rate`."""
+
+    @property
+    def is_fine_tuning(self) -> bool:
+        return self.data in ("lora", "full")
 
     @property
     def name(self) -> str:
@@ -49,6 +55,7 @@ WORKLOADS: Final = (
     Workload("images", 0.008),
     Workload("skewed", 0.008, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
     Workload("lora", 0.002, num_steps=64, seeds=(2,)),
+    Workload("full", 5e-5, num_steps=40, seeds=(2,), is_swept=False),
     Workload("gpt", 0.004, num_learners=2),
     Workload("gpt", 0.004, num_learners=8),
 )
@@ -73,6 +80,8 @@ class Trial(NamedTuple):
 
 def sweep(workload: Workload, results: Results) -> tuple[list[float], dict[str, float]]:
     """Return the rates that all methods try, and each method's best one. There is none while runs are missing."""
+    if not workload.is_swept:
+        return [], dict.fromkeys(workload.methods, workload.rate)
     rates = [workload.rate / 2, workload.rate, workload.rate * 2]
     while all(Trial(workload, method, rate).is_in(results) for method in workload.methods for rate in rates):
         best = {

@@ -4,6 +4,7 @@
 
 gpt       a byte-level GPT from scratch, with AdamW or Muon
 lora      a LoRA fine-tune of a pretrained language model
+full      a short fine-tune of all its weights, at the trainer's default rate and without a sweep
 images    a convolutional classifier on Fashion-MNIST, dealt to the learners at random
 skewed    the same with 90 % of the images dealt by label
 
@@ -34,8 +35,8 @@ from isles.proto.digests import digest_of
 def parse() -> tuple[argparse.Namespace, list[Workload]]:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, help="text file for the GPT; without it, Python's standard library")
-    parser.add_argument("--fine-tuning-text", type=Path, help="text file for LoRA; without it, LoRA is left out")
-    parser.add_argument("--model", default="distilbert/distilgpt2", help="pretrained model for LoRA")
+    parser.add_argument("--fine-tuning-text", type=Path, help="text file for lora and full, which need it")
+    parser.add_argument("--model", default="distilbert/distilgpt2", help="pretrained model for lora and full")
     parser.add_argument(
         "--images",
         type=Path,
@@ -52,10 +53,10 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
         one.shortened() if arguments.short else one
         for one in WORKLOADS
         if any(text in one.name for text in arguments.only or [""])
-        and (one.data != "lora" or arguments.fine_tuning_text)
+        and (not one.is_fine_tuning or arguments.fine_tuning_text)
     ]
     if not workloads:
-        parser.error(f"choose from {', '.join(one.name for one in WORKLOADS)}; lora needs --fine-tuning-text")
+        parser.error(f"choose from {', '.join(one.name for one in WORKLOADS)}; two need --fine-tuning-text")
     for path in filter(None, (arguments.text, arguments.fine_tuning_text)):
         if not path.is_file():
             parser.error(f"there is no file {path}")
@@ -95,7 +96,7 @@ def rows(workload: Workload, results: Results) -> Iterator[str]:
         cells = (
             workload.name,
             method + ("" if rate == best.get(method, rate) else ", unchanged rate"),
-            f"{rate:g}" + (" (edge)" if rate in (rates[0], rates[-1]) else ""),
+            f"{rate:g}" + (" (edge)" if rate in rates[:1] + rates[-1:] else ""),
             len(runs),
             f"{statistics.fmean(losses.values()):.4f}",
             "" if method == DATA_PARALLEL else gap,

@@ -35,7 +35,7 @@ SYNC: Final = {
         merge_rule="mean", outer_learning_rate=1.0, outer_momentum=0.0, codec_up="fp32", codec_down="fp32"
     ),
 }
-LORA: Final = {"lora_rank": 8, "context": 48, "batch_size": 1, "validation_windows": 64}
+FINE_TUNING: Final = {"context": 48, "batch_size": 1, "validation_windows": 64}
 
 
 @dataclass(frozen=True)
@@ -61,9 +61,10 @@ def make_task(trial: Trial, sources: Sources) -> Task:
     workload = trial.workload
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer)
-    if workload.data == "lora":
-        data = str(sources.fine_tuning_text)
-        return load_task("hf", {**LORA, "model": sources.model, "data": data, "learning_rate": trial.rate})
+    if workload.is_fine_tuning:
+        source = {"model": sources.model, "data": str(sources.fine_tuning_text)}
+        rank = 8 if workload.data == "lora" else 0
+        return load_task("hf", {**FINE_TUNING, **source, "lora_rank": rank, "learning_rate": trial.rate})
     skew = SKEW if workload.data == "skewed" else 0.0
     return cast("Task", ImageTask(sources.images, LearningRateSchedule(trial.rate), workload.num_learners, skew))
 

@@ -118,7 +118,7 @@ def main() -> int:
         check_plot(arguments.plot)
     path, shape = arguments.json, Shape(1e6 * arguments.megabits, arguments.milliseconds / 1000)
     settings = {name: str(value) for name, value in vars(arguments).items() if name not in ("json", "plot", "only")}
-    saved = json.loads(path.read_text()) if path and path.exists() else {"settings": settings, "results": {}}
+    saved: Any = json.loads(path.read_text()) if path and path.exists() else {"settings": settings, "results": {}}
     if saved["settings"] != settings:
         raise SystemExit(f"{path} has results for {saved['settings']}: name another file or equal settings")
     print("| Method | Loss | Seconds | Relative speed | Rounds | MB on one link |\n" + "|---" * 6 + "|")
