@@ -123,8 +123,8 @@ def measure(arguments: argparse.Namespace) -> None:
     batches = task.batches(dict.fromkeys(range(16), 0), arguments.seed)
     learner = None
     if arguments.broker:
-        # More tokens than will be trained: the run must not end before the measurement does.
-        budget = Budget(tokens=10 * task.tokens_per_batch * (arguments.warmup + arguments.steps))
+        # The automatic interval follows the progress, so measure a whole run. It must not end earlier.
+        budget = Budget(tokens=task.tokens_per_batch * (arguments.warmup + arguments.steps + 1))
         learner = Learner(model, optimizer, broker=arguments.broker, learner="one", budget=budget, seed=arguments.seed)
         learner.start()
     started = blocked = 0.0

@@ -130,6 +130,8 @@ class CommThread:
         self._timed_report: tuple[Progress, float] | None = None
         self._work_seconds = 0.0
         """CPU time of the worker thread that no sample in `costs` includes yet."""
+        self._counted_seconds = 0.0
+        """This thread's CPU time at the last sample."""
         self._unanswered_since: float | None = None
         self._shard_request = RequestShards(0, {})
         self._connection = connection
@@ -232,7 +234,10 @@ class CommThread:
         return done.result()
 
     def _take_work_seconds(self) -> float:
-        seconds, self._work_seconds = self._work_seconds, 0.0
+        """Return the CPU time of this thread and the worker thread since the last call."""
+        own = time.thread_time()
+        seconds = self._work_seconds + own - self._counted_seconds
+        self._work_seconds, self._counted_seconds = 0.0, own
         return seconds
 
     def _run_commands(self) -> None:

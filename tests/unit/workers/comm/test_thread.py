@@ -268,6 +268,12 @@ def test_progress_reports_the_measured_link_times(harness):
     assert (costs.round_trip_seconds, costs.upload_seconds, costs.download_seconds) == (0.25, 0.75, 2.0)
 
 
+def test_the_overhead_includes_the_cpu_time_of_messaging(harness, monkeypatch):
+    monkeypatch.setattr("isles.workers.comm.thread.time.thread_time", lambda: 0.25)  # none passes in the worker
+    harness.encode(torch.ones(harness.flat.num_values[0]))
+    assert harness.comm_thread.costs.report().cycle_seconds == 0.25 * SYNC.num_fragments
+
+
 @pytest.mark.parametrize(("has_dynamic_interval", "wanted"), [(False, []), (True, [StepTimesReported(0.25, 0.5)])])
 def test_the_fleets_pace_goes_to_the_session_if_the_run_has_dynamic_intervals(
     make_harness: Any, has_dynamic_interval: bool, wanted: list[StepTimesReported]
