@@ -12,6 +12,7 @@ import numpy as np
 from isles.ops.planning.capacity.settings import Rates
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.interface import PARTS
+from isles.outer.merge.whitening import whiten
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
@@ -35,6 +36,7 @@ class _Fragment:
     def __init__(self, num_values: int, sync: SyncSettings) -> None:
         manifest = Manifest.build([TensorSpec("weight", (num_values // 256, 256), "float32", "parameter")], {}, 1)
         self._sync, self._backend = sync, open_backend(manifest.slices(0), sync)
+        self._slices = manifest.slices(0)
         self._anchor, noise = np.random.default_rng(0).standard_normal((2, manifest.num_values), np.float32)
         self._live = self._anchor - noise / 1000
         self._state = self._backend.join({"parameters": self._anchor.copy()})
@@ -48,6 +50,9 @@ class _Fragment:
             self._merge(payload, blob, 1)
         with self._timing("merge many"):
             update = self._merge(payload, blob, NUM_CONTRIBUTIONS)
+        gradient = self._anchor - self._live
+        with self._timing("whiten"):
+            whiten(gradient, self._slices)
         with self._timing("checkpoint"):
             for name in PARTS:
                 if (part := getattr(self._state, name)) is not None:
@@ -98,7 +103,7 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
     contribution = max(0.0, seconds["merge many"] - seconds["merge one"]) / (NUM_CONTRIBUTIONS - 1)
     return Rates(
         contribution=contribution,
-        version=max(0.0, seconds["merge one"] - contribution),
+        version=max(0.0, seconds["merge one"] - contribution) + seconds["whiten"],
         checkpoint=seconds["checkpoint"],
         learner=seconds["send"] + seconds["receive"],
         is_local=True,

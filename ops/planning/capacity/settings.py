@@ -26,17 +26,17 @@ _Bits = Annotated[float, Field(ge=0, le=64, allow_inf_nan=False)]
 
 
 class Rates(BaseModel):
-    """CPU seconds per 10^9 values. The defaults are from `isles plan --measure` on a busy two-core EPYC VM."""
+    """CPU seconds per 10^9 values. The defaults are from `isles plan --measure` on a two-core EPYC VM."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    contribution: float = 1.1
+    contribution: float = 0.7
     """The outer screens and adds one contribution."""
-    version: float = 8.5
-    """The outer steps, encodes and hashes a version."""
-    checkpoint: float = 49.0
+    version: float = 24.0
+    """The outer whitens, steps, encodes and hashes a version."""
+    checkpoint: float = 41.0
     """The outer encodes its state."""
-    learner: float = 5.7
+    learner: float = 5.5
     """A learner encodes a contribution and receives a version."""
     is_local: bool = False
     """Whether they were measured on this machine."""
