@@ -65,6 +65,23 @@ def test_the_defaults_beat_plain_averaging_in_a_short_run():
     assert isles.bits_up + isles.bits_down < 64 / 100
 
 
+@pytest.mark.long
+def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
+    arguments = ("quality/run.py", "--short", "--only=images", f"--json={tmp_path}/runs.json")
+    first, second = run(*arguments), run(*arguments)
+    assert "CPU seconds" in first
+    assert "CPU seconds" not in second
+    assert cells(first, "images-adamw-4 | isles") == cells(second, "images-adamw-4 | isles")
+
+
+@pytest.mark.long
+def test_real_processes_on_a_slow_link_learn_in_a_short_run(tmp_path):
+    isles = cells(run("wan/loss.py", "--short", "--only=isles", f"--plot={tmp_path}/loss.svg"), "isles")
+    assert float(isles[1]) < math.log(256) - 0.3
+    assert int(isles[4]) > 0
+    assert "<svg" in (tmp_path / "loss.svg").read_text()
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3600)
 def test_the_defaults_match_tuned_data_parallel_and_saved_runs_are_skipped(tmp_path):
