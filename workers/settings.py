@@ -6,7 +6,19 @@ import re
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, WithJsonSchema, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ByteSize,
+    ConfigDict,
+    Field,
+    TypeAdapter,
+    ValidationError,
+    WithJsonSchema,
+    field_validator,
+    model_validator,
+)
 
 from isles.proto.auth.invites import apply_invite
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
@@ -35,6 +47,34 @@ DeviceName = Annotated[
             "anyOf": [
                 {"type": "string", "enum": list(DEVICE_KINDS)},
                 {"type": "string", "title": "cuda:N", "description": "a GPU index such as cuda:1"},
+            ]
+        }
+    ),
+]
+
+MEMORY_BYTES_MIN: Final = 1 << 16
+"""A smaller memory size is a number whose unit was forgotten."""
+
+
+def parse_memory(size: object) -> int:
+    """Return the bytes of a memory size such as `24GiB`, or 0 for 0. Raises ValueError if it is invalid."""
+    try:
+        count = int(TypeAdapter(ByteSize).validate_python(size))
+    except ValidationError:
+        count = -1
+    if count and count < MEMORY_BYTES_MIN:
+        raise ValueError("Input should be a size with a unit, such as 24GiB or 800MB")
+    return count
+
+
+MemorySize = Annotated[
+    int,
+    BeforeValidator(parse_memory),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string", "title": "SIZE", "description": "a size such as 24GiB"},
+                {"type": "integer", "title": "BYTES", "description": "a number of bytes"},
             ]
         }
     ),
@@ -112,6 +152,12 @@ class WorkerSettings(_ClientSettings):
     gradient_accumulation: Annotated[int, Field(ge=1, le=65_536)] = Field(
         default=1, description="batches per optimizer step"
     )
+    memory_limit: MemorySize = Field(
+        default=0, description="memory that this worker may use on its device, such as 20GiB; 0 = what is free"
+    )
+    micro_batch_size: Annotated[int, Field(ge=0, le=65_536)] = Field(
+        default=0, description="most examples per forward pass; does not change the gradient; 0 = as memory allows"
+    )
     step_seconds: NotNegative = Field(default=0.0, description="minimum seconds per inner step; 0 = full speed")
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=16, description="number of data shards to lease at a time"
@@ -154,13 +200,18 @@ class EvaluatorSettings(_ClientSettings):
     )
     threads: Threads = Field(default=1, description="CPU threads per tensor operation; 0 = torch's default")
     offload: bool = Field(
-        default=False, description="keep the model in host memory and move one layer at a time to the device"
+        default=False,
+        description="keep the model in host memory and move one layer at a time to the device; if unset, a model "
+        "that would take over a tenth of a GPU is offloaded",
     )
     every_cycles: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
         default=1, description="new versions of every fragment between evaluations"
     )
     every_seconds_min: NotNegative = Field(
         default=5.0, description="minimum seconds between the starts of two evaluations"
+    )
+    time_fraction_max: Annotated[float, Field(gt=0, le=1)] = Field(
+        default=0.05, description="largest fraction of the time spent validating while the run trains"
     )
     quiet_seconds: Positive = Field(
         default=5.0, description="seconds without a new version before a finished run is evaluated again"

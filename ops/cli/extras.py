@@ -11,6 +11,8 @@ EXTRAS: Final = {
     **dict.fromkeys(("aiohttp", "plotly", "prometheus_client"), "dashboard"),
     "tensorboard": "tensorboard",
     "wandb": "wandb",
+    "bitsandbytes": "bitsandbytes",
+    "openpyxl": "hf",
     **dict.fromkeys(("numpy", "safetensors", "torch", "zstandard"), "train"),
     **dict.fromkeys(("PIL", "datasets", "filelock", "huggingface_hub", "peft", "pyarrow", "transformers"), "hf"),
 }

@@ -27,7 +27,7 @@ from isles.proto.run_record import Budget, RunRecord
 from isles.workers.comm.run_record import task_name
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS
-from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, PER_WORKER
+from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_WORKER
 
 FIXED_SECTIONS: Final = ("run", "task")
 """Sections that are fixed once the run has started."""
@@ -76,7 +76,7 @@ def _fixed_setting_changes(
             is_built_in = record.task in BUILT_IN_TASKS
             if name in (PER_WORKER - {"corpus"} if is_built_in else CUSTOM_PER_WORKER - record.task_settings.keys()):
                 continue  # model and data are compared by their digests
-            old = record.task_settings.get(name, old) if is_built_in else old
+            old = record.task_settings.get(name, FORMER_DEFAULTS.get(name, old)) if is_built_in else old
         if old != new:
             yield key, (old, new)
 

@@ -116,6 +116,9 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "gpu.unusable": ("text",),
     "data.prepared": ("text",),
     "data.warning": ("text",),
+    "model.prepared": ("text",),
+    "memory.planned": ("text", "micro_batch_size", "gradient_checkpointing"),
+    "memory.exceeded": ("text", "micro_batch_size", "gradient_checkpointing"),
     # evaluator
     "model.unsaved": ("text",),
     "model.saved": ("path", "tokens"),

@@ -30,3 +30,9 @@ class DataSettings(BaseModel):
     completion_column: Text = Field(default="", description="column that holds the completion or response")
     label_column: Text = Field(default="", description="column that holds the class of an image")
     token_dtype: Literal["uint16", "uint32"] = Field(default="uint16", description="integer type of .bin token files")
+    chat_template: Text = Field(
+        default="", description="file with a Jinja chat template that replaces the model's; compared by digest"
+    )
+    data_version: Annotated[int, Field(ge=1, le=2)] = Field(
+        default=2, description="version of the rules that turn records into examples; a stored run keeps its own"
+    )

@@ -30,8 +30,9 @@ class _TrainingSettings(BaseModel):
         default=64, description="tokens per example; with --model the default is the model's limit, at most 1024"
     )
     batch_size: Annotated[int, Field(ge=1, le=65_536)] = Field(default=4, description="examples per batch and worker")
-    optimizer: Literal["adamw", "muon"] = Field(
-        default="adamw", description="inner optimizer; muon leaves embeddings, heads and vectors to AdamW"
+    optimizer: Literal["adamw", "adamw_8bit", "muon"] = Field(
+        default="adamw",
+        description="inner optimizer; adamw_8bit keeps 8-bit state; muon leaves embeddings, heads and vectors to AdamW",
     )
     learning_rate: Positive = Field(
         default=2e-3,
@@ -77,11 +78,28 @@ class TaskSettings(DataSettings, _TrainingSettings):
     lora_rank: Annotated[int, Field(ge=0, le=4096)] = Field(
         default=0, description="train LoRA adapters of this rank on all linear layers; 0 = train all weights"
     )
-    from_scratch: bool = Field(default=False, description="initialise the model randomly from its config")
-    dtype: Literal["fp32", "bf16"] = Field(
-        default="fp32", description="type of the frozen weights under LoRA; trained parameters are fp32"
+    lora_alpha: NotNegative = Field(default=0.0, description="adapters are scaled by alpha / rank; 0 = twice the rank")
+    lora_dropout: Annotated[float, Field(ge=0, lt=1)] = Field(
+        default=0.0, description="dropout probability on the input of each adapter"
     )
-    gradient_checkpointing: bool = Field(default=False, description="recompute activations to save memory")
+    lora_target_modules: Text = Field(
+        default="", description="comma-separated layers that get adapters, such as q_proj,v_proj; empty = all"
+    )
+    lora_modules_to_save: Text = Field(
+        default="", description="comma-separated modules that train fully beside the adapters, such as lm_head"
+    )
+    load_in_4bit: bool = Field(
+        default=False, description="QLoRA: keep the frozen linear layers in 4 bits; needs bitsandbytes"
+    )
+    from_scratch: bool = Field(default=False, description="initialise the model randomly from its config")
+    dtype: Literal["fp32", "bf16", "fp16"] = Field(
+        default="fp32",
+        description="type of the frozen weights under LoRA, where the default is the checkpoint's; trained "
+        "parameters are fp32",
+    )
+    gradient_checkpointing: bool = Field(
+        default=False, description="recompute activations to save memory; if unset, each worker decides by its memory"
+    )
     trust_remote_code: bool = Field(
         default=False, description="run Python code that comes with the model; never taken from the run"
     )

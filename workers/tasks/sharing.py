@@ -20,7 +20,9 @@ SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "ev
 """Settings that name a local path or a Hub repository, each with the setting for its revision."""
 HUB_PREFIXES: Final = {"model": HUB_PREFIX, "data": f"{HUB_PREFIX}datasets/", "eval_data": f"{HUB_PREFIX}datasets/"}
 
-LOCAL: Final = frozenset({"corpus", "gradient_checkpointing", "trust_remote_code", *SOURCES, *SOURCES.values()})
+LOCAL: Final = frozenset(
+    {"corpus", "chat_template", "gradient_checkpointing", "trust_remote_code", *SOURCES, *SOURCES.values()}
+)
 """Settings that a process does not copy from the record, except for pinned Hub repositories."""
 PER_WORKER: Final = LOCAL | {"batch_size"}
 """Settings that may differ between workers, and between two starts of a run."""
@@ -29,22 +31,32 @@ CUSTOM_PER_WORKER: Final = frozenset({"batch_size", "data", "eval_data", "trust_
 DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
 GPT_ONLY: Final = frozenset({"corpus", "layers", "width", "heads"})
-MODEL_ONLY: Final = frozenset({"revision", "lora_rank", "dtype", "gradient_checkpointing"})
+LORA_ONLY: Final = frozenset(
+    {"lora_alpha", "lora_dropout", "lora_target_modules", "lora_modules_to_save", "load_in_4bit"}
+)
+MODEL_ONLY: Final = LORA_ONLY | {"revision", "lora_rank", "dtype", "gradient_checkpointing"}
 ALWAYS_RECORDED: Final = frozenset(
     {
         "layers", "width", "heads", "context", "batch_size", "learning_rate", "warmup_fraction", "floor_fraction",
         "weight_decay", "beta1", "beta2", "gradient_norm_max", "validation_windows",
     }
 )  # fmt: skip
-"""The settings that wire 3.0 workers know. Others are recorded only if set, so their defaults must never change."""
+"""The settings that wire 3.0 workers know. Others are recorded only if they differ from `implied`."""
+FORMER_DEFAULTS: Final[Mapping[str, Scalar]] = {"dtype": "fp32", "data_version": 1}
+"""What a record means by leaving out a setting that has another default in new runs."""
 
 COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 
 
+def implied(name: str) -> Scalar:
+    """Return the value of a setting in a run whose record does not list it."""
+    return FORMER_DEFAULTS.get(name, TaskSettings.model_fields[name].default)
+
+
 def recorded(settings: TaskSettings) -> dict[str, Scalar]:
     """Select the settings for the run record. The task adds its pinned sources."""
-    names = (ALWAYS_RECORDED | settings.model_dump(exclude_defaults=True).keys()) - LOCAL
-    return dict(settings.model_dump(include=set(names)))
+    values = settings.model_dump(exclude=set(LOCAL if settings.data else LOCAL | {"data_version"}))
+    return {name: value for name, value in values.items() if name in ALWAYS_RECORDED or value != implied(name)}
 
 
 def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, Scalar]:
@@ -53,13 +65,12 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
     Raises:
         ConfigError: If a setting given here contradicts the run.
     """
-    merged = {name: value for name, value in record.items() if name not in LOCAL}
-    is_private = bool(record.get("private_data"))
-    free = PER_WORKER | (TaskSettings.data_fields() if is_private else frozenset())
-    if is_private:
-        merged = {name: value for name, value in merged.items() if name not in TaskSettings.data_fields()}
+    per_site = TaskSettings.data_fields() - {"data_version"} if record.get("private_data") else frozenset()
+    free = PER_WORKER | per_site
+    former = FORMER_DEFAULTS if "data" in record else {}  # the GPT on a corpus has none of these settings
+    merged = {name: value for name, value in {**former, **record}.items() if name not in LOCAL | per_site}
     for name, value in own.items():
-        default = TaskSettings.model_fields[name].default
+        default = implied(name)
         if name in free:
             merged[name] = value
         elif name not in ALWAYS_RECORDED and value != record.get(name, default):  # the broker compares the others
