@@ -21,6 +21,7 @@ from isles.workers.data.layouts import column_key
 from isles.workers.data.notes import Notes
 from isles.workers.data.progress import ReadProgress
 from isles.workers.data.readers import image_columns, reading, table_batches
+from isles.workers.data.settings import DataSettings
 from isles.workers.data.text import PREVIEW_RECORDS
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
@@ -70,7 +71,8 @@ def _folder_classes(files: list[Path], known: set[str]) -> dict[Path, str]:
 class ImageBuilder:
     """Converts files to stored examples. Every image is decoded once, so a broken one cannot stop training later."""
 
-    def __init__(self, label_column: str, notes: Notes) -> None:
+    def __init__(self, settings: DataSettings, notes: Notes) -> None:
+        label_column = settings.label_column
         self._label_names = [column_key(label_column)] if label_column else ["label", "labels", "class"]
         self._notes = notes
         self._declared: dict[str, None] = {}

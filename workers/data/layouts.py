@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.notes import RecordError
+from isles.workers.data.notes import Notes, RecordError
 from isles.workers.data.settings import DataSettings
 
 COLUMNS: Final[dict[str, list[tuple[str, ...]]]] = {
@@ -82,8 +82,9 @@ def column_key(name: str) -> str:
 class Layouts:
     """The layouts and column names that the settings allow."""
 
-    def __init__(self, settings: DataSettings) -> None:
+    def __init__(self, settings: DataSettings, notes: Notes | None = None) -> None:
         self.settings = settings
+        self._notes = notes or Notes()
         pair = [settings.prompt_column, settings.completion_column]
         layout: str = settings.layout
         if layout == "auto" and (settings.text_column or any(pair)):
