@@ -16,6 +16,7 @@
     |   `-- StoreFullError
     |-- UnreachableError
     |-- OutOfMemoryError
+    |-- RestartError
     |-- NonFiniteError
     `-- RangeError
 
@@ -133,6 +134,12 @@ class OutOfMemoryError(IslesError):
         "Lower --batch-size (and raise --gradient-accumulation), add --gradient-checkpointing, or run fewer workers "
         "per device. In a new run, lower --context or use --lora-rank."
     )
+
+
+class RestartError(IslesError):
+    """A worker with several ranks ran out of memory and saved a leaner memory plan. Restart it to use that plan."""
+
+    exit_code = 11
 
 
 class NonFiniteError(IslesError, ArithmeticError):
