@@ -19,6 +19,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.workers.data import text
 from isles.workers.data.cache import cached, fingerprint
+from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats import format_of
 from isles.workers.data.layouts import Layouts
@@ -47,6 +48,11 @@ class PreparedData:
         pinned: Settings that reproduce the sources on the Hub. Empty for local data.
         counts: Numbers of records that were used, skipped and truncated, and of skipped files.
         previews: The first records, each with its `text` and its trained and untrained `parts`.
+        stop_token_ids: The tokens that end the trained replies, tool calls and completions. Generation must stop at
+            them. Empty for documents, bytes and images.
+        special_token_ids: The tokenizer's added and special tokens that occur in the examples, as input or target.
+        chat_template: The template to save with the result, so that inference renders what was trained. Empty if the
+            data has no chats and the settings name no template file.
     """
 
     train: Examples
@@ -60,6 +66,9 @@ class PreparedData:
     pinned: dict[str, str]
     counts: dict[str, int]
     previews: list[dict[str, Any]]
+    stop_token_ids: tuple[int, ...] = ()
+    special_token_ids: tuple[int, ...] = ()
+    chat_template: str = ""
 
 
 class _Builder(Protocol):
@@ -81,13 +90,20 @@ def load_text(
         truncate: With False, records are kept whole even if they exceed the context. For inspection only.
 
     Raises:
-        UsageError: If the data is missing, malformed or ambiguous, or has nothing to train on.
+        UsageError: If the data is missing, malformed or ambiguous, or has nothing to train on; or if the chat template
+            is unusable.
     """
     if context < 2:
         raise UsageError(f"A context of {context} leaves no token to predict. Pass --context 2 or more.")
     vocab_size = vocab_size or (256 if tokenizer is None else len(tokenizer))
-    key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate]
-    builder = partial(text.TextBuilder, settings, tokenizer, context, vocab_size, truncate)
+    if settings.chat_template and tokenizer is None:
+        raise UsageError(
+            f"--chat-template {settings.chat_template} needs a model's tokenizer, and the byte-level GPT has none. "
+            "Pass --model, or remove --chat-template."
+        )
+    template = read_chat_template(settings.chat_template) if settings.chat_template else ""
+    key = [tokenizer_fingerprint(tokenizer), template, context, vocab_size, truncate]
+    builder = partial(text.TextBuilder, settings, tokenizer, template, context, vocab_size, truncate)
     return _load(settings, key, builder, lambda _: text.decode_example, images=False)
 
 
@@ -102,7 +118,7 @@ def load_images(settings: DataSettings) -> PreparedData:
     def decoder(labels: list[str]) -> Callable[[bytes], Any]:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
 
-    return _load(settings, "images", partial(ImageBuilder, settings.label_column), decoder, images=True)
+    return _load(settings, "images", partial(ImageBuilder, settings), decoder, images=True)
 
 
 def holds_images(settings: DataSettings) -> bool:
@@ -128,8 +144,14 @@ def _load(
 ) -> PreparedData:
     notes = Notes()
     sources = find_sources(settings, notes, images=images)
-    # `settings` may be a subclass with training options, and the files already stand for the names and revisions.
-    names = set(DataSettings.model_fields) - {"data", "data_revision", "eval_data", "eval_data_revision"}
+    # `settings` may be a subclass with training options, and the files and `key` stand for names and revisions.
+    names = set(DataSettings.model_fields) - {
+        "data",
+        "data_revision",
+        "eval_data",
+        "eval_data_revision",
+        "chat_template",
+    }
     folder, metadata = cached(
         [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
         partial(_build, settings, sources, make_builder),
@@ -169,6 +191,9 @@ def _load(
             "num_truncated": totals["Truncated row"],
         },
         previews=metadata["previews"],
+        stop_token_ids=tuple(metadata.get("stop_token_ids", ())),
+        special_token_ids=tuple(metadata.get("special_token_ids", ())),
+        chat_template=metadata.get("chat_template", ""),
     )
 
 

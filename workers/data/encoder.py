@@ -36,12 +36,23 @@ def tokenizer_fingerprint(tokenizer: Any) -> str:
     return digest_of(ascii(parts).encode())
 
 
+def special_tokens(tokenizer: Any) -> dict[str, int]:
+    """Return the IDs of a tokenizer's added and special tokens, by their text."""
+    if tokenizer is None:
+        return {}
+    return {
+        **tokenizer.get_added_vocab(),
+        **dict(zip(tokenizer.all_special_tokens, tokenizer.all_special_ids, strict=True)),
+    }
+
+
 class Encoder:
     """Wraps a transformers tokenizer. With None, tokens are UTF-8 bytes and a line break serves as EOS."""
 
     def __init__(self, tokenizer: Any) -> None:
         self._tokenizer = copy.deepcopy(tokenizer)  # calling a tokenizer resets its padding and truncation
         self.eos: str = getattr(tokenizer, "eos_token", None) or "\n"
+        self.special_ids = special_tokens(tokenizer)
         self._bos: list[int] = []
         if tokenizer is not None and self._tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]:
             self._bos = [] if self._encode("a")[0] == tokenizer.bos_token_id else [tokenizer.bos_token_id]

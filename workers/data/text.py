@@ -5,6 +5,7 @@ An example is stored as int32 token IDs, with the bits inverted where a token is
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -17,6 +18,7 @@ import numpy as np
 
 from isles.proto.errors import UsageError
 from isles.workers.data.chat import ChatRenderer
+from isles.workers.data.chat_template import template_of
 from isles.workers.data.encoder import PIECE_CHARS, Encoder, Ids, Mask
 from isles.workers.data.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
 from isles.workers.data.notes import Notes, RecordError
@@ -38,12 +40,25 @@ def decode_example(stored: bytes) -> tuple[Ids, Ids]:
 
 
 class TextBuilder:
-    """Converts files to stored examples, and keeps counts and previews. The arguments are those of `load_text`."""
+    """Converts files to stored examples, and keeps counts and previews.
+
+    The arguments are those of `load_text`, and `template`: the text of the `--chat-template` file, if there is one.
+    """
 
     def __init__(
-        self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, truncate: bool, notes: Notes
+        self,
+        settings: DataSettings,
+        tokenizer: Any,
+        template: str,
+        context: int,
+        vocab_size: int,
+        truncate: bool,
+        notes: Notes,
     ) -> None:
-        self._layouts = Layouts(settings)
+        self._layouts = Layouts(settings, notes)
+        if template:
+            tokenizer = copy.copy(tokenizer)
+            tokenizer.chat_template = template
         self._tokenizer, self._encoder = tokenizer, Encoder(tokenizer)
         self._context, self._vocab_size, self._notes = context, vocab_size, notes
         self._limit = context if truncate else sys.maxsize
@@ -52,6 +67,9 @@ class TextBuilder:
         self._counts: Counter[str] = Counter()
         self._first_places: dict[str, str] = {}
         self._previews: list[dict[str, Any]] = []
+        self._template = template
+        self._stops: set[str] = set()
+        self._is_seen = np.zeros(max(self._encoder.special_ids.values(), default=-1) + 1, bool)
 
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split."""
@@ -61,10 +79,10 @@ class TextBuilder:
                 for place, record in read_records(path, file, self._layouts, self._notes):
                     for example in self._record(record, place):
                         progress.update(file)
-                        yield example.astype(TOKEN_TYPE).tobytes()
+                        yield self._stored(example)
             if before == (self._counts.total(), self._notes.totals.total()):
                 self._notes.skip("file", "no records", path)
-        yield from (window.astype(TOKEN_TYPE).tobytes() for window in self._last_windows())
+        yield from map(self._stored, self._last_windows())
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""
@@ -72,7 +90,21 @@ class TextBuilder:
         for other, count in others:
             place = f"{other} in {count:,} of the records, first at {self._first_places[other]}"
             self._notes.add("Included", "more layout", f"besides {layout}", place)
-        return {"layout": layout, "labels": [], "num_records": self._counts.total(), "previews": self._previews}
+        special = self._encoder.special_ids
+        return {
+            "layout": layout,
+            "labels": [],
+            "num_records": self._counts.total(),
+            "previews": self._previews,
+            "stop_token_ids": sorted({special[token] for token in self._stops if token in special}),
+            "special_token_ids": sorted({index for index in special.values() if self._is_seen[index]}),
+            "chat_template": self._template,
+        }
+
+    def _stored(self, example: Ids) -> bytes:
+        ids = np.maximum(example, ~example)
+        self._is_seen[ids[ids < len(self._is_seen)]] = True
+        return example.astype(TOKEN_TYPE).tobytes()
 
     @cached_property
     def _chats(self) -> ChatRenderer:
@@ -96,11 +128,14 @@ class TextBuilder:
             return self._pack(self._encoder.document(content.blocks), place)
         if isinstance(content, Chat):
             text, spans = self._chats.render(content, place)
+            self._template = self._template or template_of(self._tokenizer)
+            self._stops.add(self._chats.end_of_turn or self._encoder.eos)
         elif isinstance(content, Completion):
             if not content.completion.strip():
                 raise RecordError("empty completion")
             text = content.prompt + self._encoder.with_eos(content.completion)
             spans = [(len(content.prompt), len(text))]
+            self._stops.add(self._encoder.eos)
         elif content.mask is None:
             return self._pack(content.blocks, place)
         else:
