@@ -6,8 +6,10 @@ of a transfer. Registration cannot be undone: use a subprocess.
 Streams behave as badly as CUDA allows. A side stream runs nothing until the host waits for it, so a pinned buffer that
 is read or reused too early has the wrong content. Using memory on two streams without a wait between them raises
 `RaceError`. During `capture()`, the host may wait only in the relaxed capture mode. `usage` counts bytes.
+A forked child that frees an inherited event exits with `ABORTED`.
 """
 
+import os
 import threading
 from collections import Counter, deque
 from contextlib import contextmanager, nullcontext
@@ -18,6 +20,7 @@ import torch
 from torch.utils import _pytree, backend_registration
 
 DEVICE = "fake:0"
+ABORTED = 134
 CPU = torch.device("cpu")
 aten = torch.ops.aten
 
@@ -48,7 +51,11 @@ class Memory:
 
 class Event:
     def __init__(self, blocking=False):
-        self.stream, self.tick = MAIN, 0
+        self.stream, self.tick, self.pid = MAIN, 0, os.getpid()
+
+    def __del__(self, getpid=os.getpid, abort=os._exit, code=ABORTED):
+        if getpid() != self.pid:
+            abort(code)
 
     def record(self, stream):
         self.stream, self.tick = stream, next(ticks)

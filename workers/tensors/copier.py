@@ -23,6 +23,7 @@ from torch import Tensor
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
+from isles.workers.tensors.fork_safety import keep_after_fork
 
 STREAM_DEVICES: Final = {"cuda"}
 """Device types whose module has the stream API of `torch.cuda`. ROCm is `cuda` too."""
@@ -137,6 +138,7 @@ class _SideStream:
         self.stream = api.Stream(device, priority=-1)
         self._buffers = [allocate_pinned(BUFFER_BYTES) for _ in range(2)]
         self._events = [api.Event(blocking=True) for _ in range(2)]  # blocking: sleep instead of spinning
+        keep_after_fork(self)
 
     def upload(self, groups: Iterable[Group]) -> None:
         for event, parts in self._fillings(groups):

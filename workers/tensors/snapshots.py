@@ -28,7 +28,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
 from isles.proto.runtime.clock import Clock
 from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.fork_safety import abandon_after_fork
+from isles.workers.tensors.fork_safety import abandon_after_fork, never_free
 from isles.workers.tensors.optimizers import as_optimizers
 
 COPY_SECONDS: Final = 60.0
@@ -214,6 +214,7 @@ class Snapshotter:
 
     def abandon(self) -> None:
         """Drop all copies in a forked child, where no other thread reads the parameters."""
+        never_free(*self._ordered)  # they hold device events
         self._ordered.clear()
         self.close()
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from isles.workers.tensors.copier import WAIT_SECONDS, Copier, stalled
+from isles.workers.tensors.fork_safety import keep_after_fork
 from isles.workers.tensors.slots import TensorSlot, subtract_rounded
 
 MEMORY_FRACTION_MAX: Final = 1 / 16
@@ -46,6 +47,7 @@ class Staging:
         """Fragment -> the host tensor of a correction that is uploaded and not yet applied."""
         self._dirty: set[int] = set()
         """Fragments whose rounding residuals are newer here than on the host."""
+        keep_after_fork(self)
 
     @property
     def prefetched(self) -> set[int]:
