@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import date
 from pathlib import Path
@@ -31,6 +32,16 @@ TEMPLATE_DATE: Final = date(2025, 1, 1)
 
 TEMPLATE_BYTES_MAX: Final = 1 << 20
 """Published templates have up to 20 kB. A much larger file is something else, such as the data."""
+
+# A probe is a short chat that is rendered to see what a template does. Marks show where its parts end up.
+MARK: Final = "islesplaceholder7f3a9c"
+OTHER_MARK: Final = "islesother7f3a9c"
+USER: Final = {"role": "user", "content": "islesquestion7f3a9c"}
+REPLY: Final = {"role": "assistant", "content": "Hi"}
+PLACEHOLDER: Final = {"role": "assistant", "content": MARK}
+
+Warn = Callable[[str, str], None]
+"""Takes what was done to a chat, such as "Changed the text of", and the reason."""
 
 
 def read_chat_template(path: str) -> str:
@@ -95,6 +106,12 @@ def template_of(tokenizer: Any) -> str:
     return f"{{% if tools %}}\n{with_tools}{{% else %}}\n{without}{{% endif %}}"
 
 
+def between(text: str, first: str, second: str) -> str:
+    """Return the text between two marks; empty if one is missing."""
+    inner, found, _ = text.partition(first)[2].partition(second)
+    return inner if found else ""
+
+
 class Template:
     """A chat template with the tokenizer that supplies its special tokens.
 
@@ -109,6 +126,16 @@ class Template:
         )
         self._tokenizer = tokenizer
         self._for_bytes = ImmutableSandboxedEnvironment().from_string(DEFAULT_CHAT_TEMPLATE)
+        self._needs_parts = False  # some templates of multimodal models render only lists of parts
+        if MARK not in self.probe([USER, PLACEHOLDER], []):
+            self._needs_parts = True
+            self._needs_parts = MARK in self.probe([USER, PLACEHOLDER], [])
+
+    def probe(self, messages: list[Message], tools: list[Any], **options: Any) -> str:
+        """Return the result of `apply`, or an empty text if the template rejects the messages."""
+        with suppress(RecordError):
+            return self.apply(messages, tools, **options)
+        return ""
 
     def apply(self, messages: list[Message], tools: list[Any], *, is_prompt: bool = False, **options: Any) -> str:
         """Render messages as inference would; with `is_prompt`, followed by the generation prompt.
@@ -118,6 +145,8 @@ class Template:
         """
         if self._tokenizer is None:
             return self._for_bytes.render(messages=messages, add_generation_prompt=is_prompt)
+        if self._needs_parts:
+            messages = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in messages]
         try:
             text: str = self._tokenizer.apply_chat_template(
                 messages,

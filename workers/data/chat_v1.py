@@ -6,7 +6,6 @@ reliable. Instead the chat is rendered again with a placeholder in place of the 
 
 from __future__ import annotations
 
-import json
 import re
 from contextlib import suppress
 from os.path import commonprefix
@@ -16,6 +15,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from isles.proto.errors import UsageError
 from isles.workers.data.chat_template import DEFAULT_CHAT_TEMPLATE, TEMPLATE_DATE
+from isles.workers.data.chat_tools import as_user, tool_use_as_text
 from isles.workers.data.layouts import Chat, Message, is_trained
 from isles.workers.data.notes import Notes, RecordError
 
@@ -69,7 +69,7 @@ class ChatRenderer:
                 if self._shows_tool_use(messages, chat.tools):
                     return self._render(messages, chat.tools, place)
             self._notes.add("Wrote tool use as plain text in", "chat", "the template does not render it", place)
-            messages = _tool_use_as_text(messages, chat.tools)
+            messages = tool_use_as_text(messages, chat.tools)
         return self._render(messages, [], place)
 
     def _without_eos(self, message: Message) -> Message:
@@ -124,7 +124,7 @@ class ChatRenderer:
     def _render(self, messages: list[Message], tools: list[Any], place: str) -> tuple[str, list[Span]]:
         if not self._has_system and any(message["role"] == "system" for message in messages):
             self._notes.add("Moved the system prompt to the user turn in", "chat", "no system role in template", place)
-            messages = _as_user(messages, "system", "{}")
+            messages = as_user(messages, "system", "{}")
         text = self._apply(messages, tools)
         spans = [self._span(text, messages, tools, index) for index, turn in enumerate(messages) if is_trained(turn)]
         parts = (
@@ -176,28 +176,3 @@ class ChatRenderer:
         if not end and self._special.search(self._ending) and (other := self._special.match(after)):
             return other.end()  # the last turn ends with a different token than earlier turns
         return end or len(shared)
-
-
-def _tool_use_as_text(messages: list[Message], tools: list[Any]) -> list[Message]:
-    """Write tool definitions, calls and results into ordinary messages, with the tags of the Hermes format."""
-    plain = [dict(message) for message in messages]
-    for message in plain:
-        calls = [json.dumps(call["function"], ensure_ascii=False) for call in message.pop("tool_calls", [])]
-        parts = [message["content"], *(f"<tool_call>\n{call}\n</tool_call>" for call in calls)]
-        message["content"] = "\n".join(filter(None, parts))
-    if tools:
-        system = plain.pop(0)["content"] + "\n\n" if plain[0]["role"] == "system" else ""
-        listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
-        plain.insert(0, {"role": "system", "content": f"{system}<tools>\n{listed}\n</tools>"})
-    return _as_user(plain, "tool", "<tool_response>\n{}\n</tool_response>")
-
-
-def _as_user(messages: list[Message], role: str, form: str) -> list[Message]:
-    """Turn the messages of a role into user messages, and join adjacent ones so that roles still alternate."""
-    result: list[Message] = []
-    for message in messages:
-        turn = {"role": "user", "content": form.format(message["content"])} if message["role"] == role else message
-        if result and turn["role"] == result[-1]["role"] == "user":
-            turn = {"role": "user", "content": f"{result.pop()['content']}\n\n{turn['content']}"}
-        result.append(turn)
-    return result

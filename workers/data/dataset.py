@@ -28,7 +28,7 @@ from isles.workers.data.progress import ReadProgress
 from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.sources import NoFilesError, Sources, find_sources
-from isles.workers.data.store import Examples, hold_out, write_examples
+from isles.workers.data.store import Examples, validation_rows, write_examples
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ def load_text(
             "Pass --model, or remove --chat-template."
         )
     template = read_chat_template(settings.chat_template) if settings.chat_template else ""
-    key = [tokenizer_fingerprint(tokenizer), template, context, vocab_size, truncate]
+    key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate, template]
     builder = partial(text.TextBuilder, settings, tokenizer, template, context, vocab_size, truncate)
     return _load(settings, key, builder, lambda _: text.decode_example, images=False)
 
@@ -162,11 +162,11 @@ def _load(
     if sources.validation:
         validation = Examples(folder / "validation", decode)
         origin = "from --eval-data" if settings.eval_data else "supplied"
-    elif len(train) == 1:
+    elif not (rows := validation_rows(folder / "train")):
         validation, origin = train, "reused"
         warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")
     else:
-        rows, origin = hold_out(len(train)), "held out"
+        origin = "held out"
         train = Examples(folder / "train", decode, without=rows)
         validation = Examples(folder / "train", decode, only=rows)
     num_tokens = len(train) if images else train.num_bytes // text.TOKEN_TYPE.itemsize

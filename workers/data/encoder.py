@@ -71,19 +71,38 @@ class Encoder:
     def masked(self, text: str, spans: list[tuple[int, int]], *, add_bos: bool) -> tuple[Ids, Mask]:
         """Return the tokens of a text, and which of them overlap the character ranges in `spans`."""
         if hasattr(self._tokenizer, "backend_tokenizer"):
-            encoded = self._call(text, return_offsets_mapping=True)
-            ids = np.array(encoded["input_ids"], np.int64)
-            starts, ends = np.array(encoded["offset_mapping"]).reshape(-1, 2).T
-            mask = np.zeros(len(ids), bool)
-            for start, end in spans:
-                mask |= (ends > start) & ((starts < end) | (ends == end))  # a space can have an empty offset range
+            ids, mask, _ = self._with_offsets(text, spans)
         else:
-            parts = [self._encode(text[start:end]) for start, end in pairwise([0, *chain(*spans), len(text)])]
-            ids = np.concatenate(parts)
-            mask = np.repeat(np.arange(len(parts)) % 2 == 1, [len(part) for part in parts])
-        if add_bos:
-            ids = self._with_bos(ids)
-        return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
+            ids, mask = self._in_parts(text, spans, [""] * len(spans))
+        return self._finish(ids, mask, add_bos)
+
+    def generated(
+        self, text: str, spans: list[tuple[int, int]], stops: list[str], *, is_chat: bool
+    ) -> tuple[Ids, Mask]:
+        """Like `masked`, for ranges that a model must generate.
+
+        Args:
+            text: A rendered chat, or a prompt and its completion. It may be cut off before the last range ends.
+            spans: The generated ranges.
+            stops: The token that ends each range. It gets its ID even where the tokenizer would spell it out.
+            is_chat: Add no BOS, and let no token join the end of a prompt to its reply, as none can at inference.
+        """
+        stops = [
+            stop if end <= len(text) and stop in self.special_ids else ""
+            for (_, end), stop in zip(spans, stops, strict=True)
+        ]
+        if hasattr(self._tokenizer, "backend_tokenizer"):
+            ids, mask, ends = self._with_offsets(text, spans)
+            lasts = np.searchsorted(ends, [end for _, end in spans])
+            if all(
+                ids[last : last + 1].tolist() == [self.special_ids[stop]]
+                for last, stop in zip(lasts, stops, strict=True)
+                if stop
+            ):
+                for start, _ in reversed(spans) if is_chat else ():
+                    ids, mask = self._cut_token(text, start, ids, mask, ends)
+                return self._finish(ids, mask, not is_chat)
+        return self._finish(*self._in_parts(text, spans, stops), not is_chat)
 
     def decode(self, ids: Ids) -> str:
         """Return the text of tokens, special tokens included."""
@@ -92,6 +111,44 @@ class Encoder:
         if (ids > 255).any():  # a token file that is shown without its model
             return "".join(f"{token} " for token in ids)
         return bytes(ids.tolist()).decode(errors="replace")
+
+    def _with_offsets(self, text: str, spans: list[tuple[int, int]]) -> tuple[Ids, Mask, Ids]:
+        """Return the tokens, their mask and the offsets at which they end."""
+        encoded = self._call(text, return_offsets_mapping=True)
+        ids = np.array(encoded["input_ids"], np.int64)
+        starts, ends = np.array(encoded["offset_mapping"]).reshape(-1, 2).T
+        mask = np.zeros(len(ids), bool)
+        for start, end in spans:
+            mask |= (ends > start) & ((starts < end) | (ends == end))  # a space can have an empty offset range
+        return ids, mask, ends
+
+    def _in_parts(self, text: str, spans: list[tuple[int, int]], stops: list[str]) -> tuple[Ids, Mask]:
+        texts = [text[start:end] for start, end in pairwise([0, *chain(*spans), len(text)])]
+        parts = [self._encode(texts[0])]
+        for trained, stop, following in zip(texts[1::2], stops, texts[2::2], strict=True):
+            ids = self._encode(trained.removesuffix(stop))
+            parts += [np.append(ids, self.special_ids[stop]) if stop else ids, self._encode(following)]
+        return np.concatenate(parts), np.repeat(np.arange(len(parts)) % 2 == 1, [len(part) for part in parts])
+
+    def _cut_token(self, text: str, place: int, ids: Ids, mask: Mask, ends: Ids) -> tuple[Ids, Mask]:
+        """Replace a token that spans a place by the tokens of its two sides, if these spell the same."""
+        index = int(np.searchsorted(ends, place, "right"))
+        if not 0 < index < len(ends) or ends[index - 1] == place:
+            return ids, mask
+        left, right = self._encode(text[ends[index - 1] : place]), self._encode(text[place : ends[index]])
+        whole, *parts = self._tokenizer.convert_ids_to_tokens([int(ids[index]), *left.tolist(), *right.tolist()])
+        if whole != "".join(parts):  # the tokenizer adds a space before a text, for example
+            return ids, mask
+        sides = np.repeat([False, True], [len(left), len(right)])
+        return (
+            np.concatenate([ids[:index], left, right, ids[index + 1 :]]),
+            np.concatenate([mask[:index], sides, mask[index + 1 :]]),
+        )
+
+    def _finish(self, ids: Ids, mask: Mask, add_bos: bool) -> tuple[Ids, Mask]:
+        if add_bos:
+            ids = self._with_bos(ids)
+        return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
 
     def _pieces(self, blocks: Iterable[str]) -> Iterator[str]:
         pending, is_long = "", False

@@ -1,4 +1,4 @@
-"""Memory-mapped storage of examples: one file of concatenated byte strings and one of their offsets."""
+"""Memory-mapped storage of examples: files of concatenated byte strings, their offsets and their grouping."""
 
 from __future__ import annotations
 
@@ -16,12 +16,21 @@ HELD_OUT_MAX: Final = 1000
 """More validation examples would take data from training without making the loss much more precise."""
 
 
+class Continuation(bytes):
+    """An example that repeats text of the one before it, so that validation must take both or neither."""
+
+
 def write_examples(path: Path, examples: Iterable[bytes]) -> tuple[int, str]:
     """Store examples, and return their number and content digest."""
     digest, count, size = begin_digest(), 0, 0
-    with path.with_suffix(".data").open("wb") as data, path.with_suffix(".offsets").open("wb") as offsets:
+    with (
+        path.with_suffix(".data").open("wb") as data,
+        path.with_suffix(".offsets").open("wb") as offsets,
+        path.with_suffix(".continued").open("wb") as continued,
+    ):
         offsets.write(bytes(8))
         for example in examples:
+            continued.write(b"\1" if isinstance(example, Continuation) else b"\0")
             count += 1
             size += data.write(example)
             offsets.write(size.to_bytes(8, "little"))
@@ -37,6 +46,14 @@ def hold_out(count: int) -> list[int]:
     size = min(HELD_OUT_MAX, max(1, round(count * HELD_OUT_SHARE)))
     ranges = [range(count * part // size, count * (part + 1) // size) for part in range(size)]
     return [rows[int(digest_of(b"%d" % rows.start), 16) % len(rows)] for rows in ranges]
+
+
+def validation_rows(path: Path) -> list[int]:
+    """Hold out stored examples together with their continuations. Return no rows if that would leave none to train."""
+    continued = np.fromfile(path.with_suffix(".continued"), bool)
+    starts = np.flatnonzero(np.append(~continued, True))
+    groups = hold_out(len(starts) - 1) if len(starts) > 2 else []
+    return [row for group in groups for row in range(starts[group], starts[group + 1])]
 
 
 class Examples:
@@ -59,6 +76,11 @@ class Examples:
         self._gaps = [row - rank for rank, row in enumerate(without)]
         listed = sum(int(self._offsets[row + 1] - self._offsets[row]) for row in only or without)
         self.num_bytes = listed if only else len(self._data) - listed
+
+    @property
+    def longest_bytes(self) -> int:
+        """The size of the largest stored example, also among the rows that are left out."""
+        return int(np.diff(self._offsets).max())
 
     def __len__(self) -> int:
         return len(self._rows)

@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chat import ChatRenderer
+from isles.workers.data.chat import ChatExamples, ChatRenderer, Example
 from isles.workers.data.chat_template import template_of
 from isles.workers.data.encoder import PIECE_CHARS, Encoder, Ids, Mask
 from isles.workers.data.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
@@ -25,6 +25,7 @@ from isles.workers.data.notes import Notes, RecordError
 from isles.workers.data.progress import ReadProgress
 from isles.workers.data.readers import read_records, reading
 from isles.workers.data.settings import DataSettings
+from isles.workers.data.store import Continuation
 
 TOKEN_TYPE: Final = np.dtype("<i4")
 PREVIEW_RECORDS: Final = 20
@@ -67,7 +68,9 @@ class TextBuilder:
         self._counts: Counter[str] = Counter()
         self._first_places: dict[str, str] = {}
         self._previews: list[dict[str, Any]] = []
-        self._template = template
+        self._template, self._is_version_1 = template, settings.data_version == 1
+        if template:  # the file is saved with the result, so it must work even if the data has no chats
+            self._chats = ChatExamples(tokenizer, settings.chat_template)
         self._stops: set[str] = set()
         self._is_seen = np.zeros(max(self._encoder.special_ids.values(), default=-1) + 1, bool)
 
@@ -79,7 +82,7 @@ class TextBuilder:
                 for place, record in read_records(path, file, self._layouts, self._notes):
                     for example in self._record(record, place):
                         progress.update(file)
-                        yield self._stored(example)
+                        yield example
             if before == (self._counts.total(), self._notes.totals.total()):
                 self._notes.skip("file", "no records", path)
         yield from map(self._stored, self._last_windows())
@@ -107,13 +110,18 @@ class TextBuilder:
         return example.astype(TOKEN_TYPE).tobytes()
 
     @cached_property
-    def _chats(self) -> ChatRenderer:
+    def _chats(self) -> ChatExamples:
+        return ChatExamples(self._tokenizer)
+
+    @cached_property
+    def _version_1_chats(self) -> ChatRenderer:
         return ChatRenderer(self._tokenizer, self._notes)
 
-    def _record(self, record: Any, place: str) -> Iterator[Ids]:
+    def _record(self, record: Any, place: str) -> Iterator[bytes]:
         try:
             layout, content = self._layouts.convert(record, place)
-            yield from self._encode(content, place)
+            for index, example in enumerate(map(self._stored, self._encode(content, place))):
+                yield Continuation(example) if index and isinstance(content, Chat) else example
         except RecordError as error:
             self._notes.skip("file" if isinstance(record, Document) else "row", str(error), place)
         except UnicodeEncodeError as error:
@@ -127,34 +135,60 @@ class TextBuilder:
         if isinstance(content, Document):
             return self._pack(self._encoder.document(content.blocks), place)
         if isinstance(content, Chat):
-            text, spans = self._chats.render(content, place)
             self._template = self._template or template_of(self._tokenizer)
-            self._stops.add(self._chats.end_of_turn or self._encoder.eos)
-        elif isinstance(content, Completion):
+            return self._chat(content, place)
+        if isinstance(content, Completion):
             if not content.completion.strip():
                 raise RecordError("empty completion")
             text = content.prompt + self._encoder.with_eos(content.completion)
-            spans = [(len(content.prompt), len(text))]
-            self._stops.add(self._encoder.eos)
-        elif content.mask is None:
+            example = Example(text, [(len(content.prompt), len(text))], [self._encoder.eos])
+            if self._tokenizer is not None and not self._tokenizer.eos_token:
+                self._notes.add("Trained no stop token in", "row", "the tokenizer has no EOS", place)
+            return self._truncate([self._tokenise(example, is_chat=False)], place)
+        if content.mask is None:
             return self._pack(content.blocks, place)
-        else:
-            return [self._truncate(next(iter(content.blocks)), content.mask, place)]
-        limit = PIECE_CHARS + self._limit * TOKEN_CHARS_MAX
-        ids, mask = self._encoder.masked(text[:limit], spans, add_bos=isinstance(content, Completion))
-        return [self._truncate(ids, mask, place, is_cut=len(text) > limit)]
+        return self._truncate([(next(iter(content.blocks)), content.mask, False)], place)
 
-    def _truncate(self, ids: Ids, mask: Mask, place: str, *, is_cut: bool = False) -> Ids:
-        self._check_ids(ids, place)
-        is_cut = is_cut or len(ids) > self._limit
-        ids, mask = ids[: self._limit], mask[: self._limit]
-        if not mask[1:].any():  # the first token is never a target
+    def _chat(self, chat: Chat, place: str) -> list[Ids]:
+        if self._is_version_1:
+            self._stops.add(self._version_1_chats.end_of_turn or self._encoder.eos)
+            example = Example(*self._version_1_chats.render(chat, place))
+            return self._truncate([self._tokenise(example, is_chat=True)], place)
+        warnings: dict[tuple[str, str], None] = {}  # each is counted once, and only if the chat is used
+        rendered = self._chats.render(chat, lambda verb, reason: warnings.setdefault((verb, reason)))
+        examples = self._truncate((self._tokenise(example, is_chat=True) for example in rendered), place)
+        self._stops.add(self._chats.end_of_turn)
+        for verb, reason in warnings:
+            self._notes.add(verb, "chat", reason, place)
+        return examples
+
+    def _tokenise(self, example: Example, *, is_chat: bool) -> tuple[Ids, Mask, bool]:
+        """Return the tokens, their mask, and whether text far beyond the context was left out."""
+        text = example.text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
+        self._stops.update(example.stops)
+        if self._is_version_1:
+            ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat)
+        else:
+            ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat)
+        return ids, mask, len(text) < len(example.text)
+
+    def _truncate(self, tokenised: Iterable[tuple[Ids, Mask, bool]], place: str) -> list[Ids]:
+        """Cut the examples of one record to the context. Stop at the first that has nothing left to train on."""
+        kept, is_cut = [], False
+        for ids, mask, is_partial in tokenised:
+            self._check_ids(ids, place)
+            is_cut = is_cut or is_partial or len(ids) > self._limit
+            if not mask[1 : self._limit].any():  # the first token is never a target
+                break
+            kept.append((ids[: self._limit], mask[: self._limit]))
+        if not kept:
             remedy = f" in the first {self._context:,}; raise --context" if is_cut else ""
             raise RecordError(f"no trained token{remedy}")
         if is_cut:
             self._notes.add("Truncated", "row", f"longer than {self._context:,} tokens; raise --context", place)
-        self._preview(ids, mask)
-        return np.where(mask, ids, ~ids)
+        for ids, mask in kept:
+            self._preview(ids, mask)
+        return [np.where(mask, ids, ~ids) for ids, mask in kept]
 
     def _pack(self, blocks: Iterable[Ids], place: str) -> Iterator[Ids]:
         """Yield full windows, keeping at least two tokens back so that the last window has a target."""

@@ -57,11 +57,39 @@ def trained(data, tokenizer):
     ],
     ids=["chatml", "trims", "always-prompts", "rewrites-replies", "rewrites-prompts", "llama"],
 )
-def test_only_replies_are_trained(template, expected, tokenizer, write, load):
+def test_only_replies_are_trained_in_version_1(template, expected, tokenizer, write, load):
     tokenizer.chat_template = template
-    data = load(write("a.jsonl", [{"messages": CHAT}]), tokenizer)
+    data = load(write("a.jsonl", [{"messages": CHAT}]), tokenizer, data_version=1)
     assert trained(data, tokenizer) == expected
     assert data.train[0][0].tolist() == tokenizer.apply_chat_template(CHAT)["input_ids"]
+
+
+@pytest.mark.parametrize(
+    ("template", "expected", "is_history_kept"),
+    [
+        (chatml(), ["yes<end>", "né <end>"], True),
+        (chatml("{{ m.content | trim }}", "{{ bos_token }}"), ["yes<end>", "né<end>"], True),
+        (chatml(prompt="true"), ["yes<end>", "né <end>"], True),
+        (LLAMA, [" yes </s>", " né </s>"], True),
+        (
+            chatml("{{ 'hm ' if loop.last and m.role == 'assistant' }}{{ m.content }}"),
+            ["hm yes<end>", "hm né <end>"],
+            False,
+        ),
+        (chatml("{{ m.content }}{{ '!' if loop.last and m.role == 'user' }}"), ["yes<end>", "né <end>"], False),
+        (chatml(prompt="false"), ["<start>assistant\nyes<end>", "<start>assistant\nné <end>"], True),
+    ],
+    ids=["chatml", "trims", "always-prompts", "llama", "rewrites-replies", "rewrites-prompts", "never-prompts"],
+)
+def test_what_follows_the_generation_prompt_is_trained(template, expected, is_history_kept, tokenizer, write, load):
+    tokenizer.chat_template = template
+    data = load(write("a.jsonl", [{"messages": CHAT}]), tokenizer)
+    ids = data.train[0][0].tolist()
+    assert trained(data, tokenizer) == expected
+    assert tokenizer.decode(ids).startswith(
+        tokenizer.apply_chat_template(CHAT[:2], add_generation_prompt=True, tokenize=False) + expected[0]
+    )
+    assert (ids == tokenizer.apply_chat_template(CHAT)["input_ids"]) == is_history_kept
 
 
 @pytest.mark.parametrize(
@@ -107,7 +135,12 @@ def test_a_reply_with_weight_zero_is_not_trained(tokenizer, write, load):
 
 def test_eos_is_added_if_the_template_has_no_end_of_turn(tokenizer, write, load):
     tokenizer.chat_template = "{% for m in messages %}{{ m.role }}:{{ m.content }}\n{% endfor %}"
-    assert trained(load(write("a.jsonl", [{"messages": CHAT}]), tokenizer), tokenizer) == ["yes\n", "né \n</s>"]
+    name = write("a.jsonl", [{"messages": CHAT}])
+    assert trained(load(name, tokenizer, data_version=1), tokenizer) == ["yes\n", "né \n</s>"]
+    tokenizer.chat_template += "{{ 'assistant:' if add_generation_prompt }}"
+    data = load(name, tokenizer)
+    assert trained(data, tokenizer) == ["yes\n</s>", "né \n</s>"]
+    assert data.stop_token_ids == (tokenizer.eos_token_id,)
 
 
 def test_the_date_in_a_template_is_fixed(tokenizer, write, load):
