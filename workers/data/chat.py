@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
@@ -17,10 +18,10 @@ from isles.workers.data.chat_template import (
     USER,
     Template,
     Warn,
+    has_tool_template,
     read_chat_template,
-    template_of,
 )
-from isles.workers.data.chat_tools import as_user
+from isles.workers.data.chat_tools import as_user, is_tool_use
 from isles.workers.data.chat_v1 import ChatRenderer
 from isles.workers.data.encoder import special_tokens
 from isles.workers.data.layouts import Chat, Message, is_trained
@@ -47,14 +48,16 @@ class ChatExamples:
     Args:
         tokenizer: Supplies the template and the special tokens.
         path: The file that the template came from, for error messages.
+        for_tools: Use the tokenizer's separate template for tool use. Otherwise it is chosen for each chat.
 
     Raises:
         UsageError: If the template cannot render a user message and a reply.
     """
 
-    def __init__(self, tokenizer: Any, path: str = "") -> None:
-        self._has_tokenizer = tokenizer is not None
-        self._template = template = Template(template_of(tokenizer), tokenizer)
+    def __init__(self, tokenizer: Any, path: str = "", *, for_tools: bool = False) -> None:
+        self._tokenizer = tokenizer
+        self._has_tool_template = has_tool_template(tokenizer) and not for_tools
+        template = Template(tokenizer, for_tools=for_tools)
         self._markup = Markup(special_tokens(tokenizer), getattr(tokenizer, "eos_token", None) or "")
         try:
             self._format = ReplyFormat(template, self._markup)
@@ -79,6 +82,9 @@ class ChatExamples:
         Raises:
             RecordError: If the template rejects the chat, or a reply cannot be located.
         """
+        if self._has_tool_template and (chat.tools or any(map(is_tool_use, chat.messages))):
+            yield from self._for_tools.render(chat, warn)
+            return
         example, earlier = Example(""), None
         for generation in self._generations(chat, warn):
             added = self._format.continuation(earlier, generation.prompt) if earlier else generation.prompt
@@ -97,9 +103,13 @@ class ChatExamples:
         example.text += earlier.rest
         yield example
 
+    @cached_property
+    def _for_tools(self) -> ChatExamples:
+        return ChatExamples(self._tokenizer, for_tools=True)
+
     def _generations(self, chat: Chat, warn: Warn) -> Iterator[Generation]:
         messages, tools = self._adapt(chat, warn)
-        trained = [index for index, message in enumerate(messages) if message.get("weight")]
+        trained = [index for index, message in enumerate(messages) if message.pop("weight", 0)]
         is_reasoning = any(self._format.reasoning.split(messages[index])[0] for index in trained)
         for name, value in self._format.reasoning.switch.items() if is_reasoning else ():
             warn(f"Set {name}={value!r} for", "reasoning is off by default; pass the same at inference")
@@ -152,12 +162,16 @@ class ChatExamples:
             raise RecordError("the chat template leaves out a tool call")
         if not _has(output, reasoning):
             warn("Changed the reasoning of", "the template rewrites or drops it")
-        texts = (self._format.reasoning.split(one)[1] if "weight" in one else one["content"] for one in context)
+        texts = (
+            self._format.reasoning.split(one)[1] if one["role"] == "assistant" else one["content"] for one in context
+        )
         if not _has(output, answer) or not all(_has(generation.prompt, text) for text in texts):
             warn("Changed the text of", "the template rewrites or drops part of a message")
-        if not stop.token and self._has_tokenizer:
+        if not stop.token and self._tokenizer is not None:
             warn("Trained no stop token in", "the template has none and the tokenizer has no EOS")
-        elif stop.token and any(token in reasoning + answer for token in {stop.token, self._markup.eos} - {""}):
+        if stop.token and stop.suffix == self._markup.eos:
+            warn("Added EOS to the replies of", "the template ends them with no special token of this tokenizer")
+        if stop.token and any(token in reasoning + answer for token in {stop.token, self._markup.eos} - {""}):
             warn("Found a stop token inside a reply of", "generation will end there; remove it from the data")
 
 

@@ -6,6 +6,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Final
 
 TAG_CHARS_MAX: Final = 64
@@ -19,16 +20,18 @@ class Stop:
     Attributes:
         token: The token that stops generation. Empty if neither the template nor the tokenizer has one.
         suffix: Text to append, ending with the token, if the template does not write the token after the last reply.
+        repeats: How often the template writes the token again, in text that it appends to every chat.
     """
 
     token: str
     suffix: str = ""
+    repeats: int = 0
 
     def cut(self, written: str) -> tuple[str, str]:
         """Split what the template wrote for a last reply into the generated text and what follows it."""
-        if self.suffix or self.token not in written:
+        if self.suffix or not self.token or self.token not in written:
             return written + (self.suffix or self.token), ""
-        end = written.rindex(self.token) + len(self.token)
+        end = len(written.rsplit(self.token, 1 + self.repeats)[0]) + len(self.token)
         return written[:end], written[end:]
 
 
@@ -50,17 +53,19 @@ class Markup:
         tags = (tag for text in (first, second) for tag in self.tag.finditer(text, *window))
         return min((tag.start() for tag in tags if tag.start() < size < tag.end()), default=size)
 
-    def reply_stop(self, ending: str, between: str, *, has_header: bool) -> Stop:
+    def reply_stop(self, ending: str, between: str, header: str) -> Stop:
         """Decide how replies end.
 
         Args:
             ending: What follows the text of the last reply.
             between: What stands between the text of an earlier reply and that of the next user message.
-            has_header: Whether the generation prompt adds text. If not, `ending` may include the next reply's header.
+            header: What the generation prompt adds. If it is empty, `ending` may include the next reply's header.
         """
         always = self.token.findall(ending[: self.shared(ending, between)])
         if tokens := always or self.token.findall(ending):
-            return Stop(self.eos if self.eos in tokens else tokens[-1 if has_header else 0])
+            closing = list(takewhile(lambda token: header and token not in header, tokens)) or tokens[:1]
+            stop = self.eos if self.eos in closing or (self.eos in tokens and not header) else closing[-1]
+            return Stop(stop, repeats=ending.count(stop) - 1)
         return self._next_role(ending, between) or Stop(self.eos, self.eos)
 
     def call_stop(self, ending: str, between: str, separator: str, reply: Stop) -> Stop:
@@ -74,7 +79,7 @@ class Markup:
         """
         tokens = self.token.findall(ending)
         if reply.token in tokens:
-            return Stop(reply.token)
+            return Stop(reply.token, repeats=reply.repeats)
         last = tokens[-1] if tokens and ending.rstrip().endswith(tokens[-1]) else ""
         if last and last not in separator:
             return Stop(last)

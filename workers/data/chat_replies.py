@@ -44,7 +44,7 @@ class ReplyFormat:
             raise RecordError(f"it leaves out the {'user message' if reply else 'reply'}")
         later = template.probe([USER, PLACEHOLDER, {**USER, "content": OTHER_MARK}, REPLY], [])
         following = between(later, MARK, OTHER_MARK)
-        self.stop = markup.reply_stop(ending, following, has_header=not history.startswith(prompt))
+        self.stop = markup.reply_stop(ending, following, prompt[markup.shared(history, prompt) :])
         self.tools = ToolSyntax(template, markup, self.stop)
         self.reasoning = ReasoningSyntax(template, markup, self.tools)
         self._starts = {is_reasoning: self._learn_start(is_reasoning) for is_reasoning in (False, True)}

@@ -55,10 +55,11 @@ def read_chat_template(path: str) -> str:
     """
     from transformers.utils.chat_template_utils import render_jinja_template
 
-    text = _read_text(path)
+    content = _read_text(path)
+    text: object = content
     with suppress(ValueError, RecursionError):
-        config = json.loads(text)
-        text = config.get("chat_template") if isinstance(config, dict) else None  # type: ignore[assignment]
+        config = json.loads(content)
+        text = config.get("chat_template") if isinstance(config, dict) else None
     if not isinstance(text, str) or not text.strip():
         raise UsageError(f"{path} holds no chat template. Pass a file such as a model's chat_template.jinja.")
     text = re.sub(r"\r\n?", "\n", text)
@@ -106,6 +107,12 @@ def template_of(tokenizer: Any) -> str:
     return f"{{% if tools %}}\n{with_tools}{{% else %}}\n{without}{{% endif %}}"
 
 
+def has_tool_template(tokenizer: Any) -> bool:
+    """Return whether a tokenizer has a separate template for chats with tools."""
+    named = getattr(tokenizer, "chat_template", None)
+    return isinstance(named, dict) and "tool_use" in named
+
+
 def between(text: str, first: str, second: str) -> str:
     """Return the text between two marks; empty if one is missing."""
     inner, found, _ = text.partition(first)[2].partition(second)
@@ -113,14 +120,16 @@ def between(text: str, first: str, second: str) -> str:
 
 
 class Template:
-    """A chat template with the tokenizer that supplies its special tokens.
+    """The chat template of a tokenizer, or the default template.
 
     Args:
-        source: The Jinja text.
         tokenizer: A transformers tokenizer, or None for bytes. Only the default template works with None.
+        for_tools: Use the tokenizer's separate template for tool use, which always gets a list of tools.
     """
 
-    def __init__(self, source: str, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: Any, *, for_tools: bool = False) -> None:
+        source = tokenizer.chat_template["tool_use"] if for_tools else template_of(tokenizer)
+        self._for_tools = for_tools
         self.source = re.sub(
             r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""", lambda call: repr(TEMPLATE_DATE.strftime(call[2])), source
         )
@@ -150,7 +159,7 @@ class Template:
         try:
             text: str = self._tokenizer.apply_chat_template(
                 messages,
-                tools=tools or None,
+                tools=tools if tools or self._for_tools else None,
                 chat_template=self.source,
                 add_generation_prompt=is_prompt,
                 tokenize=False,

@@ -46,7 +46,7 @@ class ToolSyntax:
 
     def adapt(self, messages: list[Message], tools: list[Any], warn: Warn) -> tuple[list[Message], list[Any]]:
         """Return the messages and tool definitions to pass to the template."""
-        if any(message["role"] == "tool" or message.get("tool_calls") for message in messages):
+        if any(map(is_tool_use, messages)):
             if self.has_calls:
                 messages = self._native(messages, warn)
             else:
@@ -107,6 +107,11 @@ class ToolSyntax:
             else message
             for message in messages
         ]
+
+
+def is_tool_use(message: Message) -> bool:
+    """Return whether a message has a tool call or is a tool result."""
+    return message["role"] == "tool" or bool(message.get("tool_calls"))
 
 
 def as_user(messages: list[Message], role: str, form: str) -> list[Message]:

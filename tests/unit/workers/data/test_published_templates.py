@@ -40,7 +40,9 @@ CHATS = {
     "plain": [user(10), reply(10)],
     "system": [{"role": "system", "content": "rule20"}, user(20), reply(20)],
     "multi-turn": [user(30), reply(30), user(31), reply(31), user(32), reply(32)],
-    "reasoning": [user(40), reply(40, reasoning_content="thought40"), user(41), reply(41, reasoning_content="thought41")],
+    "reasoning": [
+        user(40), reply(40, reasoning_content="thought40"), user(41), reply(41, reasoning_content="thought41"),
+    ],
     "inline reasoning": [user(50), reply(50, content="<think>\nthought50\n</think>\n\nanswer50")],
     "tool": [user(60), calls(60), result(60), reply(60), user(61), calls(61)],
     "parallel tools": [user(70), calls(70, 71), result(70), result(71), reply(70)],
@@ -61,7 +63,7 @@ def render(tokenizer, messages, **options):
     for form in (messages, as_parts, as_strings):
         try:
             text = tokenizer.apply_chat_template(form, tokenize=False, **options)
-        except Exception:  # noqa: S112 - the template rejects this form
+        except Exception:  # noqa: BLE001 - the template rejects this form
             continue
         if set(WORD.findall(text)) >= set(WORD.findall(json.dumps({**messages[-1], "reasoning_content": ""}))):
             return text
