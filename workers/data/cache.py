@@ -16,7 +16,7 @@ from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
 from isles.proto.runtime.atomic_files import sync_descriptor
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 """Increase this when the same input would produce a different entry."""
 
 

@@ -7,15 +7,17 @@ import codecs
 import gzip
 import io
 import lzma
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import zstandard
 
 COMPRESSION_SUFFIXES: Final = frozenset({".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz"})
-FORMATS: Final = {
+FORMATS_VERSION_1: Final = {
     f".{suffix}": name
     for name, suffixes in {
         "text": "txt text md rst raw tokens",
@@ -30,16 +32,42 @@ FORMATS: Final = {
     }.items()
     for suffix in suffixes.split()
 }
-RECORD_FORMATS: Final = frozenset({"json", "csv", "parquet", "arrow"})
+FORMATS: Final = FORMATS_VERSION_1 | {".xlsx": "xlsx", ".xlsm": "xlsx", ".feather": "arrow"}
+RECORD_FORMATS: Final = frozenset({"json", "csv", "parquet", "arrow", "xlsx"})
+UNSUPPORTED: Final = {
+    f".{suffix}": reason
+    for reason, suffixes in {
+        "a document format; save its text as .txt": "pdf rtf doc docx odt epub",
+        "an unsupported spreadsheet format; save it as .xlsx or CSV": "xls xlsb ods numbers",
+        "an archive; unpack it first": "zip tar tgz 7z rar",
+        "a pickle, which can run code when loaded; save the data as JSONL or parquet": "pkl pickle pt pth",
+        "an archive of arrays; save the token IDs as .npy": "npz",
+        "a database; export its table as CSV": "db sqlite sqlite3 duckdb",
+        "this run started before the format was supported; a new run reads it": "xlsx xlsm feather",
+    }.items()
+    for suffix in suffixes.split()
+}
+"""Why a file is not read, and what to do."""
+
 HEAD_BYTES: Final = 8192
 """How much of a file is inspected to tell text from binary data."""
 
+ACCIDENTAL_RATIO: Final = 50
+"""Windows-1252 text forms valid UTF-8 only by accident, in less than one of this many bytes outside ASCII."""
 
-def format_of(path: Path) -> str:
+
+def format_of(path: Path, data_version: int = 2) -> str:
     """Return the format that a file's name indicates, or "other"."""
-    if path.suffix.lower() in COMPRESSION_SUFFIXES:
-        path = path.with_suffix("")
-    return FORMATS.get(path.suffix.lower(), "other")
+    return (FORMATS_VERSION_1 if data_version == 1 else FORMATS).get(_suffix(path), "other")
+
+
+def why_unsupported(path: Path, default: str) -> str:
+    """Return why a file of a known format is not read as text, and what to do; or `default` for other files."""
+    return UNSUPPORTED.get(_suffix(path), default)
+
+
+def _suffix(path: Path) -> str:
+    return (path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path).suffix.lower()
 
 
 @contextmanager
@@ -72,6 +100,35 @@ def encoding_of(head: bytes) -> str | None:
         if 2 * high_bytes.count(0) > len(high_bytes) and "".join(head.decode(encoding, "ignore").split()).isprintable():
             return encoding
     return None
+
+
+def windows_1252_word(path: Path) -> str | None:
+    """If a file is not UTF-8 and looks like Windows-1252, return its first word that is not ASCII.
+
+    In Western European text, letters outside ASCII seldom follow each other. In Cyrillic, Greek or East Asian encodings
+    most do, and in damaged UTF-8 some form valid sequences.
+    """
+    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+    valid = invalid = in_runs = 0
+    word = ""
+    with path.open("rb") as file, decompressed(file) as stream:
+        for block in chain(iter(lambda: stream.read(1 << 20), b""), [b""]):
+            text = decoder.decode(block, final=not block)
+            if text.isascii():
+                continue
+            size = len(text.encode(errors="ignore"))
+            valid += size - len(text.encode("ascii", "ignore"))
+            if not (first := re.search("[\udc80-\udcff]", text)):
+                continue
+            if re.search("[\udc81\udc8d\udc8f\udc90\udc9d]", text):  # not defined in Windows-1252
+                return None
+            invalid += len(text.encode(errors="surrogateescape")) - size
+            in_runs += sum(map(len, re.findall(rb"[\x80-\xff]{3,}", block)))
+            before = re.split("[^A-Za-z]", text[max(0, first.start() - 20) : first.start()])[-1]
+            word = word or before + re.split("[^A-Za-z\udc80-\udcff]", text[first.start() : first.start() + 20])[0]
+    if invalid <= ACCIDENTAL_RATIO * valid or 2 * in_runs > invalid:
+        return None
+    return word.encode(errors="surrogateescape").decode("cp1252")
 
 
 class _ZstdReader(io.RawIOBase):

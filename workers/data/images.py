@@ -1,4 +1,4 @@
-"""Build image-classification examples from class folders and tables.
+"""Build image-classification examples from class folders, folders with a table of labels, and tables of images.
 
 An example is stored as its class name, a zero byte and the unchanged image file.
 """
@@ -16,13 +16,15 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from isles.proto.errors import UsageError
+from isles.workers.data.fields import Report
 from isles.workers.data.formats import format_of
-from isles.workers.data.layouts import column_key
+from isles.workers.data.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
 from isles.workers.data.notes import Notes
 from isles.workers.data.progress import ReadProgress
 from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.text import PREVIEW_RECORDS
+from isles.workers.data.values import column_key
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 """The decoders that may be used. Others, such as EPS, start external programs."""
@@ -72,8 +74,7 @@ class ImageBuilder:
     """Converts files to stored examples. Every image is decoded once, so a broken one cannot stop training later."""
 
     def __init__(self, settings: DataSettings, notes: Notes) -> None:
-        label_column = settings.label_column
-        self._label_names = [column_key(label_column)] if label_column else ["label", "labels", "class"]
+        self._settings = settings
         self._notes = notes
         self._declared: dict[str, None] = {}
         self._found: list[set[str]] = []
@@ -83,13 +84,23 @@ class ImageBuilder:
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
         self._found.append(set())
-        classes = _folder_classes(files, self._found[0])
+        version = self._settings.data_version
+        tables = LabelTables(
+            [path for path in files if version > 1 and path.name in TABLE_NAMES], self._settings, self._notes
+        )
+        files = [path for path in files if path not in tables.paths]
+        classes = _folder_classes([path for path in files if not tables.covers(path)], self._found[0])
+        if classes and self._settings.label_column:
+            remedy = f"The folder names are the classes. To use the column, put it in {TABLE_NAMES[0]} with file_name."
+            self._notes.ignore("--label-column", self._settings.label_column, next(iter(classes)), remedy)
+        classes |= tables.classes(files, has_class_folders=len(set(classes.values())) > 1 or len(self._found) > 1)
         for path in files:
             with reading(path), progress.open(path) as file:
-                if format_of(path) in ("parquet", "arrow"):
+                if format_of(path, version) in ("parquet", "arrow"):
                     rows = self._table(path, file)
                 elif path not in classes:
-                    self._notes.skip("file", "not an image in a class folder", path)
+                    reason = f"no single label in {' or '.join(TABLE_NAMES)}"
+                    self._notes.skip("file", reason if tables.covers(path) else "not an image in a class folder", path)
                     continue
                 else:
                     rows = iter([(str(path), classes[path], file.read(min(path.stat().st_size, IMAGE_BYTES_MAX + 1)))])
@@ -103,7 +114,10 @@ class ImageBuilder:
         names = self._found[0].difference(self._declared)
         labels = [*self._declared, *sorted(sorted(names), key=int if all(map(str.isdecimal, names)) else str)]
         if len(labels) < 2:
-            raise UsageError(f"The images have only one class, {labels[0]!r}. Put them in one subfolder per class.")
+            raise UsageError(
+                f"The images have only one class, {labels[0]!r}. Put them in one subfolder per class, or "
+                "give their classes in a metadata.csv with the columns file_name and label."
+            )
         if unknown := sorted(self._found[-1].difference(labels)):
             raise UsageError(
                 f"The validation classes {unknown[:10]} are not in the training data. Use the same class names in both."
@@ -148,12 +162,14 @@ class ImageBuilder:
         from datasets import Features
 
         images = image_columns(schema)
-        labels = [name for name in schema.names if column_key(name) in self._label_names]
+        labels = [name for name in schema.names if column_key(name) in label_names(self._settings)]
         if len(images) != 1 or len(labels) != 1:
             raise UsageError(
                 f"{path} needs one column of embedded images and one of labels, but has the columns {schema.names}. "
                 "Choose the labels with --label-column."
             )
         names = getattr(Features.from_arrow_schema(schema)[labels[0]], "names", [])
+        unused = dict.fromkeys((name for name in schema.names if name not in (images[0], labels[0])), True)
+        Report(self._notes, str(path)).ignored("column", unused, OTHER_LABELS)
         self._declared.update(dict.fromkeys(names))
         return images[0], labels[0], names

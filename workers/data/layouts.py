@@ -1,19 +1,29 @@
-"""Recognise the layout of a record by its columns, and convert the record to a standard form."""
+"""Recognise the layout of a record by its columns, and convert the record to a standard form.
+
+Each step removes the columns that it uses from the row, and those that remain are named in a warning.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-import numpy as np
-
 from isles.proto.errors import UsageError, shown
+from isles.workers.data.content import IGNORED_LABEL, Chat, Completion, Content, Document, Tokens, to_tokens
+from isles.workers.data.dialects import is_chat, is_parts, report_json, role_of, standard_messages, standard_tools
+from isles.workers.data.fields import Report, check_no_media
+from isles.workers.data.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
 from isles.workers.data.notes import Notes, RecordError
+from isles.workers.data.preferences import CHOSEN, REJECTED, AnswerLabels, split_chat_pair, split_text_pair
 from isles.workers.data.settings import DataSettings
+from isles.workers.data.values import as_flag, as_json, as_list, as_object, as_text, column_key, parsed_cell, take
 
-COLUMNS: Final[dict[str, list[tuple[str, ...]]]] = {
+__all__ = ["IGNORED_LABEL", "Chat", "Completion", "Content", "Document", "Layouts", "Message", "Tokens", "is_trained"]
+
+Columns = dict[str, list[tuple[str, ...]]]
+Row = dict[str, Any]
+
+COLUMNS: Final[Columns] = {
     "text": [("text",)],
     "prompt_completion": [("prompt",), ("completion", "response")],
     "instruction": [("instruction",), ("output", "response")],
@@ -23,73 +33,38 @@ COLUMNS: Final[dict[str, list[tuple[str, ...]]]] = {
 }
 """The required columns of each layout, each with its accepted names."""
 
-ROLES: Final = {
-    alias: role
-    for role, aliases in {
-        "system": "system developer",
-        "user": "user human",
-        "assistant": "assistant gpt chatgpt bot model function_call tool_call",
-        "tool": "tool observation function function_response tool_response ipython",
-    }.items()
-    for alias in aliases.split()
+CHATS: Final = ("messages", "conversations", "conversation")
+QUESTIONS: Final = ("instruction", "prompt", "question", "query", "problem", "input")
+ANSWERS: Final = ("output", "response", "completion", "solution", "answer", *CHOSEN)
+"""A record that fits no layout above is read as an instruction, from the first question and answer that it has."""
+
+TOKEN_MASKS: Final = ("completion_mask", "assistant_masks")
+UNSUPPORTED: Final = {
+    ("completions", "labels"): "stepwise labels are for reward models. Use TRL's PRMTrainer with IslesCallback",
+    ("segments",): "labelled segments are not supported. Tokenise them, and pass input_ids and labels",
+    ("role", "content"): "the record is a single message. Put the messages of each chat in one list",
+    ("from", "value"): "the record is a single message. Put the messages of each chat in one list",
 }
-IGNORED_LABEL: Final = -100
-MESSAGES_MAX: Final = 1000
-"""Longest chat. It is rendered again for each reply, so the time is quadratic in its length."""
+"""Columns of known formats that isles does not train on, with the cause and the remedy."""
 
-Message = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Document:
-    """Text that is trained on whole, in consecutive blocks."""
-
-    blocks: Iterable[str]
-
-
-@dataclass(frozen=True)
-class Tokens:
-    """Arrays of token IDs. With a mask of trained tokens, there is one array and it is one example."""
-
-    blocks: Iterable[Any]
-    mask: Any = None
-
-
-@dataclass(frozen=True)
-class Completion:
-    """A prompt and the text that is trained to follow it."""
-
-    prompt: str
-    completion: str
-
-
-@dataclass(frozen=True)
-class Chat:
-    """Messages and tool definitions in the format of transformers. A message with `weight` 0 is not trained on."""
-
-    messages: list[Message]
-    tools: list[Any]
-
-
-Content = Document | Tokens | Completion | Chat
-
-
-def column_key(name: str) -> str:
-    """Normalise a column name for comparison."""
-    return name.strip().lower()
+OTHER_COLUMNS: Final = (
+    "Such values are not trained on. To use one, move it into the text, or choose the columns with --text-column, or "
+    "with --prompt-column and --completion-column."
+)
 
 
 class Layouts:
-    """The layouts and column names that the settings allow."""
+    """The layouts and column names that the settings allow. Warnings about records are added to `notes`."""
 
     def __init__(self, settings: DataSettings, notes: Notes | None = None) -> None:
         self.settings = settings
         self._notes = notes or Notes()
+        self._labels = AnswerLabels(settings.label_column)
         pair = [settings.prompt_column, settings.completion_column]
         layout: str = settings.layout
         if layout == "auto" and (settings.text_column or any(pair)):
             layout = "text" if settings.text_column else "prompt_completion"
-        self._columns = COLUMNS
+        self._layout, self._columns = layout, COLUMNS
         if layout != "auto":
             given, unused = (
                 (pair, [settings.text_column]) if len(COLUMNS[layout]) == 2 else ([settings.text_column], pair)
@@ -99,13 +74,39 @@ class Layouts:
                     f"The {layout} layout does not use column {max(unused)!r}. Pass --prompt-column and "
                     "--completion-column for prompt_completion and instruction, and --text-column for other layouts."
                 )
-            columns = zip(given, COLUMNS[layout], strict=True)
-            self._columns = {layout: [(column_key(name),) if name else names for name, names in columns]}
+            self._columns = {layout: _named(given, COLUMNS[layout])}
+        self._is_version_1 = settings.data_version == 1
+        self._fallback: Columns = {}
+        if not self._is_version_1 and layout in ("auto", "prompt_completion", "instruction"):
+            self._fallback = {"instruction" if layout == "auto" else layout: _named(pair, [QUESTIONS, ANSWERS])}
+        answer_column = column_key(settings.completion_column or settings.text_column)
+        self._reads_pairs = not (
+            self._is_version_1
+            or settings.completion_column
+            or layout in ("text", "tokens")
+            or answer_column in CHOSEN + REJECTED
+        )
 
     def matching(self, columns: Iterable[str]) -> list[str]:
         """Return the layouts whose required columns are all present."""
         present = set(map(column_key, columns))
-        return [layout for layout, required in self._columns.items() if all(map(present.intersection, required))]
+        is_pair = self._reads_pairs and present.intersection(CHOSEN) and present.intersection(REJECTED)
+        return _matching(self._columns, present) or _matching(self._fallback, present) or ["messages"] * bool(is_pair)
+
+    def is_message(self, record: Any) -> bool:
+        """Return whether an item of a JSON array is a message of a chat, rather than a record."""
+        if self._is_version_1 or not role_of(record):
+            return False
+        return not self.matching(record) or (self._layout == "auto" and len(record) == 2)  # only `role` and `text`
+
+    def holds_records(self, name: str, items: list[Any]) -> bool:
+        """Return whether an array of objects in a JSON file's outer object holds records, as in `{"data": [...]}`."""
+        is_record_field = not self._is_version_1 and ((name,) in UNSUPPORTED or self.is_message(items[0]))
+        return bool(self.matching(items[0])) and not is_record_field
+
+    def start_file(self, records: Callable[[], Iterable[Any]]) -> None:
+        """Begin another file. `records` reads it again, for decisions that need a whole column."""
+        self._labels.start_file(records)
 
     def convert(self, record: Any, place: str) -> tuple[str, Content]:
         """Return a record's layout and content.
@@ -117,163 +118,214 @@ class Layouts:
         if isinstance(record, Document | Tokens):
             return "text" if isinstance(record, Document) else "tokens", record
         if isinstance(record, str):
-            return "text", Document([_text(record)])
-        if record is None or record == {}:
+            return "text", Document([record])
+        if record is None or record in ({}, []):
             raise RecordError("empty record")
+        if is_chat(record):
+            record = {self._columns.get(self._layout, COLUMNS["messages"])[0][0]: record}
         if not isinstance(record, dict):
             raise UsageError(f"{place}: expected a JSON object but found {shown(record)}. Fix or remove the record.")
+        report = Report(self._notes, place)
         row = {column_key(name): value for name, value in record.items() if value not in (None, "")}
-        layouts = self.matching(row) or self.matching(record)[:1]
-        if len(layouts) != 1:
-            raise self._undecided(record, layouts, place)
-        layout = layouts[0]
-        values = [next((row[name] for name in names if name in row), None) for names in self._columns[layout]]
-        if values[-1] is None:
-            raise RecordError(f"empty {self._columns[layout][-1][0]}")
-        used = {name for names in self._columns[layout] for name in names}
-        return _convert(layout, values, {name: value for name, value in row.items() if name not in used})
+        replaced = {name: value for name, value in record.items() if row.get(column_key(name)) is not value}
+        report.ignored("column", replaced, "Another column has the same name, apart from case. Rename one of them.")
+        select = self._select if self._is_version_1 else self._interpret
+        layout, values = select(record, row, report)
+        converted = self._content(layout, values, row, report)
+        kept = " This run keeps the rules that it started with; `isles data` shows what a new run would read."
+        report.ignored("column", row, OTHER_COLUMNS + kept * self._is_version_1)
+        return converted
 
-    def _undecided(self, record: dict[str, Any], layouts: list[str], place: str) -> UsageError:
-        columns = ", ".join(map(shown, list(record)[:50]))
-        if layouts:
-            return UsageError(
-                f"{place}: the layout is ambiguous. The columns are {columns}. "
+    def _select(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]]:
+        """Return the layout, and the values of its required columns."""
+        for columns in (self._columns, self._fallback):
+            if layouts := _matching(columns, row) or _matching(columns, map(column_key, record))[:1]:
+                break
+        else:
+            return self._only_chat(record, row, report.place)
+        if len(layouts) > 1:
+            raise UsageError(
+                f"{report.place}: the layout is ambiguous. The columns are {_listed(record)}. "
                 f"Choose with {' or '.join(f'--layout {layout}' for layout in layouts)}."
             )
+        required, present = columns[layouts[0]], list(map(column_key, record))
+        if columns is self._fallback:  # an empty cell must not make another column the question or the answer
+            required = [(next(name for name in names if name in present or name in row),) for names in required]
+        chosen = [next((name for name in names if name in row), names[0]) for names in required]
+        values = [row.get(name) for name in chosen]
+        if values[-1] is None or (values[0] is None and columns is self._fallback):
+            raise RecordError(f"empty {chosen[-1 if values[-1] is None else 0]}")
+        for name in chosen:
+            row.pop(name, None)
+        return layouts[0], values
+
+    def _only_chat(self, record: Row, row: Row, place: str) -> tuple[str, list[Any]]:
+        """Select the one column that holds a chat, whatever its name."""
+        if self._layout in ("auto", "messages", "sharegpt") and not self.settings.text_column:
+            chats = [name for name, value in row.items() if is_chat(_nested(value))]
+            if len(chats) == 1 and chats[0] not in (*QUESTIONS, *REJECTED):
+                return "messages", [row.pop(chats[0])]
+        if not row:
+            raise RecordError("empty record")
         expected = " or ".join(" + ".join(names[0] for names in required) for required in self._columns.values())
-        return UsageError(
-            f"{place}: cannot tell what to train on. The columns are {columns}; expected {expected}. "
-            "Choose with --text-column, or with --prompt-column and --completion-column."
-        )
+        causes = [f"{cause}." for names, cause in UNSUPPORTED.items() if row.keys() >= set(names)]
+        cause = f"cannot tell what to train on. The columns are {_listed(record)}; expected {expected}."
+        if not causes and row.keys() & set(QUESTIONS) and not row.keys() & set(ANSWERS):
+            cause += " There is a prompt but no answer: prompts alone are for online methods such as TRL's GRPOTrainer."
+        remedy = "Choose with --text-column, or with --prompt-column and --completion-column."
+        raise UsageError(f"{place}: {causes[0] if causes else f'{cause} {remedy}'}")
+
+    def _interpret(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]]:
+        """Do what `_select` does, under the rules that version 2 adds: preferences, labels, media and nested values."""
+        pair = self._preferred(record, row, report)
+        layout, values = pair or self._select(record, row, report)
+        if layout == "text" and self.settings.layout == "auto" and is_chat(_nested(values[0])):
+            layout = "messages"
+        if layout == "text":
+            return layout, values
+        if not pair:
+            self._labels.check(row, record, report.place)
+        check_no_media(row)
+        if layout == "tokens":
+            return layout, values
+        if "system_prompt" in row:
+            row["system"] = take(row, "system", "system_prompt")
+        row.update({name: parsed_cell(row[name]) for name in ("tools", "functions", "history") if name in row})
+        if len(values) == 1:
+            if not isinstance(chat := _unwrapped(_nested(values[0]), row, report), list):
+                raise RecordError(
+                    "the chat is not a list of messages in JSON or Python notation; repair it, or train on it as "
+                    "plain text with --text-column"
+                )
+            return layout, [chat]
+        prompt = _unwrapped(_nested(values[0]), row, report)
+        reply = _nested(values[1])
+        # An answer that is itself a whole chat is text to generate, unless the prompt is a chat too.
+        if is_chat(reply) and not is_chat(prompt) and role_of(reply[0]) != "assistant":
+            reply = values[1] if isinstance(values[1], str) else reply
+        for name in ("input", "context"):
+            if isinstance(row.get(name), dict | list) and not is_chat(prompt) and not is_chat(reply):
+                row[name] = _as_json(row[name], report) if row[name] else ""
+        return layout, [_text_or_chat(prompt, "user", report), _text_or_chat(reply, "assistant", report)]
+
+    def _preferred(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]] | None:
+        """If the record is a preference pair, return its layout, its prompt and its chosen answer."""
+        present = set(map(column_key, record))
+        name = next((name for name in CHOSEN if name in present), None)
+        if not self._reads_pairs or name is None or isinstance(row.get(name), bool):
+            return None
+        if as_flag(row.get(name)) is not None and present & (set(ANSWERS) - set(CHOSEN)):  # it labels another column
+            return None
+        given = column_key(self.settings.prompt_column or self.settings.text_column)
+        if given and given not in present:
+            return None
+        names = (given,) if given else (*CHATS, *QUESTIONS, "context")
+        source = next((name for name in names if name in row), "")
+        if present.isdisjoint(REJECTED) and not is_chat(_nested(row.get(name))):
+            return None
+        if name not in row:
+            raise RecordError(f"empty {name}")
+        chosen, rejected = _nested(row.pop(name)), _nested(take(row, *REJECTED))
+        prompt = _unwrapped(_nested(row.get(source)), row, report)
+        layout = self._layout
+        if layout not in ("prompt_completion", "instruction"):
+            layout = "prompt_completion" if source in ("", "prompt") else "instruction"
+        if is_chat(prompt) or is_chat(chosen):
+            prompt, chosen, is_covered = split_chat_pair(prompt, chosen, rejected)
+            for repeated in QUESTIONS if is_covered else ():
+                if repeated in row and any(row[repeated] in as_object(turn, "message").values() for turn in prompt):
+                    del row[repeated]
+            source = source if is_covered else ""
+        elif prompt is None:
+            prompt, chosen = split_text_pair(as_text(chosen), as_text(rejected))
+        elif all(isinstance(text, str) and text.startswith(str(prompt)) for text in (chosen, rejected)):
+            chosen = chosen.removeprefix(str(prompt))
+        row.pop(source, None)
+        remedy = "To learn from the rejected answers too, use TRL's DPOTrainer with IslesCallback."
+        report.changed("Used only the chosen answer of", "preference data", remedy)
+        return layout, [prompt, chosen]
+
+    def _content(self, layout: str, values: list[Any], row: Row, report: Report) -> tuple[str, Content]:
+        first, last = values[0], values[-1]
+        if layout == "text":
+            return layout, Document([as_text(first)])
+        if layout == "tokens":
+            return layout, to_tokens(first, row, TOKEN_MASKS if self._is_version_1 else (*TOKEN_MASKS, "loss_mask"))
+        if layout in ("messages", "sharegpt"):
+            return layout, self._chat(as_list(first, "messages"), row, report)
+        if isinstance(first, list) or isinstance(last, list):  # a prompt or completion that consists of messages
+            prompt = first if isinstance(first, list) else [{"role": "user", "content": first}]
+            reply = last if isinstance(last, list) else [{"role": "assistant", "content": last}]
+            history = [{**as_object(turn, "message"), "weight": 0} for turn in prompt]
+            return "messages", self._chat([*history, *reply], row, report)
+        if layout == "prompt_completion":
+            parts = (take(row, "system"), first, take(row, "input"))
+            return layout, Completion("\n\n".join(filter(None, map(as_text, parts))), as_text(last))
+        request = "\n\n".join(text for text in (as_text(first), as_text(take(row, "input", "context"))) if text.strip())
+        turns = []
+        for pair in [*as_list(take(row, "history"), "history"), [request, last]]:
+            if not isinstance(pair, list) or len(pair) != 2:
+                raise RecordError("history is not a list of pairs")
+            turns += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
+        return layout, self._chat(turns, row, report)
+
+    def _chat(self, turns: list[Any], row: Row, report: Report) -> Chat:
+        if len(turns) > MESSAGES_MAX:
+            raise RecordError(f"more than {MESSAGES_MAX:,} messages")
+        tools = take(row, "tools", "functions")
+        if not self._is_version_1:
+            turns, tools = standard_messages(turns, report), standard_tools(tools)
+        messages = [to_message(as_object(turn, "message"), report) for turn in turns]
+        if not any(map(is_trained, messages)):
+            is_marked = messages and is_trained({**messages[-1], "weight": 1})
+            raise RecordError("no reply is marked to be trained" if is_marked else "no assistant reply")
+        if "system" in row and messages[0]["role"] != "system":
+            messages.insert(0, {"role": "system", "content": to_content(row.pop("system"))})
+        elif row.get("system") == messages[0]["content"]:
+            del row["system"]
+        return Chat(messages, to_tools(tools))
 
 
-def _convert(layout: str, values: list[Any], row: dict[str, Any]) -> tuple[str, Content]:
-    first, last = values[0], values[-1]
-    if layout == "text":
-        return layout, Document([_text(first)])
-    if layout == "tokens":
-        return layout, _tokens(first, row)
-    if layout in ("messages", "sharegpt"):
-        return layout, _chat(_list(first, "messages"), row)
-    if isinstance(first, list) or isinstance(last, list):  # a prompt or completion that consists of messages
-        prompt = first if isinstance(first, list) else [{"role": "user", "content": first}]
-        reply = last if isinstance(last, list) else [{"role": "assistant", "content": last}]
-        return "messages", _chat([*({**_object(turn, "message"), "weight": 0} for turn in prompt), *reply], row)
-    if layout == "prompt_completion":
-        parts = (row.get("system"), first, row.get("input"))
-        return layout, Completion("\n\n".join(filter(None, map(_text, parts))), _text(last))
-    extra = row.get("input", row.get("context"))
-    request = "\n\n".join(text for text in (_text(first), _text(extra)) if text.strip())
-    turns = []
-    for pair in [*_list(row.get("history"), "history"), [request, last]]:
-        if not isinstance(pair, list) or len(pair) != 2:
-            raise RecordError("history is not a list of pairs")
-        turns += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
-    return layout, _chat(turns, row)
+def _named(given: list[str], defaults: list[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    return [(column_key(name),) if name else names for name, names in zip(given, defaults, strict=True)]
 
 
-def _text(value: Any) -> str:
-    if value is None or value != value:  # pandas writes NaN for a missing value
-        return ""
-    if not isinstance(value, str | int | float):
-        raise RecordError(f"expected text but found {type(value).__name__}")
-    return str(value)
+def _matching(columns: Columns, names: Iterable[str]) -> list[str]:
+    present = set(names)
+    return [layout for layout, required in columns.items() if all(map(present.intersection, required))]
 
 
-def _parsed(value: Any) -> Any:
-    """Decode a nested value that a table stores as a JSON string."""
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+def _listed(record: Row) -> str:
+    return ", ".join(map(shown, list(record)[:50]))
+
+
+def _nested(value: Any) -> Any:
+    """Return a value that holds one message or a chat, possibly as text, as a chat. Return others unchanged."""
+    decoded = parsed_cell(value)
+    if role_of(decoded):
+        return [decoded]
+    is_request = isinstance(decoded, dict) and is_chat(decoded.get("messages"))
+    return decoded if is_request or is_chat(decoded) else value
+
+
+def _unwrapped(value: Any, row: Row, report: Report) -> Any:
+    """Return the messages of a request, as in OpenAI's preference files, and add its other fields to `row`."""
+    if not isinstance(value, dict) or not is_chat(value.get("messages")):
         return value
+    fields = as_object(value, "request")
+    messages = fields.pop("messages")
+    report.ignored("column", {name: fields[name] for name in fields.keys() & row.keys()}, OTHER_COLUMNS)
+    row.update(fields | row)
+    return messages
 
 
-def _list(value: Any, name: str) -> list[Any]:
-    items = _parsed(value) or []
-    if not isinstance(items, list):
-        raise RecordError(f"{name} is not a list")
-    return items
+def _as_json(value: Any, report: Report) -> str:
+    text = as_json(value)
+    report_json(report)
+    return text
 
 
-def _object(value: Any, name: str) -> dict[str, Any]:
-    fields = _parsed(value)
-    if not isinstance(fields, dict):
-        raise RecordError(f"a {name} is not a JSON object")
-    return {column_key(key): item for key, item in fields.items() if item is not None}
-
-
-def _integers(value: Any, name: str) -> Any:
-    items = _list(value, name)
-    if set(map(type, items)) != {int} or max(map(abs, items)) >= 1 << 63:
-        raise RecordError(f"{name} is not a list of integers")
-    return np.array(items, np.int64)
-
-
-def _tokens(value: Any, row: dict[str, Any]) -> Tokens:
-    ids = _integers(value, "input_ids")
-    labels = _integers(row["labels"], "labels") if "labels" in row else ids
-    real = (
-        _integers(row["attention_mask"], "attention_mask") != 0 if "attention_mask" in row else np.ones(len(ids), bool)
-    )
-    if not len(ids) == len(labels) == len(real) or ((labels != ids) & (labels != IGNORED_LABEL)).any():
-        raise RecordError("labels or attention_mask do not line up with input_ids")
-    masks = [_integers(row[name], name) != 0 for name in ("completion_mask", "assistant_masks") if name in row]
-    if any(len(mask) != len(ids) for mask in masks):
-        raise RecordError("completion_mask or assistant_masks does not line up with input_ids")
-    masks += [labels != IGNORED_LABEL] if "labels" in row else []
-    return Tokens([ids[real]], np.all(masks, axis=0)[real] if masks else None)
-
-
-def _chat(turns: list[Any], row: dict[str, Any]) -> Chat:
-    if len(turns) > MESSAGES_MAX:
-        raise RecordError(f"more than {MESSAGES_MAX:,} messages")
-    messages = [_message(_object(turn, "message")) for turn in turns]
-    if not any(map(is_trained, messages)):
-        raise RecordError("no assistant reply")
-    if "system" in row and messages[0]["role"] != "system":
-        messages.insert(0, {"role": "system", "content": _content(row["system"])})
-    tools = [_object(tool, "tool") for tool in _list(row.get("tools", row.get("functions")), "tools")]
-    functions = [_object(tool.get("function", tool), "tool") for tool in tools]
-    return Chat(messages, [{"type": "function", "function": function} for function in functions])
-
-
-def is_trained(message: Message) -> bool:
-    """Return whether a message is an assistant reply that counts towards the loss."""
-    has_content = bool(message["content"].strip() or message.get("tool_calls"))
-    return message["role"] == "assistant" and message.get("weight") != 0 and has_content
-
-
-def _message(fields: dict[str, Any]) -> Message:
-    role = column_key(str(fields.pop("role", fields.pop("from", ""))))
-    if role not in ROLES:
-        raise RecordError(f"unknown role {role[:20]!r}; expected system, user, assistant or tool")
-    content = fields.pop("content", fields.pop("value", None))
-    calls = _parsed(fields.pop("tool_calls", fields.pop("function_call", None)))
-    if role in ("function_call", "tool_call"):
-        content, calls = "", _parsed(content)
-    if content is None and ROLES[role] != "assistant":
-        raise RecordError("a message has no content")
-    if ROLES[role] == "tool" and isinstance(content, dict):
-        content = json.dumps(content, ensure_ascii=False)
-    if calls:
-        fields["tool_calls"] = [_tool_call(call) for call in (calls if isinstance(calls, list) else [calls])]
-    return {**fields, "role": ROLES[role], "content": _content(content)}
-
-
-def _content(content: Any) -> str:
-    if not isinstance(content, list):
-        return _text(content)
-    parts = [part.get("text") if isinstance(part, dict) else part for part in content]
-    if not all(isinstance(part, str) for part in parts):
-        raise RecordError("a message has a part that is not text, such as an image")
-    return "".join(map(str, parts))
-
-
-def _tool_call(value: Any) -> dict[str, Any]:
-    call = _object(value, "tool call")
-    function = _object(call.get("function", call), "tool call")
-    if not isinstance(function.get("name"), str):
-        raise RecordError("a tool call has no name")
-    arguments = _parsed(function.get("arguments", function.get("parameters", {})))
-    identity = {"id": call["id"]} if "id" in call else {}
-    return {**identity, "type": "function", "function": {"name": function["name"], "arguments": arguments}}
+def _text_or_chat(value: Any, role: str, report: Report) -> Any:
+    if is_parts(value):
+        return [{"role": role, "content": value}]
+    return _as_json(value, report) if isinstance(value, dict | list) and not is_chat(value) else value

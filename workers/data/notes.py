@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import groupby
 from typing import Final
+
+from isles.proto.errors import shown
 
 PLACES_MAX: Final = 10
 """Files or rows named in one warning. The rest are counted, so that memory and output stay bounded."""
+
+FIELDS_MAX: Final = 200
+"""Fields named in one warning. Only data that uses its values as field names has more."""
 
 
 class RecordError(Exception):
@@ -20,28 +26,43 @@ class Notes:
         self.totals: Counter[str] = Counter()
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._places: dict[tuple[str, str, str], list[str]] = {}
+        self._remedies: dict[tuple[str, str, str], str] = {}
+        self._ignored: dict[tuple[str, str], dict[str, str]] = {}
 
-    def add(self, verb: str, noun: str, reason: str, place: object) -> None:
+    def add(self, verb: str, noun: str, reason: str, place: object, remedy: str = "") -> None:
         """Count one item of a warning such as "Skipped 2 rows (no text): a.csv, line 3; a.csv, line 9"."""
         self.totals[f"{verb} {noun}"] += 1
         self._counts[verb, noun, reason] += 1
+        self._remedies[verb, noun, reason] = remedy
         places = self._places.setdefault((verb, noun, reason), [])
         if len(places) < PLACES_MAX:
             places.append(str(place))
 
-    def skip(self, noun: str, reason: str, place: object) -> None:
+    def skip(self, noun: str, reason: str, place: object, remedy: str = "") -> None:
         """Count a skipped file, row, split or image."""
-        self.add("Skipped", noun, reason, place)
+        self.add("Skipped", noun, reason, place, remedy)
+
+    def ignore(self, noun: str, name: str, place: object, remedy: str) -> None:
+        """Name a field in a warning such as "Ignored the columns 'a', 'b' (first at a.csv, line 2)"."""
+        names = self._ignored.setdefault((noun, remedy), {})
+        if name not in names and len(names) <= FIELDS_MAX:
+            names[name] = str(place)
 
     def sentences(self) -> tuple[str, ...]:
-        """Return the warnings in order of first occurrence."""
+        """Return the warnings in order of first occurrence, followed by those about ignored fields."""
         sentences = []
         for (verb, noun, reason), count in self._counts.items():
             places = "; ".join(self._places[verb, noun, reason])
             more = f"; and {count - PLACES_MAX:,} more" if count > PLACES_MAX else ""
-            sentence = f"{verb} {counted(count, noun)} ({reason}): {places}{more}."
-            sentences.append(sentence.encode(errors="backslashreplace").decode())  # file names need not be Unicode
-        return tuple(sentences)
+            remedy = self._remedies[verb, noun, reason]
+            sentences.append(f"{verb} {counted(count, noun)} ({reason}): {places}{more}. {remedy}".rstrip())
+        for (noun, remedy), names in self._ignored.items():
+            groups = groupby(list(names)[:FIELDS_MAX], names.__getitem__)
+            listed = ", ".join(f"{', '.join(map(shown, group))} (first at {place})" for place, group in groups)
+            more = ", and more" if len(names) > FIELDS_MAX else ""
+            sentences.append(f"Ignored the {noun}{'s' * (len(names) > 1)} {listed}{more}. {remedy}")
+        # File names need not be Unicode.
+        return tuple(sentence.encode(errors="backslashreplace").decode() for sentence in sentences)
 
 
 def counted(count: int, noun: str) -> str:

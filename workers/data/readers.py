@@ -6,6 +6,7 @@ encoding for all files.
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import json
@@ -14,8 +15,9 @@ import re
 import shutil
 import tempfile
 import zlib
+from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
@@ -24,17 +26,26 @@ import numpy as np
 import zstandard
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import HEAD_BYTES, decompressed, encoding_of, format_of
-from isles.workers.data.layouts import Document, Layouts, Tokens, column_key
+from isles.workers.data.fields import Report
+from isles.workers.data.formats import (
+    HEAD_BYTES,
+    decompressed,
+    encoding_of,
+    format_of,
+    why_unsupported,
+    windows_1252_word,
+)
+from isles.workers.data.layouts import Document, Layouts, Tokens
+from isles.workers.data.messages import MESSAGES_MAX
 from isles.workers.data.notes import Notes
+from isles.workers.data.values import TITLE_ROWS_MAX, column_key, header_names
+from isles.workers.data.workbooks import workbook_records
 
 RECORD_CHARS_MAX: Final = 16_000_000
 """Largest record. A record is held in memory whole; plain text and token files are streamed and have no limit."""
 
 BLOCK_SIZE: Final = 1 << 16
-TITLE_ROWS_MAX: Final = 50
-"""Lines of a CSV file that are searched for its header."""
-
+LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
 TABLE_BATCH_ROWS: Final = 64
 LLMC_TYPES: Final = {20240520: "<u2", 20240801: "<u4"}
 """Token type by magic number, for the files of llm.c, which have a header of 1,024 bytes."""
@@ -58,27 +69,74 @@ def reading(path: Path) -> Iterator[None]:
 
 def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
     """Yield `(place, record)`. A text or token file is one lazy record: consume it before asking for the next."""
-    kind = format_of(path)
+
+    def again() -> Iterator[Any]:
+        with path.open("rb") as other:
+            yield from (record for _, record in _records(path, other, layouts, Notes()))
+
+    layouts.start_file(again)
+    return _records(path, file, layouts, notes)
+
+
+def _records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    version = layouts.settings.data_version
+    kind = format_of(path, version)
+    if version > 1 and file.read(len(LFS_POINTER)) == LFS_POINTER:
+        raise UsageError(f"{path} is a Git LFS pointer, not the data. Run `git lfs pull` in its repository.")
+    file.seek(0)
     if kind in ("parquet", "arrow"):
         yield from _table_records(path, file)
         return
+    if kind == "xlsx":
+        with _seekable(file) as content:
+            for place, record in workbook_records(path, content, layouts, notes):
+                _check_size(sum(len(value) for value in record.values() if isinstance(value, str)), place)
+                yield place, record
+        return
     with decompressed(file) as stream:
         head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
-        encoding = encoding_of(head) or ("utf-8-sig" if kind in ("json", "csv") else None)
         if not head:
             notes.skip("file", "empty", path)
         elif kind in ("npy", "bin"):
             yield str(path), Tokens(_token_blocks(path, stream, layouts.settings.token_dtype))
-        elif encoding is None or kind in ("image", "unsupported"):
-            notes.skip("file", "an unsupported format, or binary data with zero bytes", path)
+        elif kind == "image":
+            notes.skip("file", "an image; pass a folder of images to a model that classifies images", path)
+        elif kind == "unsupported" or not (encoding := _encoding(path, kind, head, notes)):
+            notes.skip("file", why_unsupported(path, "an unsupported format, or binary data with zero bytes"), path)
         else:
             with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
                 if kind == "csv":
                     yield from _csv_records(path, text, layouts, notes)
                 elif kind == "json" or _is_json(head.decode(encoding, "ignore"), layouts):
-                    yield from _json_records(path, text, layouts)
+                    yield from _json_records(path, text, layouts, notes)
                 else:
                     yield str(path), Document(_text_blocks(path, text))
+
+
+def _encoding(path: Path, kind: str, head: bytes, notes: Notes) -> str | None:
+    """Return a file's encoding, or None for binary data. Excel saves "CSV" in Windows-1252, so that is guessed."""
+    encoding = encoding_of(head)
+    if kind in ("json", "csv") and head.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
+        raise UsageError(f"{path} is a workbook or an archive, despite its name. Save it as .xlsx, or unpack it.")
+    may_guess = kind == "csv" and encoding == "utf-8-sig" and not head.startswith(codecs.BOM_UTF8)
+    if may_guess and (word := windows_1252_word(path)):
+        remedy = "If these words are wrong, save the data as UTF-8."
+        notes.add("Guessed the encoding Windows-1252 for", "file", "not UTF-8", f"{path}, which has {word!r}", remedy)
+        return "cp1252"
+    return encoding or ("utf-8-sig" if kind in ("json", "csv") else None)
+
+
+@contextmanager
+def _seekable(file: BinaryIO) -> Iterator[BinaryIO]:
+    """Yield a file's content with random access, in a temporary file if it is compressed."""
+    with decompressed(file) as stream:
+        if stream is file:
+            yield file
+            return
+        with tempfile.TemporaryFile() as copy:
+            shutil.copyfileobj(stream, copy)
+            copy.seek(0)
+            yield copy
 
 
 def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
@@ -86,17 +144,20 @@ def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    with ExitStack() as stack:
-        stream = stack.enter_context(decompressed(file))
-        if format_of(path) == "arrow":
-            for batch in pa.ipc.open_stream(stream):
-                yield from (batch.slice(row, TABLE_BATCH_ROWS) for row in range(0, len(batch), TABLE_BATCH_ROWS))
-            return
-        if stream is not file:  # parquet needs random access
-            file = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(stream, file)
-        table = pq.ParquetFile(file, buffer_size=BLOCK_SIZE, pre_buffer=False)
-        yield from table.iter_batches(TABLE_BATCH_ROWS, use_threads=False)
+    is_arrow = format_of(path) == "arrow"
+    with path.open("rb") as other, decompressed(other) as start:
+        is_stream = is_arrow and start.read(6) != b"ARROW1"  # the marker of Arrow's file format, also called Feather
+    with decompressed(file) if is_stream else _seekable(file) as content:
+        if is_stream:
+            batches = pa.ipc.open_stream(content)
+        elif is_arrow:
+            reader = pa.ipc.open_file(content)
+            batches = map(reader.get_batch, range(reader.num_record_batches))
+        else:
+            table = pq.ParquetFile(content, buffer_size=BLOCK_SIZE, pre_buffer=False)
+            batches = table.iter_batches(TABLE_BATCH_ROWS, use_threads=False)
+        for batch in batches:
+            yield from (batch.slice(row, TABLE_BATCH_ROWS) for row in range(0, len(batch), TABLE_BATCH_ROWS))
 
 
 def image_columns(schema: Any) -> list[str]:
@@ -136,7 +197,10 @@ def _check_size(size: int, place: str) -> None:
 def _check_encoding(text: str, path: Path, line: int) -> None:
     if not text.isascii() and (match := SURROGATE.search(text)):
         line += text.count("\n", 0, match.start())
-        raise UsageError(f"{path}, line {line}: byte {ord(match[0]) & 255:#x} is not UTF-8. Save the file as UTF-8.")
+        raise UsageError(
+            f"{path}, line {line}: byte {ord(match[0]) & 255:#x} is not UTF-8. The file has another encoding, mixes "
+            "several, or is damaged. Save it as UTF-8."
+        )
 
 
 def _text_blocks(path: Path, text: TextIO) -> Iterator[str]:
@@ -170,7 +234,9 @@ def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
 
 def _is_json(head: str, layouts: Layouts) -> bool:
     """Recognise JSON records in a file that has another extension."""
-    return bool(re.match(r'[\s\[]*\{\s*"', head) and layouts.matching(re.findall(r'"([^"]+)"\s*:', head)))
+    names = re.findall(r'"([^"]+)"\s*:', head)
+    is_known = layouts.matching(names) or layouts.is_message(dict.fromkeys(names, "user"))
+    return bool(re.match(r'[\s\[]*\{\s*"', head) and is_known)
 
 
 class _JsonScanner:
@@ -198,6 +264,13 @@ class _JsonScanner:
         is_next = self.peek() == character
         self._position += is_next
         return is_next
+
+    def items(self) -> Records:
+        """Yield the values of an array whose opening bracket was taken."""
+        while not self.take("]"):
+            yield self.record()
+            if not self.take(",") and self.peek() != "]":
+                raise UsageError(f"{self.place}: invalid JSON (expected ',' or ']'). Fix the array.")
 
     def record(self) -> tuple[str, Any]:
         place = self.place
@@ -230,22 +303,33 @@ class _JsonScanner:
         return bool(more)
 
 
-def _json_records(path: Path, text: TextIO, layouts: Layouts) -> Records:
+def _json_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Records:
     scanner = _JsonScanner(path, text)
     while scanner.peek():
         if scanner.take("["):
-            while not scanner.take("]"):
-                yield scanner.record()
-                if not scanner.take(",") and scanner.peek() != "]":
-                    raise UsageError(f"{scanner.place}: invalid JSON (expected ',' or ']'). Fix the array.")
+            yield from _array_records(scanner, layouts)
             continue
         place, record = scanner.record()
-        values = record.values() if isinstance(record, dict) and not layouts.matching(record) else ()
-        lists = [value for value in values if isinstance(value, list) and value and isinstance(value[0], dict)]
-        if len(lists) == 1 and layouts.matching(lists[0][0]) and path.suffix != ".jsonl":  # {"data": [records]}
-            yield from ((f"{place}, record {number}", item) for number, item in enumerate(lists[0], 1))
+        fields = record if isinstance(record, dict) and not layouts.matching(record) else {}
+        names = [name for name, value in fields.items() if isinstance(value, list) and value and type(value[0]) is dict]
+        if len(names) == 1 and layouts.holds_records(names[0], record[names[0]]) and path.suffix != ".jsonl":
+            items = record.pop(names[0])
+            record.pop("version", None)
+            Report(notes, place).ignored("field", record, "To use a field outside the records, copy it into each.")
+            yield from ((f"{place}, record {number}", item) for number, item in enumerate(items, 1))
         else:
             yield place, record
+
+
+def _array_records(scanner: _JsonScanner, layouts: Layouts) -> Records:
+    """Yield the records of an array. An array of messages is one record."""
+    place, items = scanner.place, scanner.items()
+    for first in islice(items, 1):
+        if layouts.is_message(first[1]):
+            yield place, [message for _, message in chain([first], islice(items, MESSAGES_MAX))]
+            deque(items, maxlen=0)  # the chat is too long and was skipped
+        else:
+            yield from chain([first], items)
 
 
 def _lines(path: Path, text: TextIO) -> Iterator[str]:
@@ -282,11 +366,7 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
     for number, line in enumerate(head[:start], 1):
         if line.strip(f'{delimiter}" \n'):
             notes.skip("title row", "above the header", f"{path}, line {number}")
-    while header and not header[-1].strip():
-        header.pop()
-    names = [column_key(name) for name in header if name.strip()]
-    if len(set(names)) < len(names):
-        raise UsageError(f"{path}, line {start + 1}: the header repeats a name: {header}. Rename one of the columns.")
+    header = header_names(header, f"{path}, line {start + 1}")
     is_spaced = f"{delimiter} " in head[start]
     rows = csv.reader(chain(head[start + 1 :], lines), delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
     remedy = "Put cells that contain a delimiter, line break or quote in quotes, and double the quotes inside."

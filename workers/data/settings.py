@@ -28,7 +28,9 @@ class DataSettings(BaseModel):
     )
     prompt_column: Text = Field(default="", description="column that holds the prompt or instruction")
     completion_column: Text = Field(default="", description="column that holds the completion or response")
-    label_column: Text = Field(default="", description="column that holds the class of an image")
+    label_column: Text = Field(
+        default="", description="column that holds the class of an image, or marks answers as good or bad; or none"
+    )
     token_dtype: Literal["uint16", "uint32"] = Field(default="uint16", description="integer type of .bin token files")
     chat_template: Text = Field(
         default="", description="file with a Jinja chat template that replaces the model's; compared by digest"

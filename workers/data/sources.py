@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import RECORD_FORMATS, format_of
+from isles.workers.data.formats import RECORD_FORMATS, format_of, why_unsupported
 from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
+from isles.workers.data.label_tables import TABLE_NAMES, label_tables, tables_above
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings
 
@@ -24,7 +25,8 @@ SPLIT_WORDS: Final = {
     "test": {"test", "testing"},
 }
 METADATA_NAME: Final = re.compile(
-    r"(readme|licen[cs]e|copying|notice|citation)(\.(md|txt|rst|cff))?|sources\.md|(dataset_infos?|config)\.json",
+    r"(readme|licen[cs]e|copying|notice|citation)(\.(md|txt|rst|cff))?|sources\.md|(dataset_infos?|config)\.json"
+    r"|~\$.*\.xlsx",  # Excel's lock file for an open workbook
     re.IGNORECASE,
 )
 
@@ -44,15 +46,28 @@ class Sources:
     pinned: dict[str, str] = field(default_factory=dict)
 
 
+@dataclass(frozen=True)
+class _Kind:
+    """Which files are wanted: images or text, in the formats of a data version."""
+
+    images: bool
+    version: int
+
+    @property
+    def has_label_tables(self) -> bool:
+        return self.images and self.version > 1
+
+
 def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sources:
     """Find the data's files, downloading those on the Hub. Files that are left out are added to `notes`."""
     if not settings.data:
         raise UsageError("No training data was given. Pass --data with a file, folder, glob or Hub dataset name.")
-    sources, values = Sources(), settings.model_dump()
+    sources, values, kind = Sources(), settings.model_dump(), _Kind(images, settings.data_version)
+    tables: set[Path] = set()
     for setting in ("data", "eval_data") if settings.eval_data else ("data",):
         name, flag = values[setting], "--" + setting.replace("_", "-")
         try:
-            splits = None if name.startswith("hf://") else _local_splits(name, flag, notes, images)
+            splits = None if name.startswith("hf://") else _local_splits(name, flag, notes, kind)
         except OSError as error:
             raise UsageError(f"Cannot read {flag} {name}: {error}. Check the path and its permissions.") from error
         if splits is None:
@@ -61,13 +76,19 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
             train, validation = map(hub.download, _choose(hub.splits(), setting, settings, notes))
         else:
             train, validation = _choose(splits, setting, settings, notes)
+        if kind.has_label_tables:
+            source = Path(os.path.expanduser(name))  # one split of a dataset may have its table one level up
+            tables |= label_tables(source.parent if _is_split_folder(source) else source, train + validation)
+            train, validation = ([path for path in files if path not in tables] for files in (train, validation))
         if not train and not validation:
-            wanted = "images in one subfolder per class" if images else "text, JSON, CSV, parquet or token files"
+            wanted = "images in one subfolder per class" if images else "text, JSON, CSV, xlsx, parquet or token files"
             raise NoFilesError(" ".join([f"{flag} {name} has no usable files.", *notes.sentences(), f"Pass {wanted}."]))
         sources.train += train
         sources.validation += validation
     if settings.eval_data:
         _remove_overlap(sources, notes)
+    for files in (sources.train, sources.validation):  # one table may label both splits
+        files.extend(sorted({table for path in files if tables for table in tables_above(path, tables)}))
     return sources
 
 
@@ -110,23 +131,23 @@ def _split_word(name: str) -> str | None:
     return next((split for word in words for split, known in SPLIT_WORDS.items() if word in known), None)
 
 
-def _local_splits(name: str, flag: str, notes: Notes, images: bool) -> dict[str, list[Path]] | None:
+def _local_splits(name: str, flag: str, notes: Notes, kind: _Kind) -> dict[str, list[Path]] | None:
     """Return the files of each split, or None if `name` can only be a Hub dataset."""
     pattern = os.path.expanduser(name)
     path = Path(pattern)
     if path.is_file():
         return {"train": [path]}
     if path.is_dir():
-        return _folder_splits(path, "", notes, images)
+        return _folder_splits(path, "", notes, kind)
     if path.exists():
         raise UsageError(f"{flag} {name} is a pipe or device. Save the data to a file first.")
     folder, _, config = pattern.rpartition(":")
     if folder and Path(folder).is_dir():
-        return _folder_splits(Path(folder), config, notes, images)
+        return _folder_splits(Path(folder), config, notes, kind)
     if matches := [Path(match) for match in glob.glob(pattern, recursive=True)]:
         files = sorted({file for match in matches for file in _walk(match, notes)})
         root = Path(os.path.commonpath([match.parent for match in matches]))
-        return _splits_by_name(root, _usable(files, notes, images), images)
+        return _splits_by_name(root, _usable(files, notes, kind), kind)
     if HUB_NAME.fullmatch(name) and format_of(path) == "other" and not path.parent.exists():
         return None
     raise UsageError(
@@ -135,13 +156,13 @@ def _local_splits(name: str, flag: str, notes: Notes, images: bool) -> dict[str,
     )
 
 
-def _folder_splits(folder: Path, config: str, notes: Notes, images: bool) -> dict[str, list[Path]]:
+def _folder_splits(folder: Path, config: str, notes: Notes, kind: _Kind) -> dict[str, list[Path]]:
     if saved := _saved_splits(folder):
         return saved
     files = list(_walk(folder, notes))
     declared = card_splits(folder, config, files)
     if declared is None:
-        return _splits_by_name(folder, _usable(files, notes, images), images)
+        return _splits_by_name(folder, _usable(files, notes, kind), kind)
     splits = {split: [folder / name for name in names] for split, names in declared.items()}
     for path in sorted(set(files).difference([folder / "README.md"], *splits.values())):
         notes.skip("file", "not in the dataset card's config", path)
@@ -179,33 +200,49 @@ def _walk(path: Path, notes: Notes, ancestors: tuple[Path, ...] = ()) -> Iterato
                 yield from _walk(child, notes, (*ancestors, path.resolve()))
 
 
-def _usable(files: list[Path], notes: Notes, images: bool) -> list[Path]:
+def _usable(files: list[Path], notes: Notes, kind: _Kind) -> list[Path]:
     """Leave out the files that accompany a dataset, such as its README and the script that made it."""
-    formats = {path: format_of(path) for path in files if not METADATA_NAME.fullmatch(path.name)}
+    if kind.has_label_tables:  # these are added once the splits are known
+        files = [path for path in files if path.name not in TABLE_NAMES]
+    formats = {path: format_of(path, kind.version) for path in files if not METADATA_NAME.fullmatch(path.name)}
     present = set(formats.values())
-    if images:
-        wanted, kind = {"image", "parquet", "arrow"}, "an image"
+    if kind.images:
+        wanted, noun = {"image", "parquet", "arrow"}, "an image"
     elif present & RECORD_FORMATS:
-        wanted, kind = {"text", *RECORD_FORMATS}, "a text, JSON, CSV or parquet file"
+        wanted, noun = {"text", *RECORD_FORMATS}, "a text, JSON, CSV, xlsx or parquet file"
     elif any(
         name in ("npy", "bin") and ("text" not in present or _split_word(path.name)) for path, name in formats.items()
     ):
-        wanted, kind = {"npy", "bin"}, "a token file"
+        wanted, noun = {"npy", "bin"}, "a token file"
     else:
-        wanted, kind = {"text", "other"}, "a text file"
+        wanted, noun = {"text", "other"}, "a text file"
     for path in files:
         if formats.get(path) not in wanted:
-            notes.skip("file", f"not {kind}" if path in formats else "documentation or metadata", path)
+            reason = f"not {noun}" if kind.images else why_unsupported(path, f"not {noun}")
+            notes.skip("file", reason if path in formats else "documentation or metadata", path)
     return [path for path, name in formats.items() if name in wanted]
 
 
-def _splits_by_name(root: Path, files: list[Path], images: bool) -> dict[str, list[Path]]:
+def _is_split_folder(path: Path) -> bool:
+    return any(path.name.lower() in words for words in SPLIT_WORDS.values()) and path.is_dir()
+
+
+def _split_folders(root: Path, files: list[Path]) -> set[Path]:
+    """Return the folders of images whose name is a split and not a class, because a table gives their labels."""
+    tables = label_tables(root, files)
+    folders = {path.parent for path in files if tables and _split_word(path.parent.name) and tables_above(path, tables)}
+    has_several = len({_split_word(folder.name) for folder in folders}) > 1
+    return {folder for folder in folders if has_several or any((folder / name).is_file() for name in TABLE_NAMES)}
+
+
+def _splits_by_name(root: Path, files: list[Path], kind: _Kind) -> dict[str, list[Path]]:
     """Group files by the split words in their paths."""
     names = {}
+    split_folders = _split_folders(root, files) if kind.has_label_tables else set()
     for path in files:
         parts = path.relative_to(root).parts
-        if images and format_of(path) == "image":
-            parts = parts[:-2]  # "train" is also a class of vehicles
+        if kind.images and format_of(path) == "image":
+            parts = parts[: -1 if path.parent in split_folders else -2]  # "train" is also a class of vehicles
         names[path] = parts
     found = {path: next(filter(None, map(_split_word, parts)), None) for path, parts in names.items()}
     counts = Counter(found.values())
@@ -213,11 +250,11 @@ def _splits_by_name(root: Path, files: list[Path], images: bool) -> dict[str, li
     exact = {parts[0].partition(".")[0].lower() for parts in names.values() if parts}
     is_convention = counts["train"] > 0 and ("train" in exact or 2 * counts[None] <= len(files))
     has_split_name = bool(exact & (SPLIT_WORDS["validation"] | SPLIT_WORDS["test"]))
-    has_records = any(found[path] and format_of(path) not in ("text", "image", "other") for path in files)
+    has_records = any(found[path] and format_of(path, kind.version) not in ("text", "image", "other") for path in files)
     if not is_convention and not (counts[None] and (has_split_name or has_records)):
         return {"train": files}
     # Next to train/CLASS/, another folder of images is not a class.
-    default = "unlabelled" if images and is_convention else "train"
+    default = "unlabelled" if kind.images and is_convention else "train"
     splits: dict[str, list[Path]] = {}
     for path, split in found.items():
         splits.setdefault(split or default, []).append(path)

@@ -78,3 +78,64 @@ def test_tables_keep_the_declared_class_order(datasets):
         assert data.labels == ("dog", "cat")
         assert sorted(items(data.train, data.validation)) == [(0, 1), (1, 0)]
         assert "row 3" in data.warnings[0]
+
+
+def labelled(data):
+    return {shade: data.labels[label] for shade, label in items(data.train, data.validation)}
+
+
+@pytest.mark.parametrize("source", ["d", "d/*/*.png"])
+@pytest.mark.parametrize(
+    ("name", "table"),
+    [
+        ("metadata.csv", "file_name,label\na/0.png,red\na/1.png,blue\nb/2.png,red\n"),
+        ("metadata.csv", "\ufeffExport\r\nFile_Name;Label\r\na\\0.png;red \r\n./a/1.png;blue\r\nb/2.png;red\r\n"),
+        (
+            "metadata.jsonl",
+            [{"file_name": f"{n}.png", "label": c} for n, c in {"a/0": "red", "a/1": ["blue"], "b/2": "red"}.items()],
+        ),
+    ],
+)
+def test_a_table_gives_the_labels(name, table, source, write):
+    for shade, folder in enumerate("aab"):
+        write(f"d/{folder}/{shade}.png", png(colour=shade))
+    write(f"d/{name}", table)
+    assert labelled(load(source)) == {0: "red", 1: "blue", 2: "red"}
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_tables_label_images_that_lie_directly_in_split_folders(is_shared, write):
+    rows = {"train": ["0.png,a", "1.png,b"], "val": ["2.png,b"], "test": ["3.png,a"]}
+    for split, lines in rows.items():
+        for line in lines:
+            write(f"d/{split}/{line[:5]}", png(colour=int(line[0])))
+        if not is_shared:
+            write(f"d/{split}/metadata.csv", "\n".join(["file_name,label", *lines]))
+    if is_shared:
+        write("d/metadata.csv", "\n".join(["file_name,label", *(f"{s}/{line}" for s in rows for line in rows[s])]))
+    for data in (load("d"), load("d/train", eval_data="d/val"), load("d", eval_data="d/val")):
+        assert (items(data.train), items(data.validation)) == ([(0, 0), (1, 1)], [(2, 1)])
+
+
+def test_what_a_table_leaves_open_is_reported(write):
+    for shade in range(5):
+        write(f"d/{shade}.png", png(colour=shade))
+    table = "file_name,kind,note\n0.png,a,x\n1.png,b,\n2.png,,\n3.png,a,\n3.png,b,\n9.png,a,\n"
+    write("d/metadata.csv", table)
+    with pytest.raises(UsageError, match=r"metadata.csv gives no labels.*'kind', 'note'.*--label-column"):
+        load("d")
+    data = load("d", label_column="kind")
+    assert labelled(data) == {0: "a", 1: "b"}
+    expected = ["d/metadata.csv, line 7", "d/2.png; d/3.png; d/4.png", "column 'note'"]
+    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 3
+    write("d/metadata.csv", table.replace("1.png,b", "1.png,cc"))
+    assert load("d", label_column="kind").labels == ("a", "cc")
+
+
+def test_class_folders_remain_when_a_table_has_only_captions(write):
+    for shade, folder in enumerate("ab"):
+        write(f"d/{folder}/0.png", png(colour=shade))
+    write("d/metadata.csv", "file_name,text\na/0.png,A cat\n")
+    data = load("d")
+    assert data.labels == ("a", "b")
+    assert "the folder names are the classes" in data.warnings[0]

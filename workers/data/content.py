@@ -1,0 +1,75 @@
+"""The forms of content that a record is converted to, and the conversion of token IDs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+
+from isles.workers.data.messages import Message
+from isles.workers.data.notes import RecordError
+from isles.workers.data.values import as_list
+
+IGNORED_LABEL: Final = -100
+
+
+@dataclass(frozen=True)
+class Document:
+    """Text that is trained on whole, in consecutive blocks."""
+
+    blocks: Iterable[str]
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """Arrays of token IDs. With a mask of trained tokens, there is one array and it is one example."""
+
+    blocks: Iterable[Any]
+    mask: Any = None
+
+
+@dataclass(frozen=True)
+class Completion:
+    """A prompt and the text that is trained to follow it."""
+
+    prompt: str
+    completion: str
+
+
+@dataclass(frozen=True)
+class Chat:
+    """Messages and tool definitions in the format of transformers. A message with `weight` 0 is not trained on."""
+
+    messages: list[Message]
+    tools: list[Any]
+
+
+Content = Document | Tokens | Completion | Chat
+
+
+def to_tokens(value: Any, row: dict[str, Any], mask_columns: Iterable[str]) -> Tokens:
+    """Convert token IDs, and remove from `row` the labels and masks that go with them."""
+    ids = _integers(value, "input_ids")
+    has_labels = "labels" in row
+    labels = _integers(row.pop("labels"), "labels") if has_labels else ids
+    real = np.ones(len(ids), bool)
+    if "attention_mask" in row:
+        real = _integers(row.pop("attention_mask"), "attention_mask") != 0
+    if not len(ids) == len(labels) == len(real) or ((labels != ids) & (labels != IGNORED_LABEL)).any():
+        raise RecordError("labels or attention_mask do not line up with input_ids")
+    masks = [labels != IGNORED_LABEL] if has_labels else []
+    for name in mask_columns:
+        if name in row:
+            masks.append(_integers(row.pop(name), name) != 0)
+            if len(masks[-1]) != len(ids):
+                raise RecordError(f"{name} does not line up with input_ids")
+    return Tokens([ids[real]], np.all(masks, axis=0)[real] if masks else None)
+
+
+def _integers(value: Any, name: str) -> Any:
+    items = as_list(value, name)
+    if set(map(type, items)) != {int} or max(map(abs, items)) >= 1 << 63:
+        raise RecordError(f"{name} is not a list of integers")
+    return np.array(items, np.int64)

@@ -1,0 +1,123 @@
+"""Select the answers to train on in preference data: the chosen one of a pair, and those that a label calls good."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from os.path import commonprefix
+from typing import Any, Final
+
+from isles.proto.errors import UsageError
+from isles.workers.data.dialects import is_chat, role_of
+from isles.workers.data.notes import RecordError
+from isles.workers.data.values import as_flag, as_object, as_text, column_key, is_empty, take
+
+CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
+REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")
+LABELS: Final = ("label", "kto_tag", "chosen", "weight")
+NO_LABELS: Final = "none"
+"""The value of --label-column that turns the labels off."""
+
+NO_PROMPT: Final = "a preference pair without a prompt; name the prompt's column with --prompt-column"
+
+
+def split_text_pair(chosen: str, rejected: str) -> tuple[str, str]:
+    """Return the prompt that two texts start with, and the rest of the chosen one."""
+    if chosen == rejected:
+        raise RecordError("the chosen and rejected texts are the same")
+    shared = commonprefix([chosen, rejected])  # noqa: RUF071 - these are not paths
+    # The answers may start alike too, so cut after the last speaker of a transcript, or else before a whole word.
+    speakers = [match.end() for match in re.finditer(r"\n\nAssistant:", shared)]
+    word = re.match(r"(?s).*\S(?=\s)", shared)
+    end = speakers[-1] if speakers else word.end() if word else len(shared)
+    if not shared.strip():
+        raise RecordError(NO_PROMPT)
+    return chosen[:end], chosen[end:]
+
+
+def split_chat_pair(prompt: Any, chosen: Any, rejected: Any) -> tuple[list[Any], list[Any], bool]:
+    """Return the history, the chosen messages that follow it, and whether the history covers `prompt`.
+
+    Each argument is text or a list of messages. The answers may repeat the prompt, or hold it in place of `prompt`.
+    """
+    history, chosen, rejected = _turns(prompt, "user"), _turns(chosen, "assistant"), _turns(rejected, "assistant")
+    is_covered = True
+    if role_of(chosen[0]) != "assistant" and (isinstance(prompt, str) or _shared(history, chosen) == len(history)):
+        is_covered = not isinstance(prompt, str) or any(_said(turn)[1] == prompt.strip() for turn in chosen)
+        history = []
+    elif history and role_of(history[-1]) == "assistant":  # a whole chat, which may end with one of the two answers
+        if any(_shared(history[-1:], answer[-1:]) for answer in (chosen, rejected)):
+            history = history[:-1]
+        if role_of(chosen[0]) != "assistant" and _shared(history, chosen) == len(history):
+            history = []
+    # Replies that both sides share, and those before the last user message, are not what was preferred.
+    asked = max((index + 1 for index, turn in enumerate(chosen) if role_of(turn) == "user"), default=0)
+    cut = min(_shared(chosen, rejected) or asked, len(chosen) - 1)
+    if not history and not cut and role_of(chosen[0]) == "assistant":
+        raise RecordError(NO_PROMPT)
+    return [*history, *chosen[:cut]], chosen[cut:], is_covered
+
+
+def _turns(value: Any, role: str) -> list[Any]:
+    return value if is_chat(value) else [] if value is None else [{"role": role, "content": value}]
+
+
+def _said(turn: Any) -> tuple[Any, ...]:
+    fields = as_object(turn, "message")
+    content = take(fields, "content", "value", "text")
+    return role_of(turn), content.strip() if isinstance(content, str) else content, fields.get("tool_calls") or None
+
+
+def _shared(first: list[Any], second: list[Any]) -> int:
+    """Return the number of messages that two chats start with."""
+    pairs = enumerate(zip(first, second, strict=False))
+    return next((index for index, (one, other) in pairs if _said(one) != _said(other)), min(len(first), len(second)))
+
+
+class AnswerLabels:
+    """Finds the records whose answer is labelled as bad, as in the unpaired preference data of KTO."""
+
+    def __init__(self, label_column: str) -> None:
+        self._given = column_key(label_column)
+        self._names = () if self._given == NO_LABELS else (self._given,) if self._given else LABELS
+        self._records: Callable[[], Iterable[Any]] = tuple
+        self._is_binary: dict[str, bool] = {}
+
+    def start_file(self, records: Callable[[], Iterable[Any]]) -> None:
+        """Begin another file. `records` reads it again from the start."""
+        self._records, self._is_binary = records, {}
+
+    def check(self, row: dict[str, Any], columns: Iterable[str], place: str) -> None:
+        """Remove the label from a row. Other values, such as classes and scores, stay.
+
+        Raises:
+            RecordError: If the answer is labelled as bad.
+            UsageError: If the column that --label-column names is missing, or holds something else.
+        """
+        if self._given in self._names and as_flag(row.get(self._given)) is None:
+            if self._given in row or self._given not in map(column_key, columns):
+                found = f"holds {as_text(row[self._given])[:40]!r}" if self._given in row else "is missing"
+                raise UsageError(
+                    f"{place}: the column {self._given!r} {found}. With text data, --label-column names a column of "
+                    "true and false, or 1 and 0, that marks good and bad answers. Fix it, or leave out the flag."
+                )
+            raise RecordError(f"empty {self._given}")
+        for name in self._names:
+            if name in row and (flag := as_flag(row[name])) is not None and self._is_label(name, row[name]):
+                del row[name]
+                if not flag:
+                    raise RecordError(
+                        f"{name!r} marks the answer as bad; to learn from bad answers, use TRL's KTOTrainer with "
+                        f"IslesCallback; if the column means something else, pass --label-column {NO_LABELS}"
+                    )
+
+    def _is_label(self, name: str, value: Any) -> bool:
+        """Tell 0 and 1 as labels from 0 and 1 as two of many classes or scores, by the rest of the file."""
+        if self._given or name == "weight" or str(value).strip().lower() in ("true", "false"):
+            return True
+        if name not in self._is_binary:
+            rows = (record for record in self._records() if isinstance(record, dict))
+            values = (item for row in rows for key, item in row.items() if column_key(key) == name)
+            others = (item for item in values if not is_empty(item) and not isinstance(item, RecordError))
+            self._is_binary[name] = all(as_flag(item) is not None for item in others)
+        return self._is_binary[name]
