@@ -30,7 +30,7 @@ def tiny_model(tmp_path, monkeypatch):
     size = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
     text = {"vocab_size": 257, "max_position_embeddings": 128, "bos_token_id": 256, "eos_token_id": 256}
 
-    def make(kind="llama", seed=0):
+    def make(kind="llama", seed=0, dtype=torch.float32, **changes):
         folder = tmp_path / f"{kind}-{seed}"
         torch.manual_seed(seed)
         if kind == "vit":
@@ -39,8 +39,8 @@ def tiny_model(tmp_path, monkeypatch):
             transformers.ViTImageProcessorPil(size={"height": 16, "width": 16}).save_pretrained(folder)
             return folder
         experts = {"num_local_experts": 4, "num_experts_per_tok": 2} if kind == "mixtral" else {}
-        config = transformers.AutoConfig.for_model(kind, **size, **text, **experts, num_key_value_heads=2)
-        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+        config = transformers.AutoConfig.for_model(kind, **size | text | experts | {"num_key_value_heads": 2} | changes)
+        transformers.AutoModelForCausalLM.from_config(config).to(dtype).save_pretrained(folder)
         alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
         tokenizer = Tokenizer(models.BPE({letter: number for number, letter in enumerate(alphabet)}, []))
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)

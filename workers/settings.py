@@ -86,6 +86,11 @@ Parallel = Literal["none", "ddp", "fsdp"]
 RANK_VARIABLE: Final = "LOCAL_RANK"
 """Environment variable, also set by torchrun, with a process's index on its machine. Selects the GPU."""
 
+WORKER_DEVICES_VARIABLE: Final = "LOCAL_WORKER_DEVICES"
+"""Environment variable in which `isles up` lists the device setting of each training process, by `LOCAL_RANK`."""
+EVALUATOR_DEVICE_VARIABLE: Final = "LOCAL_EVALUATOR_DEVICE"
+"""The same for the evaluator; empty if there is none."""
+
 THREADS_MAX: Final = 1024
 """Upper limit, above the core count of any machine."""
 

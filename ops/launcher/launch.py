@@ -37,6 +37,7 @@ from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
+from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.base import PRETRAINED
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ class Launch:
         supervisor = Supervisor(
             supervision,
             lines,
-            child_environment(len(settings.worker_ids) * settings.ranks),
+            child_environment(len(settings.worker_ids) * settings.ranks) | device_variables(self.config, self.state),
             folder=self.folder,
             state=self.state,
             watch=poller,
@@ -159,6 +160,7 @@ class Launch:
             export_flags=self._export_flags,
             num_ranks=settings.ranks,
             script=self.script,
+            saves_models=self.config.section("evaluator", EvaluatorSettings).save_every > 0,
         )
         with chaos or nullcontext():
             end = supervisor.run()
@@ -220,6 +222,14 @@ class Launch:
         else:
             print_summary(self.folder, summary, record.budget if record else self.budget)
         return summary.text
+
+
+def device_variables(config: Config, state: State) -> dict[str, str]:
+    """Return the variables from which a worker learns who shares its device."""
+    up, shared = config.section("up", UpSettings), config.section("worker", WorkerSettings).device
+    devices = [state.worker_settings.get(f"{name}.device", shared) for name in up.worker_ids for _ in range(up.ranks)]
+    evaluator = config.section("evaluator", EvaluatorSettings).device if up.has_evaluator else ""
+    return {WORKER_DEVICES_VARIABLE: ",".join(devices), EVALUATOR_DEVICE_VARIABLE: evaluator}
 
 
 def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple[Role, list[str]]]:

@@ -13,7 +13,7 @@ from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.comm.run_record import data_messages, make_task, own_task_settings, shared_task_settings, task_name
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
 from isles.workers.training.run_plan import plan_budget
@@ -35,7 +35,14 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
         return run.budget  # without loading torch
     if name == PRETRAINED:
         click.echo(f"model: {own.get('model', '')}", err=True)
-    task = make_task(record, name, own)
+
+    def before_weights(task: Task) -> None:
+        if name == PRETRAINED:
+            from isles.ops.launcher.memory_check import check_memory
+
+            check_memory(task, config, worker_settings)
+
+    task = make_task(record, name, own, before_weights)
     for key in SOURCES.values() if name in BUILT_IN_TASKS else ():
         if own.get(key) and (pinned := task.settings.get(key)) != own[key]:
             click.echo(f"warning: task.{key} = {own[key]} is not looked up again; the run pins {pinned}", err=True)
@@ -67,7 +74,7 @@ def with_absolute_paths(config: Config) -> Config:
 
 def derived_keys(config: Config) -> set[str]:
     """Return the settings that workers derive or take from the run record, which config.toml must leave unset."""
-    name, keys = task_name(config), {"sync.num_fragments", *automatic_keys(FIXED_BY)}
+    name, keys = task_name(config), {"sync.num_fragments", "evaluator.offload", *automatic_keys(FIXED_BY)}
     if name in BUILT_IN_TASKS:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if name == PRETRAINED or key not in ALWAYS_RECORDED}
         if config.section("task", TaskSettings).optimizer == "muon":

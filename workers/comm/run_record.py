@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Welcomed, as_error
@@ -87,12 +87,26 @@ def data_messages(task: Task) -> tuple[str, Sequence[str]]:
     return getattr(task, "data_summary", ""), getattr(task, "data_warnings", ())
 
 
-def make_task(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Task:
+def make_task(
+    record: RunRecord | None,
+    name: str,
+    own: Mapping[str, Scalar],
+    before_weights: Callable[[Task], object] = lambda _: None,
+) -> Task:
     """Build the run's task, or the locally configured one if there is no record.
 
-    `name` and `own` are this process's task name and settings. Raises ConfigError if the run has another task or
-    corpus, and any error of `load_task`.
+    `name` and `own` are this process's task name and settings. `before_weights` is called with the task before any
+    weights are downloaded. Raises ConfigError if the run has another task, corpus or model, and any error of
+    `load_task`.
     """
+    task = _load(record, name, own)
+    before_weights(task)
+    if record is not None and record.task == PRETRAINED:
+        cast(Any, task).check_model()
+    return task
+
+
+def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Task:
     if record is None:
         return load_task(name, own)
     if not record.task:

@@ -38,6 +38,9 @@ def offload_blocks(model: nn.Module, to_device: Callable[[Tensor], Tensor]) -> N
     for tensor in (*model.parameters(), *model.buffers()):
         if id(tensor) not in offloaded:
             tensor.data = to_device(tensor.data)
+    for parameter in model.parameters():
+        if scales := getattr(parameter, "quant_state", None):  # of a 4-bit weight; small enough to stay on the device
+            scales.to(first.device)
 
 
 def _load_on_call(block: nn.Module, parameters: list[nn.Parameter], to_device: Callable[[Tensor], Tensor]) -> None:

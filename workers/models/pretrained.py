@@ -19,6 +19,8 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UnreachableError, UsageError
+from isles.workers.data.hub_retry import with_retries
+from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
 from isles.workers.tasks.sharing import HUB_PREFIX
 from isles.workers.training.memory import is_out_of_memory
 
@@ -87,8 +89,14 @@ class ModelSource:
         """The transformers config. Raises UsageError for a kind of model that cannot be trained."""
         with self._loading("config"):
             config = transformers.AutoConfig.from_pretrained(self.folder, **self._options)
-        if getattr(config, "quantization_config", None):
-            raise UsageError(f"--model {self.name} is quantised, which is not supported. Use the unquantised model.")
+        if (stored := stored_format(config)) and not is_4bit(config):
+            kind = (
+                "8-bit bitsandbytes" if stored.get("load_in_8bit") else stored.get("quant_method", "an unknown method")
+            )
+            raise UsageError(
+                f"--model {self.name} is quantised with {kind}, which cannot be trained. Use the unquantised model, "
+                "with --load-in-4bit if memory is short."
+            )
         if not _is_causal(config) and not _is_image_classifier(config):
             raise UsageError(
                 f"--model {self.name} has type {config.model_type!r}, which is neither a causal language model nor "
@@ -137,15 +145,18 @@ class ModelSource:
                         digest.update(block)
         return digest.hexdigest()
 
-    def load(self, config: Any, dtype: torch.dtype, *, from_scratch: bool) -> Any:
-        """Build the model on the CPU. New weights are drawn from torch's global generator."""
+    def load(
+        self, config: Any, dtype: torch.dtype, *, from_scratch: bool, in_4bit_on: torch.device | None = None
+    ) -> Any:
+        """Build the model on the CPU, or in 4 bits on a device. New weights are drawn from torch's global generator."""
         is_image = self.is_image_classifier
         auto = transformers.AutoModelForImageClassification if is_image else transformers.AutoModelForCausalLM
         # An explicit None overrides a config that names an attention kernel on the Hub, which is remote code.
         options = {"dtype": dtype, "attn_implementation": None, **self._options}
         with self._loading("weights"):
             if from_scratch:
-                return auto.from_config(config, **options)
+                return auto.from_config(unquantised(config), **options)
+            options |= loading_options(config, dtype, in_4bit_on) if in_4bit_on else {}
             model, info = auto.from_pretrained(
                 self._weight_files[0].parent,
                 config=config,
@@ -191,12 +202,15 @@ class ModelSource:
     def _download(self, patterns: tuple[str, ...], revision: str, *, show_progress: bool = False) -> Path:
         if show_progress:
             transformers.logging.enable_progress_bar()
+
+        def download() -> Path:
+            options: dict[str, Any] = {"allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
+            return Path(huggingface_hub.snapshot_download(self.name, revision=revision or None, **options))
+
         try:
-            return Path(
-                huggingface_hub.snapshot_download(
-                    self.name, revision=revision or None, allow_patterns=list(patterns), ignore_patterns=["*/*"]
-                )
-            )
+            return with_retries(download, f"Cannot download --model {self.name}")
+        except UnreachableError:
+            raise
         except GatedRepoError as error:
             raise UsageError(
                 f"--model {self.name} is gated. Accept its licence on the Hub and set HF_TOKEN on this machine."

@@ -9,13 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim import AdamW, Optimizer
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.tasks.base import Batches
+from isles.workers.extras import require_extra
+from isles.workers.models.causal_loss import IGNORE_INDEX
+from isles.workers.tasks.base import Batches, Task
+from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import recorded
 from isles.workers.training.lr_schedule import LearningRateSchedule
@@ -24,14 +28,14 @@ from isles.workers.training.muon import Muon, parameter_groups
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
 
-IGNORE_INDEX: Final = -100
-"""The label of a token that is not trained; torch's cross-entropy skips it."""
+VALIDATION_LIMIT: Final = MicroBatchLimit(tokens=4096)
+"""Enough tokens per forward pass for full speed, and few enough to fit beside a worker."""
 
 Batch = dict[str, Tensor]
 
 
 class ConfiguredTask:
-    """AdamW or Muon, with a warm-up and a cosine schedule."""
+    """AdamW, 8-bit AdamW or Muon, with a warm-up and a cosine schedule."""
 
     def __init__(self, settings: TaskSettings) -> None:
         self._settings = settings
@@ -66,15 +70,85 @@ class ConfiguredTask:
             {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": settings.weight_decay},
             {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
         ]
-        return AdamW(
-            [group for group in groups if group["params"]],
-            lr=settings.learning_rate,
-            betas=betas,
-            fused=True,
-        )
+        groups = [group for group in groups if group["params"]]
+        if settings.optimizer == "adamw_8bit":
+            require_extra("bitsandbytes", "--optimizer adamw_8bit")
+            from isles.workers.training.adamw_8bit import AdamW8bitWithEmbeddings
+
+            optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
+            return optimizer
+        return AdamW(groups, lr=settings.learning_rate, betas=betas, fused=True)
 
 
-class DataTask(ConfiguredTask, ABC):
+class MicroBatchTask(ConfiguredTask, ABC):
+    """A task whose batches a worker may split to fit its memory. A custom task's loss may not allow that.
+
+    Sizes are counted in examples of `example_tokens_max` tokens.
+    """
+
+    @property
+    def config(self) -> TaskSettings:
+        """All settings. `model_fields_set` names those that were given or derived."""
+        return self._settings
+
+    @property
+    @abstractmethod
+    def example_tokens_max(self) -> int:
+        """Tokens of the longest example."""
+
+    @abstractmethod
+    def build_model(self, seed: int) -> nn.Module: ...
+
+    @abstractmethod
+    def loss(self, model: nn.Module, batch: Any) -> Tensor: ...
+
+    @abstractmethod
+    def split(self, model: nn.Module, batch: Any, limit: MicroBatchLimit) -> list[Part]:
+        """Divide a batch into parts whose weighted losses add up to its loss."""
+
+    @abstractmethod
+    def largest_batch(self, size: int) -> Any:
+        """Return a micro-batch that takes as much memory as any of this size."""
+
+    def build_on(self, seed: int, device: torch.device) -> nn.Module:
+        """Build the model on a device."""
+        return self.build_model(seed).to(device)
+
+    def build_meta_model(self) -> nn.Module:
+        """Build the model as it is trained, on the meta device. Reads no weights."""
+        with torch.device("meta"):
+            return self.build_model(0)
+
+    def can_split(self, model: nn.Module) -> bool:
+        """Return whether splitting keeps the gradient, which it does not with statistics of the batch."""
+        return not any(isinstance(module, _BatchNorm) for module in model.modules())
+
+    def can_checkpoint(self, model: nn.Module) -> bool:
+        """Return whether `set_checkpointing` has an effect."""
+        return False
+
+    def set_checkpointing(self, model: nn.Module, is_on: bool) -> None:
+        """Switch gradient checkpointing on or off."""
+
+    def inspect(self, model: nn.Module) -> list[str]:
+        """Return sentences for the log on how the model is trained. May run the model, without gradients."""
+        return []
+
+    @property
+    def has_batch_loss(self) -> bool:
+        """Whether part of the loss is no mean over examples, so that splitting a batch costs extra forward passes."""
+        return False
+
+    def couples_examples(self, model: nn.Module) -> bool:
+        """Return whether the parts of a batch must go through `link`."""
+        return False
+
+    def link(self, model: nn.Module, parts: Sequence[Part]) -> list[Part]:
+        """Add to each part what its loss needs from the others. Parts without a share come last, and add nothing."""
+        return list(parts)
+
+
+class DataTask(MicroBatchTask):
     """A task that trains on `--data`. The data is loaded on first use, so sampling and export need none."""
 
     @abstractmethod
@@ -136,9 +210,22 @@ class DataTask(ConfiguredTask, ABC):
 class TextTask(DataTask):
     """Next-token prediction on examples of unequal length, padded on the right."""
 
-    @abstractmethod
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Return the mean cross-entropy over the batch's targets."""
+    @cached_property
+    def example_tokens_max(self) -> int:
+        if not self._settings.data:
+            return self._settings.context
+        from isles.workers.data.text import TOKEN_TYPE
+
+        return self.data.train.longest_bytes // TOKEN_TYPE.itemsize
+
+    def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
+        if batch["input_ids"].numel() <= limit.tokens and len(batch["input_ids"]) <= limit.examples:
+            return [Part(batch, 1.0)]
+        pieces = [select_rows(batch, rows) for rows in group_by_length(batch["attention_mask"].sum(1).tolist(), limit)]
+        return [Part(piece, self.count_targets(piece) / self.count_targets(batch)) for piece in pieces]
+
+    def largest_batch(self, size: int) -> Any:
+        return self._collate([([0] * self.example_tokens_max,) * 2] * size)
 
     def _collate(self, examples: Sequence[Any]) -> Batch:
         inputs, labels = ([torch.tensor(row) for row in rows] for rows in zip(*examples, strict=True))
@@ -157,8 +244,23 @@ class TextTask(DataTask):
     @torch.no_grad()
     def validation_loss(self, model: nn.Module) -> float:
         """Return nats per trained token, which does not depend on the batch size."""
-        parts = [(float(self.loss(model, batch)), self.count_targets(batch)) for batch in self._validation_batches()]
-        return weighted_mean(parts)
+        losses = [
+            (float(self.loss(model, part.batch)), part.share * self.count_targets(batch))
+            for batch in self._validation_batches()
+            for part in self.split(model, batch, VALIDATION_LIMIT)
+        ]
+        return weighted_mean(losses)
+
+
+def build_on(task: Task, seed: int, device: torch.device) -> nn.Module:
+    """Build any task's model on a device."""
+    return task.build_on(seed, device) if isinstance(task, MicroBatchTask) else task.build_model(seed).to(device)
+
+
+def select_rows(batch: Batch, rows: list[int]) -> Batch:
+    """Return some examples of a text batch, without the padding that only the others need."""
+    length = int(batch["attention_mask"][rows].sum(dim=1).max())
+    return {name: values[rows, :length] for name, values in batch.items()}
 
 
 def validation_indices(num_examples: int, settings: TaskSettings) -> Iterator[list[int]]:
@@ -169,6 +271,6 @@ def validation_indices(num_examples: int, settings: TaskSettings) -> Iterator[li
         yield indices[first : first + settings.batch_size]
 
 
-def weighted_mean(parts: Sequence[tuple[float, int]]) -> float:
+def weighted_mean(parts: Sequence[tuple[float, float]]) -> float:
     """Return the mean of (value, weight) pairs."""
     return sum(value * weight for value, weight in parts) / sum(weight for _, weight in parts)

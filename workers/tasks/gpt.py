@@ -16,7 +16,8 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.corpus import Corpus, load_corpus
 from isles.workers.data.shards import ShardPlan, ShardReader, validation_windows
 from isles.workers.models.gpt import GPT, VOCABULARY, GPTConfig
-from isles.workers.tasks.configured import Batch, ConfiguredTask, TextTask
+from isles.workers.tasks.configured import Batch, MicroBatchTask, TextTask
+from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import MODEL_ONLY, recorded
 
@@ -41,7 +42,7 @@ def make_gpt_task(settings: TaskSettings) -> GPTTask | GPTDataTask:
     return GPTTask(settings)
 
 
-class _GPTModel(ConfiguredTask):
+class _GPTModel(MicroBatchTask):
     """Builds the byte-level GPT and samples from it."""
 
     def build_model(self, seed: int) -> GPT:
@@ -103,6 +104,19 @@ class GPTTask(_GPTModel):
         text = self._corpus.training
         plan = ShardPlan(num_bytes=len(text), context=self._settings.context, seed=seed)
         return ShardReader(text, plan, self._settings.batch_size, shards)
+
+    @property
+    def example_tokens_max(self) -> int:
+        return self._settings.context
+
+    def split(self, model: nn.Module, batch: tuple[Tensor, Tensor], limit: MicroBatchLimit) -> list[Part]:
+        inputs, targets = batch
+        ranges = row_ranges(len(inputs), self._settings.context, limit)
+        return [Part((inputs[rows], targets[rows]), len(inputs[rows]) / len(inputs)) for rows in ranges]
+
+    def largest_batch(self, size: int) -> tuple[Tensor, Tensor]:
+        inputs, targets = torch.zeros(2, size, self._settings.context, dtype=torch.long)
+        return inputs, targets
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Return nats per byte; `batch` is inputs and targets, both int64 (B, T) on any device."""

@@ -20,12 +20,17 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
 from isles.workers.data.dataset import PreparedData, load_images, load_text
 from isles.workers.data.notes import Notes
+from isles.workers.models.casting import cast_on_use, without_casts
+from isles.workers.models.causal_loss import router_weight
 from isles.workers.models.lora import add_lora
 from isles.workers.models.pretrained import ModelSource, classifier_heads
+from isles.workers.models.quantisation import dequantise, describe_quantised, is_4bit, prepare_quantised, use_stand_ins
 from isles.workers.tasks.base import SHARD_BYTES
-from isles.workers.tasks.configured import Batch, DataTask, TextTask
+from isles.workers.tasks.causal_step import CausalStep
+from isles.workers.tasks.configured import Batch, DataTask
+from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
 from isles.workers.tasks.settings import TaskSettings, parse_settings
-from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
+from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX, LORA_ONLY
 
 METADATA_PREFIX: Final = "meta_"
 """Marks entries of the run record that the first worker derived from the model and the data."""
@@ -34,14 +39,15 @@ SCALAR_LENGTH_MAX: Final = 4096
 
 FULL_RATE, LORA_RATE, SCRATCH_RATE = 5e-5, 2e-4, 6e-4
 """Default peak learning rates."""
-DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16}
+DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+HOST: Final = torch.device("cpu")
 
 
 def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | ImageClassificationTask:
     """Choose the task from the model's config, and fill in the defaults that depend on the model.
 
     Raises:
-        ConfigError: If a setting is wrong, or the model's files are not those of the run.
+        ConfigError: If a setting is wrong.
         UsageError: If the model cannot be found or trained.
     """
     metadata = {name: value for name, value in values.items() if name.startswith(METADATA_PREFIX)}
@@ -52,16 +58,37 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | I
     if settings.lora_rank and settings.from_scratch:
         raise ConfigError("--lora-rank with --from-scratch would freeze random weights. Pass only one of them.")
     if not settings.lora_rank:
-        reason = "needs --lora-rank: small updates of bf16 weights are rounded away. Use --precision bf16 instead."
+        reason = "needs --lora-rank: small updates of 16-bit weights are rounded away. Use --precision bf16 instead."
         settings.refuse(frozenset({"dtype"}), reason)
+        settings.refuse(LORA_ONLY, "needs --lora-rank.")
     source = ModelSource(settings.model, settings.revision, settings.trust_remote_code)
     rate = SCRATCH_RATE if settings.from_scratch else LORA_RATE if settings.lora_rank else FULL_RATE
     defaults = {"learning_rate": rate} | ({} if settings.from_scratch else {"weight_decay": 0.0})
     given = settings.model_dump(exclude_unset=True)
     if source.is_image_classifier:
+        settings.refuse(frozenset({"load_in_4bit"}), "applies only to language models. Leave it out.")
         return ImageClassificationTask(parse_settings(defaults | given), source, metadata)
     given["context"] = source.context(given.get("context"))
-    return CausalLanguageTask(parse_settings(defaults | given), source, metadata)
+    return CausalLanguageTask(parse_settings(defaults | _weight_format(settings, source) | given), source, metadata)
+
+
+def _weight_format(settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
+    """Return the defaults for the frozen weights: as the checkpoint has them, and at most 16 bits under QLoRA."""
+    is_stored_in_4bit = is_4bit(source.config)
+    is_refused = "load_in_4bit" in settings.model_fields_set and not settings.load_in_4bit
+    if is_stored_in_4bit and not settings.from_scratch and (is_refused or not settings.lora_rank):
+        raise ConfigError(
+            f"--model {source.name} is stored in 4 bits, so only adapters can train on it. Pass --lora-rank and "
+            "--load-in-4bit, or use the unquantised model."
+        )
+    if not settings.lora_rank:
+        return {}
+    in_4bit, stored = (
+        settings.load_in_4bit or is_stored_in_4bit,
+        source.config.dtype or source.config.get_text_config().dtype,
+    )
+    dtype = next((name for name in ("bf16", "fp16") if DTYPES[name] == stored), "bf16" if in_4bit else "fp32")
+    return {"dtype": dtype, "load_in_4bit": in_4bit}
 
 
 class PretrainedTask(DataTask):
@@ -73,9 +100,12 @@ class PretrainedTask(DataTask):
         super().__init__(settings)
         self._source = source
         self._metadata = metadata
-        if (expected := metadata.get("meta_model_digest")) and expected != self._model_digest:
+
+    def check_model(self) -> None:
+        """Raise ConfigError if the model's files are not those of the run. Downloads the weights."""
+        if (expected := self._metadata.get("meta_model_digest")) and expected != self._model_digest:
             raise ConfigError(
-                f"--model {source.name} has content digest {self._model_digest[:12]}, but the run's model has "
+                f"--model {self._source.name} has content digest {self._model_digest[:12]}, but the run's model has "
                 f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files."
             )
 
@@ -109,19 +139,63 @@ class PretrainedTask(DataTask):
         return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
 
     def build_model(self, seed: int) -> nn.Module:
+        return self.build_on(seed, HOST)
+
+    def build_on(self, seed: int, device: torch.device) -> nn.Module:
+        model = self._wrap(self._load(seed, device if self._settings.load_in_4bit else None))
+        return model if self._settings.load_in_4bit else model.to(device)
+
+    def build_for_export(self, seed: int) -> nn.Module:
+        """Build the model without quantising it, which takes minutes on a CPU and does not change an adapter."""
+        return self._wrap(self._load(seed, HOST if is_4bit(self._source.config) else None))
+
+    def build_meta_model(self) -> nn.Module:
+        with torch.device("meta"):
+            model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
+            if self._settings.load_in_4bit:
+                use_stand_ins(model, self._source.config)
+            return self._wrap(model)
+
+    def _load(self, seed: int, in_4bit_on: torch.device | None) -> Any:
+        self.check_model()
         settings, config = self._settings, self._config()
         torch.manual_seed(seed)
-        model = self._source.load(config, DTYPES[settings.dtype], from_scratch=settings.from_scratch)
+        model = self._source.load(
+            config, DTYPES[settings.dtype], from_scratch=settings.from_scratch, in_4bit_on=in_4bit_on
+        )
+        if in_4bit_on:
+            prepare_quantised(model, self._model_digest)
         self._adapt(model)
+        return model
+
+    def _wrap(self, model: Any) -> nn.Module:
+        """Add checkpointing, adapters and casts, as the settings ask."""
+        settings = self._settings
         if settings.gradient_checkpointing:
             if not model.supports_gradient_checkpointing:
                 raise ConfigError(f"{type(model).__name__} does not support --gradient-checkpointing. Leave it out.")
-            model.activation_checkpointing_enable()
-        built: nn.Module = add_lora(model, settings.lora_rank, self._source) if settings.lora_rank else model
+            self.set_checkpointing(model, True)
+        built: nn.Module = add_lora(model, settings.lora_rank, self._source, settings) if settings.lora_rank else model
+        if (settings.dtype != "fp32" or settings.load_in_4bit) and not self._source.is_image_classifier:
+            cast_on_use(built)
         return built
+
+    def can_checkpoint(self, model: Any) -> bool:
+        return bool(model.supports_gradient_checkpointing) and self.can_split(model)  # BatchNorm would count twice
+
+    def set_checkpointing(self, model: Any, is_on: bool) -> None:
+        if is_on and not model.is_activation_checkpointing:
+            model.activation_checkpointing_enable()
+            model.disable_input_require_grads()  # only reentrant checkpointing needs them
+        elif not is_on and model.is_activation_checkpointing:
+            model.activation_checkpointing_disable()
+
+    def inspect(self, model: nn.Module) -> list[str]:
+        return [*super().inspect(model), *([describe_quantised(model)] if self._settings.load_in_4bit else [])]
 
     def build_skeleton(self) -> nn.Module:
         """Build the model without LoRA on the meta device, for saving weights that come from elsewhere."""
+        self.check_model()
         with torch.device("meta"):
             model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
         if not self._settings.from_scratch:
@@ -135,14 +209,27 @@ class PretrainedTask(DataTask):
         if not self._settings.lora_rank:
             model.save_pretrained(folder, max_shard_size=shard_bytes)
         elif merge:
+            model = self._dequantised(model) if self._settings.load_in_4bit else model
+            for name, parameter in model.named_parameters():
+                if parameter.requires_grad and "lora_" not in name:  # a fully trained module is in fp32
+                    parameter.data = parameter.data.to(DTYPES[self._settings.dtype])
             model.merge_and_unload().save_pretrained(folder, max_shard_size=shard_bytes)
         else:
             model.save_pretrained(folder, save_embedding_layers=False)
             (folder / "README.md").unlink(missing_ok=True)  # an empty model card
         self._save_processor(folder)
 
+    def _dequantised(self, trained: nn.Module) -> nn.Module:
+        """Put the adapters of `trained` on the values of the 4-bit weights, whose errors they have learnt to offset."""
+        base = self._load(0, HOST)
+        dequantise(base)
+        model = self._wrap(base)
+        adapters = {name: one for name, one in trained.named_parameters() if one.requires_grad}
+        assert not model.load_state_dict(adapters, strict=False).unexpected_keys
+        return model
 
-class CausalLanguageTask(PretrainedTask, TextTask):
+
+class CausalLanguageTask(PretrainedTask, CausalStep):
     """Next-token prediction with a dense or mixture-of-experts model."""
 
     def _load_data(self) -> PreparedData:
@@ -165,6 +252,10 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             tokenizer.chat_template = DEFAULT_CHAT_TEMPLATE
         return tokenizer
 
+    @property
+    def has_batch_loss(self) -> bool:
+        return bool(router_weight(self._source.config))
+
     def _save_processor(self, folder: Path) -> None:
         self._tokenizer.save_pretrained(folder)
 
@@ -176,17 +267,6 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             ends.add(tokenizer.convert_tokens_to_ids(token))
         if ends and ends != {own if isinstance(own, int) else None}:
             model.generation_config.eos_token_id = sorted(ends)
-
-    @cached_property
-    def _has_router_loss(self) -> bool:
-        return bool(getattr(self._source.config.get_text_config(), "router_aux_loss_coef", 0))
-
-    def loss(self, model: Any, batch: Batch) -> Tensor:
-        """Return the cross-entropy; in training mode, plus the load-balancing loss of a mixture of experts."""
-        router = {"output_router_logits": model.training} if self._has_router_loss else {}
-        inputs = {name: values.to(model.device) for name, values in batch.items()}
-        loss: Tensor = model(**inputs, **router, use_cache=False).loss
-        return loss
 
     def sample(self, model: Any, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
         """Answer `prompt` as the assistant if the run trained on chats; otherwise continue it."""
@@ -201,13 +281,14 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
         inputs = torch.tensor([ids], device=model.device)
         torch.manual_seed(seed)
-        output = model.generate(
-            input_ids=inputs,
-            attention_mask=torch.ones_like(inputs),
-            max_new_tokens=min(num_tokens, limit - len(ids)),
-            do_sample=temperature > 0,
-            **({"temperature": temperature} if temperature > 0 else {}),
-        )
+        with without_casts(model):
+            output = model.generate(
+                input_ids=inputs,
+                attention_mask=torch.ones_like(inputs),
+                max_new_tokens=min(num_tokens, limit - len(ids)),
+                do_sample=temperature > 0,
+                **({"temperature": temperature} if temperature > 0 else {}),
+            )
         # Decoded with the prompt, since some tokenizers drop the leading space of a text.
         before, after = (str(tokenizer.decode(one, skip_special_tokens=True)) for one in (ids, output[0]))
         return ("\n" if self._is_chat else "") + after[len(before) :]
@@ -232,6 +313,8 @@ class ImageClassificationTask(PretrainedTask):
             pieces = sorted(name for name in self._metadata if name.startswith("meta_classes_"))
             return list(json.loads("".join(str(self._metadata[name]) for name in pieces)))
         own = [name for _, name in sorted(self._source.config.id2label.items())]
+        if not self._settings.data:  # for `isles plan`
+            return own
         return own if self.is_fine_tuning and set(self.data.labels) <= set(own) else list(self.data.labels)
 
     @cached_property
@@ -270,6 +353,19 @@ class ImageClassificationTask(PretrainedTask):
 
     def count_tokens(self, batch: Batch) -> int:
         return len(batch["labels"])
+
+    @property
+    def example_tokens_max(self) -> int:
+        return 1
+
+    def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
+        ranges = row_ranges(self.count_tokens(batch), 1, limit)
+        pieces = [{name: values[rows] for name, values in batch.items()} for rows in ranges]
+        return [Part(piece, self.count_tokens(piece) / self.count_tokens(batch)) for piece in pieces]
+
+    def largest_batch(self, size: int) -> Batch:
+        pixels = self._pixels([Image.new("RGB", (256, 256))]).repeat_interleave(size, dim=0)
+        return {"pixel_values": pixels, "labels": torch.zeros(size, dtype=torch.long)}
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
         return functional.cross_entropy(_logits(model, batch["pixel_values"]), batch["labels"].to(model.device))

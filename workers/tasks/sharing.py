@@ -70,7 +70,7 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
     former = FORMER_DEFAULTS if "data" in record else {}  # the GPT on a corpus has none of these settings
     merged = {name: value for name, value in {**former, **record}.items() if name not in LOCAL | per_site}
     for name, value in own.items():
-        default = implied(name)
+        default = former.get(name, TaskSettings.model_fields[name].default)
         if name in free:
             merged[name] = value
         elif name not in ALWAYS_RECORDED and value != record.get(name, default):  # the broker compares the others

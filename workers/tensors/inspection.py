@@ -39,6 +39,7 @@ from isles.workers.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renam
 
 HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
+DECLARED_DIGEST: Final = "isles_digest"
 _Place = tuple[str, int, int, tuple[int, ...], tuple[int, ...]]
 """Device, address, element size, shape, strides."""
 
@@ -351,7 +352,14 @@ def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
         return dict(zip(tensors, threads.map(values_digest, tensors.values()), strict=True))
 
 
+def declare_digest(tensor: torch.Tensor, digest: str) -> None:
+    """Identify a frozen tensor by `digest` instead of its bytes, if those may differ between machines."""
+    vars(tensor)[DECLARED_DIGEST] = digest[:VALUES_DIGEST_CHARACTERS]
+
+
 def values_digest(tensor: torch.Tensor) -> str:
     """Return the digest that the manifest records for a frozen tensor. Of a DTensor, hash this rank's part."""
+    if declared := vars(tensor).get(DECLARED_DIGEST):
+        return str(declared)
     flat = local(tensor).detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
     return digest_of(flat.view(torch.uint8).numpy().data)[:VALUES_DIGEST_CHARACTERS]

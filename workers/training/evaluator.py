@@ -32,9 +32,14 @@ from isles.workers.comm.run_record import connect, explicit_settings, make_task,
 from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import PRETRAINED, Task
+from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, log_device
 from isles.workers.tensors.inspection import check_frozen
+from isles.workers.training.device_memory import measure_device, release_cache
 from isles.workers.training.memory import explain_out_of_memory
+from isles.workers.training.memory_estimate import StepShape
+from isles.workers.training.memory_plan import MemoryPlanner
+from isles.workers.training.precision import autocast, choose_precision
 from isles.workers.training.saving import save_folder, save_tensors
 
 LOSS_METRIC: Final = "validation_loss"
@@ -57,13 +62,21 @@ class EvalSchedule:
     """Decides when an evaluation is due, from versions and times in seconds. Pure."""
 
     def __init__(
-        self, *, every_cycles: int, every_seconds_min: float, quiet_seconds: float, num_fragments: int = FRAGMENTS_MAX
+        self,
+        *,
+        every_cycles: int,
+        every_seconds_min: float,
+        quiet_seconds: float,
+        num_fragments: int = FRAGMENTS_MAX,
+        time_fraction_max: float = 1.0,
     ) -> None:
         """Set up the schedule. `num_fragments` excludes the buffer fragment, which may never change."""
         self._num_fragments = num_fragments
         self._every_cycles = every_cycles
         self._every_seconds_min = every_seconds_min
         self._quiet_seconds = quiet_seconds
+        self._time_fraction_max = time_fraction_max
+        self._rested_at = -math.inf
         self._evaluated: dict[FragmentId, Version] = {}
         self._begun_at = -math.inf
         self._heads: dict[FragmentId, Version] = {}
@@ -75,8 +88,11 @@ class EvalSchedule:
             self._heads = dict(heads)
             self._changed_at = now
 
-    def note_evaluated(self, versions: Mapping[FragmentId, Version], begun_at: float) -> None:
-        """Record an evaluation of `versions` that started at `begun_at`."""
+    def note_evaluated(
+        self, versions: Mapping[FragmentId, Version], begun_at: float, busy_seconds: float = 0.0
+    ) -> None:
+        """Record an evaluation of `versions` that started at `begun_at` and used the device for `busy_seconds`."""
+        self._rested_at = begun_at + busy_seconds / self._time_fraction_max
         self._evaluated = dict(versions)
         self._begun_at = begun_at
 
@@ -91,7 +107,7 @@ class EvalSchedule:
             return False
         if is_finished and now - self._changed_at >= self._quiet_seconds:
             return True
-        return all(
+        return now >= self._rested_at and all(
             version - self._evaluated.get(fragment, -1) >= self._every_cycles
             for fragment, version in self._heads.items()
             if fragment < self._num_fragments
@@ -128,7 +144,10 @@ class Evaluator:
             every_seconds_min=settings.every_seconds_min,
             quiet_seconds=settings.quiet_seconds,
             num_fragments=record.sync.num_fragments,
+            time_fraction_max=settings.time_fraction_max,
         )
+        self._device = next(model.parameters()).device
+        self._precision = choose_precision("auto", self._device, task)
         self._parameters = GlobalParameters(record)
         self._has_first = False
         self._unreported: list[Report] = []
@@ -224,8 +243,11 @@ class Evaluator:
     def _evaluate(self, parameters: GlobalParameters, begun_at: float) -> None:
         self._load(parameters)
         validate = getattr(self._task, "validation_metrics", lambda model: {"loss": self._task.validation_loss(model)})
-        metrics = dict(validate(self._model))
-        self._schedule.note_evaluated(parameters.versions, begun_at)
+        loaded_at = self._clock.now()
+        with autocast(self._precision, self._device):
+            metrics = dict(validate(self._model))
+        release_cache(self._device)
+        self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
         if (loss := metrics.pop("loss", None)) is None:
             return
         say = self._logger.info if math.isfinite(loss) else self._logger.error
@@ -311,11 +333,11 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         log_device(device, logger)
         task = make_task(record, task_name(config), own_task_settings(config))
         with explain_out_of_memory(device):
-            model = task.build_model(record.seed)
-            if settings.offload:
+            if _should_offload(task, settings, device):
+                model = task.build_model(record.seed)
                 offload_blocks(model, lambda values: values.to(device))
             else:
-                model.to(device)
+                model = build_on(task, record.seed, device)
         os.nice(settings.niceness)
         evaluator = Evaluator(
             connection,
@@ -335,6 +357,14 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     finally:
         connection.close()
     return 0
+
+
+def _should_offload(task: Task, settings: EvaluatorSettings, device: torch.device) -> bool:
+    """Decide from the sizes alone, as a worker on the same GPU does when it leaves room for the evaluator."""
+    if "offload" in settings.model_fields_set or device.type != "cuda" or not isinstance(task, MicroBatchTask):
+        return settings.offload
+    shape = StepShape(choose_precision("auto", device, task))
+    return MemoryPlanner(task, shape, measure_device(device)).offloads_evaluator
 
 
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:

@@ -75,7 +75,7 @@ def save_pretrained(
         _check_space(parameters, output, num_copies=1 if file else 2)
         manifest = parameters.manifest
         is_whole = exported_specs(manifest).keys() == manifest.names  # otherwise the base model supplies the rest
-        model = task.build_skeleton() if is_whole else task.build_model(parameters.record.seed)
+        model = task.build_skeleton() if is_whole else task.build_for_export(parameters.record.seed)
         if file is None:
             file = Path(scratch) / "model.safetensors"
             _write_files(parameters, {file: exported_specs(manifest)})

@@ -1,23 +1,29 @@
-"""One optimizer step of the built-in trainer: gradient accumulation, mixed precision and clipping."""
+"""One optimizer step of the built-in trainer: micro-batches, gradient accumulation, mixed precision and clipping."""
 
 from __future__ import annotations
 
+import gc
 import math
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.settings import Precision, WorkerSettings
+from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
+from isles.workers.tasks.configured import MicroBatchTask
+from isles.workers.tasks.micro_batches import Part
+from isles.workers.training.device_memory import release_cache
+from isles.workers.training.memory import is_out_of_memory
+from isles.workers.training.memory_plan import MemoryPlan, initial_plan
 from isles.workers.training.parallel.model import LocalModel
-
-AUTOCAST_DTYPES: Final = {"bf16": torch.bfloat16, "fp16": torch.float16}
+from isles.workers.training.precision import autocast, choose_precision
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,20 +41,27 @@ class StepResult:
         return math.isfinite(self.loss) and math.isfinite(self.gradient_norm)
 
 
-def choose_precision(precision: Precision, device: torch.device, task: Task) -> Precision:
-    """Resolve `auto`. Only tasks that set `supports_autocast` get mixed precision without asking for it."""
-    if precision != "auto":
-        return precision
-    if device.type != "cuda" or not getattr(task, "supports_autocast", False):
-        return "fp32"
-    return "bf16" if torch.cuda.is_bf16_supported(including_emulation=False) else "fp16"
-
-
 class InnerStep:
-    """Runs the forward pass, the backward pass and the optimizer for one task and model."""
+    """Runs the forward pass, the backward pass and the optimizer for one task and model.
+
+    Args:
+        task: Supplies the loss.
+        model: The model to train.
+        optimizer: Its inner optimizer.
+        settings: The worker's settings.
+        plan: How to split the batches of a built-in task. By default, only as the settings ask.
+        on_out_of_memory: Called with a leaner plan before a step that ran out of memory is repeated with it. With
+            several ranks it must raise, since the others cannot repeat the step.
+    """
 
     def __init__(
-        self, task: Task, model: nn.Module | LocalModel, optimizer: Optimizer, settings: WorkerSettings
+        self,
+        task: Task,
+        model: nn.Module | LocalModel,
+        optimizer: Optimizer,
+        settings: WorkerSettings,
+        plan: MemoryPlan | None = None,
+        on_out_of_memory: Callable[[MemoryPlan], None] = lambda _: None,
     ) -> None:
         self._task = task
         self._model = model if isinstance(model, LocalModel) else LocalModel(model)
@@ -61,6 +74,15 @@ class InnerStep:
         self._scaler = torch.amp.GradScaler(self._device.type, enabled=self._precision == "fp16")
         self._count_tokens = getattr(task, "count_tokens", lambda _: task.tokens_per_batch)
         self._count_targets = getattr(task, "count_targets", self._count_tokens)
+        self._on_out_of_memory = on_out_of_memory
+        self._splitter: Any = task
+        self._plan: MemoryPlan | None = None
+        self.notes: list[str] = []
+        """Sentences for the log on how the model is trained."""
+        if isinstance(task, MicroBatchTask):
+            self._adopt(plan or initial_plan(task, self._model.module, settings.micro_batch_size))
+            with self._autocast():
+                self.notes = self._model.infer(partial(task.inspect, self._model.module))
 
     def run(self, stream: Batches) -> StepResult:
         """Train on the next batches of `stream`; fewer than usual if the stream reports `is_exhausted`."""
@@ -99,7 +121,7 @@ class InnerStep:
         return [count * self._ranks.size / total for count in counts]  # DDP and FSDP2 divide by the number of ranks
 
     def _try_step(self, batches: list[Any], weights: list[float], tokens: int) -> StepResult:
-        loss = self._backward(batches, weights)
+        loss = self._backward_within_memory(batches, weights)
         self._scaler.unscale_(self._optimizer)
         loss, norm = self._model.measure(loss, self._gradients())
         if self._task.gradient_norm_max > 0:
@@ -112,11 +134,44 @@ class InnerStep:
         self._optimizer.zero_grad(set_to_none=True)
         return result
 
+    def _backward_within_memory(self, batches: list[Any], weights: list[float]) -> Tensor:
+        """Run `_backward`, and again with a leaner plan whenever it runs out of memory."""
+        while True:
+            try:
+                return self._backward(batches, weights)
+            except (MemoryError, RuntimeError) as error:
+                if not is_out_of_memory(error) or self._plan is None or (plan := self._plan.leaner()) is None:
+                    raise
+            # Outside the handler, whose traceback holds the activations.
+            self._on_out_of_memory(plan)
+            self._model.module.zero_grad(set_to_none=True)
+            gc.collect()
+            release_cache(self._device)
+            self._adopt(plan)
+
+    def _adopt(self, plan: MemoryPlan) -> None:
+        self._plan = plan
+        if not plan.is_checkpointing_fixed:
+            self._splitter.set_checkpointing(self._model.module, plan.checkpointing)
+
+    def _split(self, batch: Any) -> list[Part]:
+        if self._plan is None:
+            return [Part(batch, 1.0)]
+        module = self._model.module
+        parts: list[Part] = self._splitter.split(module, batch, self._plan.limit)
+        parts += [Part(parts[-1].batch, 0.0)] * (self._model.count_passes(len(parts)) - len(parts))
+        if len(parts) > 1 and self._splitter.couples_examples(module):
+            with self._autocast():
+                return self._model.infer(partial(self._splitter.link, module, parts))
+        return parts
+
     def _backward(self, batches: list[Any], weights: list[float]) -> Tensor:
         """Accumulate the gradient of the weighted losses, and return their sum."""
+        pairs = zip(batches, weights, strict=True)
+        passes = [(part.batch, weight * part.share) for batch, weight in pairs for part in self._split(batch)]
         losses = []
-        for number, (batch, weight) in enumerate(zip(batches, weights, strict=True), start=1):
-            with self._model.accumulating() if number < len(batches) else nullcontext():
+        for number, (batch, weight) in enumerate(passes, start=1):
+            with self._model.accumulating() if number < len(passes) else nullcontext():
                 with self._autocast():
                     loss = self._model.forward(partial(self._task.loss, self._model.module, batch))
                 if weight != 1:
@@ -126,8 +181,7 @@ class InnerStep:
         return torch.stack(losses).sum()
 
     def _autocast(self) -> AbstractContextManager[Any]:
-        dtype = AUTOCAST_DTYPES.get(self._precision)
-        return nullcontext() if dtype is None else torch.autocast(self._device.type, dtype)
+        return autocast(self._precision, self._device)
 
     def _gradients(self) -> list[Tensor]:
         for parameter in self._parameters:

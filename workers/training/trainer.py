@@ -66,6 +66,7 @@ class Trainer:
         rate_fractions: Sequence[float],
         epochs: float | None = None,
         is_private: bool = False,
+        inner_step: InnerStep | None = None,
     ) -> None:
         """Set up the loop.
 
@@ -86,6 +87,7 @@ class Trainer:
             epochs: The token budget divided by the training set's tokens. An `ExampleSampler` reads further passes
                 only to replace lost work. None sets no limit.
             is_private: Read all of this worker's own data, without leases or cursors at the broker.
+            inner_step: Takes the optimizer steps. By default, one without a memory plan.
         """
         self.num_skipped = 0
         """Inner steps that were not taken because the loss or the gradient was not finite."""
@@ -115,7 +117,7 @@ class Trainer:
                 num_ranks=self._ranks.size,
             )
         self._is_private = is_private
-        self._inner_step = InnerStep(task, model, optimizer, settings)
+        self._inner_step = inner_step or InnerStep(task, model, optimizer, settings)
         self._has_data = False
         self._skipped_in_a_row = 0
         self._asked_at = -math.inf

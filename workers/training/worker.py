@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 from contextlib import AbstractContextManager, ExitStack
@@ -33,15 +34,18 @@ from isles.workers.data.sampler import ExampleSampler
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
+from isles.workers.tasks.configured import build_on
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.await_run import read_or_await
 from isles.workers.training.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
 from isles.workers.training.memory import explain_out_of_memory
+from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
+from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
 from isles.workers.training.run_plan import plan_budget, plan_sync
-from isles.workers.training.step import AUTOCAST_DTYPES, choose_precision
+from isles.workers.training.step import InnerStep
 from isles.workers.training.trainer import Trainer
 
 LOCKSTEP_SETTINGS: Final = {
@@ -166,7 +170,9 @@ class _Worker:
         seed = run.seed if record is None else record.seed
         if sync.is_deterministic:
             make_deterministic()
-        task = self._prepare_task(record)
+        gc.collect()  # an earlier attempt's model is in reference cycles
+        fit = MemoryFit(self.settings, self.device, self.ranks, self.identity.folder, self.logger)
+        task = self._prepare_task(record, fit)
         if record is None and self._read_record() is not None:  # started while this worker prepared its data
             return "another run"
         budget = plan_budget(self.config, task) if record is None else record.budget
@@ -178,11 +184,16 @@ class _Worker:
         model = self._build_model(task, seed)
         optimizer = single_optimizer(task.make_optimizer(model.module))
         shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
+        inner_step = InnerStep(task, model, optimizer, self.settings, fit.plan, fit.on_exceeded)
+        for text in inner_step.notes:
+            self.logger.info("model.prepared", text=text)
         with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner:
             found = learner.record
+            # The record keeps the bandwidth cap elsewhere, and the join may have chosen the fragments.
+            chosen = {"bandwidth_mbit": None, "num_fragments": found.sync.num_fragments}
             if record is None and (found.seed, found.sync, found.task_settings, found.corpus_digest) != (
                 seed,
-                sync.model_copy(update={"bandwidth_mbit": None}),  # the record keeps the cap elsewhere
+                sync.model_copy(update=chosen),
                 shared_task_settings(task),
                 task.corpus_digest,
             ):
@@ -203,6 +214,7 @@ class _Worker:
                 rate_fractions=shares,
                 epochs=None if is_private else _epochs(task, batches, found.budget),
                 is_private=is_private,
+                inner_step=inner_step,
             )
             budget_reached = trainer.train()
             if not learner.drain() and budget_reached:
@@ -229,18 +241,22 @@ class _Worker:
         if self.ranks.size > 1 and self.settings.parallel == "fsdp":
             dtype = AUTOCAST_DTYPES.get(self._precision(task))
             return ShardedModel(lambda: task.build_model(seed), self.ranks, self.device, dtype)
-        module = task.build_model(seed).to(self.device)
+        module = build_on(task, seed, self.device)
         return ReplicatedModel(module, self.ranks) if self.ranks.size > 1 else LocalModel(module)
 
-    def _prepare_task(self, record: RunRecord | None) -> Task:
-        """Download and tokenise. This worker has no session yet, so no timeout is running."""
-        task = make_task(record, task_name(self.config), own_task_settings(self.config))
-        log_device(self.device, self.logger, precision=self._precision(task))
-        summary, warnings = data_messages(task)
-        if summary:
-            self.logger.info("data.prepared", text=summary)
-        for text in warnings:
-            self.logger.warning("data.warning", text=text)
+    def _prepare_task(self, record: RunRecord | None, fit: MemoryFit) -> Task:
+        """Tokenise, plan the memory and download. This worker has no session yet, so no timeout is running."""
+
+        def before_weights(task: Task) -> None:
+            log_device(self.device, self.logger, precision=self._precision(task))
+            summary, warnings = data_messages(task)
+            if summary:
+                self.logger.info("data.prepared", text=summary)
+            for text in warnings:
+                self.logger.warning("data.warning", text=text)
+            fit.choose(task)
+
+        task = make_task(record, task_name(self.config), own_task_settings(self.config), before_weights)
         epochs = self.config.section("run", RunSettings).epochs
         if record is not None and epochs is not None and not getattr(task, "private_data", False):
             tokens = plan_budget(self.config, task).tokens

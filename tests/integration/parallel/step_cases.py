@@ -17,7 +17,8 @@ from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.device import choose_rank_device
 from isles.workers.training.parallel.model import ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import join_ranks
-from isles.workers.training.step import AUTOCAST_DTYPES, InnerStep
+from isles.workers.training.precision import AUTOCAST_DTYPES
+from isles.workers.training.step import InnerStep
 
 
 class Toy:

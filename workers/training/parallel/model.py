@@ -6,7 +6,7 @@ import gc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,8 @@ from torch.utils._pytree import tree_map_only
 from isles.proto.errors import ConfigError
 from isles.workers.models.blocks import find_blocks
 from isles.workers.training.parallel.ranks import SINGLE, Ranks
+
+_Result = TypeVar("_Result")
 
 
 class _Root(nn.Module):
@@ -43,6 +45,15 @@ class LocalModel:
         """Call `loss`, which uses `module`."""
         value: Tensor = self._root(loss)
         return value
+
+    @torch.no_grad()
+    def infer(self, function: Callable[[], _Result]) -> _Result:
+        """Call `function`, which uses `module`, without gradients."""
+        return function()
+
+    def count_passes(self, needed: int) -> int:
+        """Return how many forward passes this rank must run, if it needs `needed` itself."""
+        return needed
 
     def accumulating(self) -> AbstractContextManager[Any]:
         """Return the context for every batch of a step but the last."""
@@ -115,6 +126,16 @@ class ShardedModel(LocalModel):
             root.set_reduce_scatter_unused_params(True)
         gc.collect()  # free the unsharded weights before the next rank loads its own
         return root
+
+    @torch.no_grad()
+    def infer(self, function: Callable[[], _Result]) -> _Result:
+        results: list[_Result] = []
+        self._root(lambda: results.append(function()))
+        self._root.reshard()  # otherwise only a backward pass would
+        return results[0]
+
+    def count_passes(self, needed: int) -> int:
+        return int(self.ranks.gather(needed).max())  # each pass gathers the weights from all ranks
 
     def _note_call(self, number: int, *_: object) -> None:
         self._calls.append(number)

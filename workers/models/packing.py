@@ -1,0 +1,55 @@
+"""Attention over several examples that are packed into one row.
+
+transformers keeps packed examples apart with a mask, which costs the square of the row's length and rules out the fused
+causal kernels. Here each example attends on its own, without a mask unless it needs one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache, partial
+from itertools import accumulate
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
+
+LENGTHS_ARGUMENT: Final = "example_lengths"
+"""A model passes keyword arguments that it does not know on to its attention function."""
+
+
+@cache
+def enable_packed_attention() -> None:
+    """Teach transformers' SDPA attention `LENGTHS_ARGUMENT`. Calls without that argument stay as they are."""
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
+
+
+def _attend(
+    attend: Any, module: Any, query: Tensor, key: Tensor, value: Tensor, attention_mask: Any, *rest: Any, **options: Any
+) -> tuple[Tensor, Any]:
+    """`query`, `key` and `value` are (rows, heads, positions, features); the result has positions before heads."""
+    if (lengths := options.pop(LENGTHS_ARGUMENT, None)) is None:
+        result: tuple[Tensor, Any] = attend(module, query, key, value, attention_mask, *rest, **options)
+        return result
+    masks = _example_masks(attention_mask, lengths, options.get("sliding_window"))
+    examples = zip(*(torch.split(one, lengths, dim=2) for one in (query, key, value)), masks, strict=True)
+    outputs = [attend(module, *example, *rest, **options)[0] for example in examples]
+    return torch.cat(outputs, dim=1) if len(outputs) > 1 else outputs[0], None
+
+
+def _example_masks(mask: Any, lengths: Sequence[int], window: int | None) -> list[Tensor | None]:
+    """Cut each example's part out of a row's mask. A part that is merely causal becomes None."""
+    if mask is None:
+        return [None] * len(lengths)
+    ends = list(accumulate(lengths))
+    parts = [mask[..., end - length : end, end - length : end] for length, end in zip(lengths, ends, strict=True)]
+    if mask.dtype != torch.bool:
+        return parts
+    if is_fake(mask):
+        return [part if window and part.shape[-1] > window else None for part in parts]
+    if not hasattr(mask, "causal_parts"):  # all layers share the mask, so the device is asked once
+        mask.causal_parts = torch.stack([(part == torch.ones_like(part).tril()).all() for part in parts]).tolist()
+    return [None if is_causal else part for part, is_causal in zip(parts, mask.causal_parts, strict=True)]

@@ -1,0 +1,77 @@
+"""Micro-batches and the loss of a transformers causal language model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
+
+from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
+from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.tasks.configured import Batch, TextTask, select_rows
+from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length, pack
+
+
+class CausalStep(TextTask):
+    """The part of a task that runs the model, with the shortcuts that the model was found to allow."""
+
+    @cached_property
+    def _abilities(self) -> WeakKeyDictionary[nn.Module, Abilities]:
+        return WeakKeyDictionary()
+
+    def abilities(self, model: Any) -> Abilities:
+        """Probe the model once. A model on fake tensors has no values, and is assumed to allow all shortcuts."""
+        if is_fake(next(model.parameters())):
+            return Abilities()
+        if model not in self._abilities:
+            self._abilities[model] = CausalLoss(model, Abilities()).probe()
+        return self._abilities[model]
+
+    def inspect(self, model: nn.Module) -> list[str]:
+        found = self.abilities(model)
+        loss = "computed in chunks, on trained positions" if found.chunked_loss else "the model's own, on all logits"
+        layout = "packed into rows" if found.packing else "grouped by length"
+        return [*super().inspect(model), f"The loss is {loss}. Examples are {layout}."]
+
+    def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
+        abilities, lengths = self.abilities(model), batch["attention_mask"].sum(dim=1).tolist()
+        is_packed = abilities.packing and min(lengths) < max(lengths)
+        pieces = []
+        for rows in (pack if is_packed else group_by_length)(lengths, limit):
+            if is_packed and len(rows) > 1:
+                examples = [
+                    (batch["input_ids"][row, : lengths[row]], batch["labels"][row, : lengths[row]]) for row in rows
+                ]
+                pieces.append(MicroBatch.packed(examples))
+            else:
+                pieces.append(MicroBatch.padded(select_rows(batch, rows), has_mask=not abilities.unmasked_padding))
+        total = sum(len(piece.trained) for piece in pieces)
+        return [Part(piece, len(piece.trained) / total) for piece in pieces]
+
+    def couples_examples(self, model: Any) -> bool:
+        return self.has_batch_loss and model.training and self.abilities(model).chunked_loss
+
+    def link(self, model: nn.Module, parts: Sequence[Part]) -> list[Part]:
+        num_own = sum(part.share > 0 for part in parts)
+        linked = CausalLoss(model, self.abilities(model)).link([part.batch for part in parts], num_own)
+        return [Part(batch, part.share) for batch, part in zip(linked, parts, strict=True)]
+
+    def largest_batch(self, size: int) -> MicroBatch:
+        ids = torch.zeros(size, self.example_tokens_max, dtype=torch.long)
+        return MicroBatch.padded({"input_ids": ids, "labels": ids, "attention_mask": ids + 1}, has_mask=False)
+
+    def loss(self, model: Any, batch: Mapping[str, Tensor] | MicroBatch) -> Tensor:
+        """Return the cross-entropy; in training mode, plus the load-balancing loss of a mixture of experts."""
+        abilities = self.abilities(model)
+        if not isinstance(batch, MicroBatch):
+            batch = MicroBatch.padded(batch, has_mask=not abilities.unmasked_padding)
+        if is_fake(next(model.parameters())):  # transformers cannot see in fake positions that no mask is needed
+            enable_packed_attention()
+            batch = replace(batch, inputs={LENGTHS_ARGUMENT: (batch.labels.shape[1],), **batch.inputs})
+        return CausalLoss(model, abilities)(batch)

@@ -1,0 +1,114 @@
+"""Fit one worker process to its device: plan before the weights are loaded, and react to running out of memory."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.extras import require_extra
+from isles.workers.settings import WorkerSettings
+from isles.workers.tasks.base import Task
+from isles.workers.tasks.configured import MicroBatchTask
+from isles.workers.training.device_memory import DeviceMemory, enforce_limit, measure_device
+from isles.workers.training.memory_estimate import StepShape
+from isles.workers.training.memory_plan import MemoryPlan, MemoryPlanner, initial_plan
+from isles.workers.training.parallel.ranks import Ranks
+from isles.workers.training.precision import choose_precision
+
+SAVED_PLAN: Final = "memory-plan-{rank}.json"
+"""In the checkpoint folder: the plan with which a rank restarts after it ran out of memory."""
+
+
+def make_planner(
+    task: MicroBatchTask, settings: WorkerSettings, shape: StepShape, memory: DeviceMemory
+) -> MemoryPlanner:
+    """Create the planner of a worker. Raises UsageError if the task needs a library or a layout that it cannot have."""
+    uses = {"--load-in-4bit": task.config.load_in_4bit, "--optimizer adamw_8bit": task.config.optimizer == "adamw_8bit"}
+    for flag in (flag for flag, is_used in uses.items() if is_used):
+        require_extra("bitsandbytes", flag)
+        if shape.is_sharded:
+            raise ConfigError(f"{flag} does not work with --parallel fsdp. Use --parallel ddp, or leave {flag} out.")
+    limit, size = settings.memory_limit, settings.micro_batch_size
+    return MemoryPlanner(task, shape, memory, memory_limit=limit, micro_batch_size=size)
+
+
+class MemoryFit:
+    """The memory plan of one process. `folder` is its checkpoint folder, if it has one."""
+
+    def __init__(
+        self, settings: WorkerSettings, device: torch.device, ranks: Ranks, folder: Path | None, logger: Logger
+    ) -> None:
+        self.plan: MemoryPlan | None = None
+        """The plan to start with; None for a custom task, whose batches are never split."""
+        self._settings = settings
+        self._device = device
+        self._ranks = ranks
+        self._file = folder and folder / SAVED_PLAN.format(rank=ranks.rank)
+        self._logger = logger
+        self._conditions: list[object] = []
+        """A saved plan applies only while these are the same."""
+
+    def choose(self, task: Task) -> None:
+        """Make the plan, without reading weights. Collective. Raises OutOfMemoryError if nothing fits."""
+        settings, device = self._settings, self._device
+        enforce_limit(device, settings.memory_limit)
+        if not isinstance(task, MicroBatchTask):
+            if settings.micro_batch_size:
+                raise ConfigError(
+                    "--micro-batch-size needs a built-in task, since splitting may change another loss. Lower "
+                    "--batch-size and raise --gradient-accumulation."
+                )
+            if settings.memory_limit:
+                text = "The batches of a custom task are not split, so --memory-limit only caps a GPU's allocator."
+                self._logger.warning("settings.ignored", keys=["worker.memory_limit"], text=text)
+            return
+        precision = choose_precision(settings.precision, device, task)
+        shape = StepShape(precision, settings.gradient_accumulation, self._ranks.size, settings.parallel)
+        memory = measure_device(device)
+        total = 0 if device.type == "cpu" else memory.total
+        self._conditions = [total, settings.memory_limit, precision, shape.num_ranks, shape.parallel]
+        if not task.config.model and not settings.memory_limit and task.config.optimizer != "adamw_8bit":
+            # The built-in GPT starts in less time than an estimate takes, and is split if it runs out of memory.
+            self.plan = self._with_saved(initial_plan(task, torch.nn.Module(), settings.micro_batch_size))
+            return
+        planner = make_planner(task, settings, shape, memory)
+        self.plan = plan = self._with_saved(planner.choose())
+        log = self._logger.info if planner.peak(plan) <= planner.budget else self._logger.warning
+        fields = {"peak_bytes": planner.peak(plan), "budget_bytes": planner.budget, **plan.log_fields}
+        log("memory.planned", text=planner.describe(plan), **fields)
+
+    def on_exceeded(self, plan: MemoryPlan) -> None:
+        """Report that a step ran out of memory and needs `plan`.
+
+        Raises:
+            RestartError: With several ranks, since the others are in the middle of a collective.
+            OutOfMemoryError: If a restart could not know the plan.
+        """
+        text = f"Out of memory on {self._device}. Repeating the step with {plan.text}."
+        if self._ranks.size == 1:
+            self._logger.warning("memory.exceeded", text=text, **plan.log_fields)
+            return
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+                atomic_write(self._file, json.dumps([self._conditions, plan.size, plan.checkpointing]))
+                self._logger.warning("memory.exceeded", text=text, **plan.log_fields)
+                raise RestartError(f"Out of memory on {self._device}. Restart all ranks to continue with {plan.text}.")
+        flags = f"--micro-batch-size {plan.size}{' --gradient-checkpointing' * plan.checkpointing}"
+        raise OutOfMemoryError(f"Out of memory on {self._device}. Restart all ranks with {flags}.")
+
+    def _with_saved(self, plan: MemoryPlan) -> MemoryPlan:
+        """Apply what an earlier start has learnt. All ranks follow the leanest, or each would fail in its turn."""
+        size, checkpointing = plan.size, False
+        with suppress(OSError, ValueError, TypeError):
+            if self._file is not None and (saved := json.loads(self._file.read_bytes()))[0] == self._conditions:
+                size, checkpointing = max(1, int(saved[1])), bool(saved[2])
+        sizes, flags = self._ranks.gather(size, checkpointing).T
+        return plan.at_most(int(sizes.min()), bool(flags.any()))

@@ -1,0 +1,280 @@
+"""Choose a worker's micro-batch size and gradient checkpointing for its memory. Neither changes a step's gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Final
+
+from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
+from isles.proto.run_record import Scalar
+from isles.workers.models.casting import HALF_DTYPES
+from isles.workers.tasks.base import BUILT_IN, PRETRAINED
+from isles.workers.tasks.configured import MicroBatchTask
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tasks.micro_batches import MicroBatchLimit
+from isles.workers.tasks.sharing import GPT_ONLY
+from isles.workers.training.device_memory import RESIDENT_FRACTION_MAX, DeviceMemory
+from isles.workers.training.memory_estimate import Estimate, MemoryEstimator, StepShape
+
+CPU_TOKENS: Final = 1024
+"""Tokens per forward pass at which a CPU is at full speed; more only take memory."""
+COPY_FRACTION: Final = 1 / 4
+"""The buffer for background copies holds two fragments, which is at most this fraction of the trained weights."""
+COPY_DEVICE_FRACTION_MAX: Final = 1 / 16
+SUGGESTED_RANK: Final = 16
+CONTEXT_MIN: Final = 256
+RANKS_SUGGESTED: Final = (2, 4, 8, 16, 32, 64)
+
+
+@dataclass(frozen=True)
+class MemoryPlan:
+    """How a worker runs a batch.
+
+    Attributes:
+        size: A micro-batch holds as many tokens as this many of the longest examples.
+        example_tokens: Tokens of the longest example.
+        checkpointing: Whether activations are recomputed in the backward pass.
+        is_size_fixed: The size was given, or the model cannot be split. It is then a number of examples.
+        is_checkpointing_fixed: Checkpointing was given, or the model has none.
+    """
+
+    size: int
+    example_tokens: int
+    checkpointing: bool
+    is_size_fixed: bool = False
+    is_checkpointing_fixed: bool = False
+
+    @property
+    def limit(self) -> MicroBatchLimit:
+        if self.is_size_fixed:
+            return MicroBatchLimit(examples=self.size)
+        return MicroBatchLimit(tokens=self.size * self.example_tokens)
+
+    @property
+    def text(self) -> str:
+        if self.is_size_fixed or self.example_tokens == 1:
+            amount = f"{self.size} example{'s' * (self.size != 1)}"
+        else:
+            amount = f"{self.limit.tokens:,} tokens"
+        return f"micro-batches of up to {amount}, gradient checkpointing {'on' if self.checkpointing else 'off'}"
+
+    @property
+    def log_fields(self) -> dict[str, Any]:
+        return {"micro_batch_size": self.size, "gradient_checkpointing": self.checkpointing}
+
+    def leaner(self) -> MemoryPlan | None:
+        """Return the next plan to try after running out of memory, or None if there is none."""
+        if self.size > 1 and not self.is_size_fixed:
+            return replace(self, size=self.size // 2)
+        if not self.checkpointing and not self.is_checkpointing_fixed:
+            return replace(self, checkpointing=True)
+        return None
+
+    def at_most(self, size: int, checkpointing: bool) -> MemoryPlan:
+        """Return this plan, made as lean as another one as far as the settings allow."""
+        size = self.size if self.is_size_fixed else min(self.size, size)
+        checkpointing = self.checkpointing or (checkpointing and not self.is_checkpointing_fixed)
+        return replace(self, size=size, checkpointing=checkpointing)
+
+
+class MemoryPlanner:
+    """Fits a task to a device.
+
+    Args:
+        task: The task. Its weights are never read.
+        shape: The worker's precision, accumulation and ranks.
+        device: The device's memory.
+        memory_limit: Bytes that the worker may use, or 0 for its share of the device.
+        micro_batch_size: Examples per forward pass, or 0 to choose.
+    """
+
+    def __init__(
+        self,
+        task: MicroBatchTask,
+        shape: StepShape,
+        device: DeviceMemory,
+        *,
+        memory_limit: int = 0,
+        micro_batch_size: int = 0,
+    ) -> None:
+        self._task = task
+        self._shape = shape
+        self._device = device
+        self._memory_limit = memory_limit
+        self._micro_batch_size = micro_batch_size
+        self._estimator = MemoryEstimator(task, shape)
+
+    def choose(self) -> MemoryPlan:
+        """Return the fastest plan within `budget`. Raises OutOfMemoryError if the leanest exceeds the device."""
+        self.check()
+        fastest, leanest = self._fastest, self._leanest
+        # Recomputing costs a third more time, which is more than small micro-batches cost.
+        for checkpointing in dict.fromkeys((fastest.checkpointing, leanest.checkpointing)):
+            largest = replace(fastest, checkpointing=checkpointing)
+            smallest = replace(largest, size=leanest.size)
+            if (high := self.peak(largest)) <= self.budget:
+                return largest
+            if (low := self.peak(smallest)) <= self.budget:
+                # The peak is convex in the size, so the straight line between the two never underestimates it.
+                return replace(largest, size=1 + (self.budget - low) * (largest.size - 1) // (high - low))
+        return leanest
+
+    def check(self) -> None:
+        """Raise OutOfMemoryError, naming flags that would fit, if not even the leanest plan does."""
+        if self.fits():
+            return
+        needed, where = self.peak(self._leanest), "--memory-limit allows" if self._memory_limit else "its device has"
+        remedies = list(self._remedies())
+        advice = f"It would fit with: {'; or '.join(remedies)}." if remedies else "Use a smaller model or more memory."
+        raise OutOfMemoryError(
+            f"A worker needs {gibibytes(needed)}, but {where} {gibibytes(self._capacity)}. That is with "
+            f"{self._leanest.text}; the weights take {gibibytes(self.estimate(self._leanest).weights)}. {advice}"
+        )
+
+    def estimate(self, plan: MemoryPlan) -> Estimate:
+        """Return the tensors of a step."""
+        return self._estimator.step(plan.size, plan.checkpointing)
+
+    def peak(self, plan: MemoryPlan) -> int:
+        """Return the bytes of a step's tensors and of the learner's buffer on a GPU."""
+        return self.estimate(plan).peak + self.copy_bytes
+
+    def describe(self, plan: MemoryPlan) -> str:
+        """Say what was chosen, and how well it fits."""
+        peak = f"{'roughly ' * self.estimate(plan).is_rough}{gibibytes(self.peak(plan))}"
+        text = f"{plan.text[0].upper()}{plan.text[1:]}; estimated peak {peak} of {gibibytes(self.budget)} available."
+        return text if self.peak(plan) <= self.budget else f"{text} Other processes on the device may not fit."
+
+    @cached_property
+    def budget(self) -> int:
+        """The bytes to plan with: the limit, or this worker's share after the other processes and a margin."""
+        return round((self._memory_limit or self._device.share(self.evaluator_bytes)) * self._device.usable_fraction)
+
+    @property
+    def copy_bytes(self) -> int:
+        """The buffer that a single process reserves on a GPU for background copies."""
+        if self._device.kind != "cuda" or self._shape.num_ranks > 1:
+            return 0
+        return round(min(self._estimator.trained_bytes * COPY_FRACTION, self._device.total * COPY_DEVICE_FRACTION_MAX))
+
+    @property
+    def offloads_evaluator(self) -> bool:
+        """Whether an evaluator on this device keeps its model in host memory."""
+        resident_max = RESIDENT_FRACTION_MAX * self._device.total
+        is_large = self._estimator.weight_bytes > resident_max
+        return self._device.kind == "cuda" and (
+            is_large or self._estimator.validation_bytes(offload=False) > resident_max
+        )
+
+    @property
+    def evaluator_bytes(self) -> int:
+        """The evaluator's tensors on this device, or 0 if it is elsewhere."""
+        if not self._device.has_evaluator or self._device.kind == "cpu":
+            return 0
+        return self._estimator.validation_bytes(offload=self.offloads_evaluator)
+
+    @property
+    def _capacity(self) -> int:
+        """The bytes beyond which trying is pointless. A limit overrides what the device reports."""
+        return self._memory_limit or (self._device.total if self._device.kind == "cpu" else self._device.free)
+
+    @cached_property
+    def _fastest(self) -> MemoryPlan:
+        task, model = self._task, self._estimator.model
+        plan = initial_plan(task, model, self._micro_batch_size)
+        is_text = plan.example_tokens > 1 and not task.has_batch_loss
+        if self._device.kind == "cpu" and is_text and not plan.is_size_fixed:
+            return replace(plan, size=min(plan.size, max(1, CPU_TOKENS // plan.example_tokens)))
+        return plan
+
+    @cached_property
+    def _leanest(self) -> MemoryPlan:
+        return self._fastest.at_most(1, checkpointing=True)
+
+    def fits(self) -> bool:
+        """Return whether the leanest plan can fit at all. A rough estimate of the activations refuses nothing."""
+        if self._estimator.static_bytes > self._capacity:
+            return False
+        estimate = self.estimate(self._leanest)
+        return self.peak(self._leanest) - estimate.activations * estimate.is_rough <= self._capacity
+
+    # --------------------------------------------------------------------------------------------------------- remedies
+
+    def _remedies(self) -> Iterator[str]:
+        """Yield flags with which the leanest plan fits: first those of this worker, then those of a new run."""
+        config, shape = self._task.config, self._shape
+        is_off = not config.gradient_checkpointing and "gradient_checkpointing" in config.model_fields_set
+        if (is_off or self._micro_batch_size > 1) and self._would_fit({}):
+            given = ["--micro-batch-size"] * (self._micro_batch_size > 1) + ["--no-gradient-checkpointing"] * is_off
+            yield f"no {' and no '.join(given)}"
+            return
+        if not self._task.can_split(self._estimator.model) and self._would_fit({"batch_size": 1}):
+            yield "a lower --batch-size"
+        if self._memory_limit and self.peak(self._leanest) <= self._device.free:
+            needed = self.peak(self._leanest) / self._device.usable_fraction * 1.05  # never rounded to below the peak
+            yield f"--memory-limit {gibibytes(needed, space='')}"
+        yield from (f"{flags} in a new run" for flags in self._new_run_remedies())
+        if not config.load_in_4bit and config.optimizer != "adamw_8bit" and self._device.kind == "cuda":
+            counts = (count for count in RANKS_SUGGESTED if count > shape.num_ranks or not shape.is_sharded)
+            if count := next((one for one in counts if self._would_fit({}, num_ranks=one, parallel="fsdp")), 0):
+                yield f"--ranks {count} --parallel fsdp on {count} such GPUs"
+
+    def _new_run_remedies(self) -> Iterator[str]:
+        config = self._task.config
+        lora: dict[str, Scalar] = {} if config.lora_rank else {"lora_rank": SUGGESTED_RANK}
+        is_half = any(one.dtype in HALF_DTYPES for one in self._estimator.model.parameters())
+        contexts = [config.context >> shift for shift in range(1, config.context.bit_length())]
+        shorter: list[dict[str, Scalar]] = [{"context": one} for one in contexts if one >= CONTEXT_MIN]
+        ladders: list[list[dict[str, Scalar]]] = [[] if config.lora_rank else [{"optimizer": "adamw_8bit"}], shorter]
+        if config.model and not config.from_scratch:
+            smaller: list[dict[str, Scalar]] = [lora, *([] if is_half else [lora | {"dtype": "bf16"}])]
+            ladders.insert(0, [*filter(None, smaller), lora | {"load_in_4bit": True}])
+        for ladder in ladders:
+            if changes := next(filter(self._would_fit, ladder), None):
+                yield " ".join(
+                    f"--{name.replace('_', '-')} {value}".removesuffix(" True") for name, value in changes.items()
+                )
+
+    def _would_fit(self, changes: Mapping[str, Scalar], **shape: Any) -> bool:
+        config = self._task.config
+        derived = {
+            "gradient_checkpointing",
+            *(["dtype"] if "lora_rank" in changes else []),
+            *(GPT_ONLY if config.model else ()),
+        }
+        values = config.model_dump(exclude_unset=True, exclude=derived) | {"data": "", "eval_data": ""}
+        values |= {"context": max(2, min(config.context, self._task.example_tokens_max)), **changes}
+        try:
+            task = load_task(PRETRAINED if config.model else BUILT_IN, values)
+            assert isinstance(task, MicroBatchTask)
+            return MemoryPlanner(
+                task, replace(self._shape, **shape), self._device, memory_limit=self._memory_limit
+            ).fits()
+        except IslesError:
+            return False  # such as 4 bits for an image classifier
+
+
+def initial_plan(task: MicroBatchTask, model: Any, micro_batch_size: int) -> MemoryPlan:
+    """Return the plan that splits and recomputes only as the settings ask. Raises ConfigError if they cannot be met."""
+    config, can_split = task.config, task.can_split(model)
+    if 0 < micro_batch_size < config.batch_size and not can_split:
+        raise ConfigError(
+            f"--micro-batch-size {micro_batch_size} would change the statistics of this model's BatchNorm layers. "
+            "Lower --batch-size instead."
+        )
+    return MemoryPlan(
+        size=min(micro_batch_size or config.batch_size, config.batch_size),
+        example_tokens=task.example_tokens_max,
+        checkpointing=config.gradient_checkpointing,
+        is_size_fixed=micro_batch_size > 0 or not can_split,
+        is_checkpointing_fixed="gradient_checkpointing" in config.model_fields_set or not task.can_checkpoint(model),
+    )
+
+
+def gibibytes(num_bytes: float, space: str = " ") -> str:
+    """Format a size in the unit that GPUs are sold in."""
+    if num_bytes < 2**30 / 10:
+        return f"{num_bytes / 2**20:.1f}{space}MiB"
+    return f"{num_bytes / 2**30:.{1 if num_bytes >= 10 * 2**30 else 2}f}{space}GiB"
