@@ -225,7 +225,8 @@ class Outer:
         for driver in self._drivers:
             driver.close()
         self._record, self._surplus = record, None
-        self._resources = SharedResources(self.open_states(), PayloadCache(self._settings.payload_cache_bytes))
+        states = self.open_states()  # first, because it may lower the cache settings
+        self._resources = SharedResources(states, PayloadCache(self._settings.payload_cache_bytes))
         self._drivers = [
             FragmentDriver(
                 fragment,
@@ -241,11 +242,11 @@ class Outer:
         ]
 
     def open_states(self) -> StateStore:
-        """Create the state cache for all fragments. The simulator overrides this."""
+        """Fit the cache settings to the memory, and create the state cache. The simulator overrides this."""
         from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
 
         assert self._record is not None
-        check_resources(self._record, self._settings, self._logger)
+        self._settings = check_resources(self._record, self._settings, self._logger)
         return StateCache(self._settings.state_cache_bytes, self._settings.scratch_dir)
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:

@@ -81,7 +81,8 @@ class OuterSettings(BaseModel):
     )
     state_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=4 << 30,
-        description="Memory for fragment states, in bytes (12 per parameter). The excess spills to disk.",
+        description="Memory for fragment states, in bytes (12 per parameter). The excess spills to disk. Both caches "
+        "shrink if less memory is available.",
     )
     payload_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=512 << 20,
