@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import suppress
+from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import Final, TypeVar
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import UnreachableError, UsageError
 from isles.workers.data.cache import cached, fingerprint
+from isles.workers.data.hub_retry import is_offline, temporary_error, with_retries
 
 HUB_PREFIX: Final = "hf://datasets/"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::(\w[\w.+-]*))?", re.ASCII)
@@ -21,9 +24,11 @@ LOOKUP_SECONDS: Final = 10
 
 DOWNLOAD_THREADS: Final = 8
 
+_Result = TypeVar("_Result")
+
 
 class HubDataset:
-    """A dataset on the Hub at one commit. Once it is cached, a commit hash as `revision` needs no network."""
+    """A dataset on the Hub at one commit. Once it is cached, it needs no network."""
 
     def __init__(self, name: str, revision: str) -> None:
         match = HUB_NAME.fullmatch(name.removeprefix(HUB_PREFIX))
@@ -33,15 +38,30 @@ class HubDataset:
         self._repo, self._config = match[1], match[2] or ""
         self.commit = revision
         if not re.fullmatch("[0-9a-f]{40}", revision):
-            from huggingface_hub import HfApi
-
             local = "" if name.startswith(HUB_PREFIX) else "does not exist as a local path and "
-            with _explained(
+            self.commit = _ask(
+                lambda: self._resolve(revision or None),
                 f"{name} {local}could not be found on the Hub",
                 "Check the name and --data-revision, and set HF_TOKEN for a private or gated dataset.",
-            ):
-                info = HfApi().dataset_info(self._repo, revision=revision or None, timeout=LOOKUP_SECONDS)
-            self.commit = str(info.sha)
+                may_be_path=bool(local),
+            )
+
+    def _resolve(self, revision: str | None) -> str:
+        """Return a revision's commit. While the Hub is unavailable, that of the last lookup is used."""
+        from huggingface_hub import HfApi
+        from huggingface_hub.errors import RevisionResolutionError
+
+        resolve = partial(HfApi().resolve_revision, self._repo, repo_type="dataset", revision=revision)
+        try:
+            HfApi().dataset_info(self._repo, revision=revision, timeout=LOOKUP_SECONDS)  # `resolve` has no timeout
+            return resolve().resolved
+        except Exception as error:
+            if is_offline(error) or temporary_error(error):
+                with suppress(RevisionResolutionError):
+                    commit = resolve(local_files_only=True).resolved
+                    logging.getLogger(__name__).warning("The Hub is unavailable. Using %s at %s.", self.name, commit)
+                    return commit
+            raise
 
     def splits(self) -> dict[str, list[str]]:
         """Return the files of each split, relative to the repository."""
@@ -55,8 +75,8 @@ class HubDataset:
         from huggingface_hub import hf_hub_download
 
         def fetch(file: str) -> Path:
-            with _explained(f"Cannot download {file} of {self.name}", "Check the connection and HF_TOKEN."):
-                return Path(hf_hub_download(self._repo, file, repo_type="dataset", revision=self.commit))
+            call = partial(hf_hub_download, self._repo, file, repo_type="dataset", revision=self.commit)
+            return Path(str(_ask(call, f"Cannot download {file} of {self.name}", "Check the connection and HF_TOKEN.")))
 
         with ThreadPoolExecutor(DOWNLOAD_THREADS) as pool:
             return list(pool.map(fetch, files))
@@ -75,18 +95,28 @@ def card_splits(folder: Path, config: str, files: list[Path]) -> dict[str, list[
 def _splits(name: str, config: str, revision: str | None, root: str) -> dict[str, list[str]]:
     from datasets import load_dataset_builder
 
-    with _explained(f"Cannot list the files of {name}", f"If it has several configs, choose one with {name}:CONFIG."):
-        splits = dict(load_dataset_builder(name, config or None, revision=revision).config.data_files)
+    splits = _ask(
+        lambda: dict(load_dataset_builder(name, config or None, revision=revision).config.data_files),
+        f"Cannot list the files of {name}",
+        f"If it has several configs, choose one with {name}:CONFIG.",
+    )
     for file in (file for files in splits.values() for file in files):
         if not file.startswith(root) or ".." in PurePosixPath(file).parts:
             raise UsageError(f"The card of {name} names {file}, which is outside the dataset. Pass the files directly.")
     return {str(split): [file.removeprefix(root) for file in files] for split, files in splits.items()}
 
 
-@contextmanager
-def _explained(failure: str, remedy: str) -> Iterator[None]:
+def _ask(call: Callable[[], _Result], failure: str, remedy: str, *, may_be_path: bool = False) -> _Result:
+    """Make a call with retries. Raises UnreachableError if the Hub is unavailable, and otherwise UsageError.
+
+    On an offline machine, a name that `may_be_path` is more likely a mistyped path, and so a UsageError.
+    """
     try:
-        yield
+        return with_retries(call, failure)
+    except UnreachableError:
+        raise
     except Exception as error:  # HTTP, YAML and dataset errors have no common base class
         cause = " ".join(str(error).partition("Example of usage")[0].split())
+        if is_offline(error) and not may_be_path:
+            raise UnreachableError(f"{failure} ({cause:.600}). Check the network and HF_HUB_OFFLINE.") from error
         raise UsageError(f"{failure} ({cause:.600}). {remedy}") from error

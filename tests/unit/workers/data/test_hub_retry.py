@@ -1,0 +1,160 @@
+"""Temporary errors of the Hub, against a local server that fails as told."""
+
+import hashlib
+import json
+import socket
+import threading
+from email.utils import formatdate
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants, snapshot_download
+
+from isles.proto.errors import UnreachableError, UsageError
+from isles.workers.data import hub_retry
+from isles.workers.data.hub import HubDataset
+
+COMMIT = "c" * 40
+FILE, TEXT = "train.jsonl", '{"text": "a"}'
+DROP = (0, {})
+NOW = 1_800_000_000
+
+
+class Hub(BaseHTTPRequestHandler):
+    """Serves one file in every repository. Requests whose path contains `server.part` first get `server.faults`."""
+
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        status, headers, body = 200, {}, json.dumps({"id": "owner/name", "sha": COMMIT})
+        if self.server.faults and self.server.part in self.path:
+            status, headers = self.server.faults.pop(0)
+        elif "/tree/" in self.path or "/paths-info/" in self.path:
+            body = json.dumps([{"type": "file", "path": FILE, "size": len(TEXT), "oid": "0" * 40}])
+        elif self.path.endswith(FILE):
+            body = TEXT
+        elif "/resolve/" in self.path:
+            status, headers = 404, {"X-Error-Code": "EntryNotFound"}
+        if not status:
+            return
+        self.send_response(status)
+        etag = hashlib.sha1(body.encode()).hexdigest()
+        for name, value in {"X-Repo-Commit": COMMIT, "ETag": etag, "Content-Length": len(body), **headers}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body.encode())
+
+    do_HEAD = do_POST = do_GET  # noqa: N815
+
+
+@pytest.fixture
+def use_port(monkeypatch):
+    def use(port):
+        endpoint = f"http://127.0.0.1:{port}"
+        template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, endpoint)
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+
+    return use
+
+
+@pytest.fixture
+def hub(monkeypatch, tmp_path, use_port):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.faults, server.part, server.sleeps = [], "", []
+        use_port(server.server_port)
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(hub_retry, "sleep", server.sleeps.append)
+        monkeypatch.setattr(hub_retry, "time", lambda: NOW)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def go_offline(use_port):
+    with socket.socket() as closed:  # bound but not listening
+        closed.bind(("127.0.0.1", 0))
+        yield lambda: use_port(closed.getsockname()[1])
+
+
+def dataset(name="owner/name"):
+    return HubDataset(name, "").download([FILE])[0].read_text()
+
+
+def model():
+    folder = hub_retry.with_retries(lambda: snapshot_download("owner/name"), "Cannot download owner/name")
+    return Path(folder, FILE).read_text()
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+@pytest.mark.parametrize(
+    ("faults", "sleeps"),
+    [
+        ([(503, {}), (500, {}), DROP, (429, {})], [1, 2, 4, 8]),
+        ([(429, {"Retry-After": "40"})], [40]),
+        ([(503, {"Retry-After": formatdate(NOW + 25, usegmt=True)})], [25]),
+        ([(429, {"RateLimit": '"api";r=0;t=55'})], [55]),
+        ([(429, {"Retry-After": "soon"})], [1]),
+    ],
+)
+def test_temporary_errors_are_retried(hub, load, faults, sleeps):
+    hub.faults += faults
+    assert (load(), hub.sleeps) == (TEXT, sleeps)
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+@pytest.mark.parametrize(
+    ("fault", "sleeps", "text"),
+    [
+        ((502, {}), [1, 2, 4, 8], "status 502. Try again later"),
+        (DROP, [1, 2, 4, 8], "dropped the connection"),
+        ((429, {"Retry-After": "200"}), [200], "Try again in 200 s"),
+        ((429, {"Retry-After": "86400"}), [], "Try again in 86400 s"),
+    ],
+)
+def test_a_lasting_error_ends_the_retries(hub, load, fault, sleeps, text):
+    hub.faults += [fault] * 9
+    with pytest.raises(UnreachableError, match=text):
+        load()
+    assert hub.sleeps == sleeps
+
+
+@pytest.mark.parametrize("fault", [(429, {}), (503, {}), DROP])
+def test_the_listing_of_a_dataset_is_retried(hub, datasets, monkeypatch, fault):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(datasets.config, "HF_ENDPOINT", constants.ENDPOINT)
+    hub.faults, hub.part = [fault], "/revision/"
+    assert (HubDataset("owner/listed", "").splits(), hub.sleeps) == ({"train": [FILE]}, [1])
+
+
+@pytest.mark.parametrize("status", [401, 403, 404])
+def test_a_wrong_name_is_not_retried(hub, status):
+    hub.faults += [(status, {})]
+    with pytest.raises(UsageError, match="does not exist as a local path"):
+        dataset()
+    assert hub.sleeps == []
+
+
+@pytest.mark.parametrize(("name", "error"), [("dta/b", UsageError), ("hf://datasets/owner/name", UnreachableError)])
+def test_an_offline_machine_fails_at_once(hub, go_offline, name, error):
+    go_offline()
+    with pytest.raises(error, match="could not be found on the Hub"):
+        dataset(name)
+    assert hub.sleeps == []
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+def test_what_is_cached_loads_without_the_hub(hub, go_offline, monkeypatch, load):
+    load()
+    hub.faults += [(429, {})] * 9
+    assert load() == TEXT
+    go_offline()
+    assert load() == TEXT
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert (load(), hub.sleeps) == (TEXT, [])
