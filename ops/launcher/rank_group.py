@@ -19,7 +19,7 @@ from typing import Final
 from isles.ops.launcher.child_process import ChildProcess
 from isles.ops.launcher.restart_policy import REFUSAL_CODES, WAIT_CODES, describe_exit
 from isles.ops.launcher.run_dir import RunFolder
-from isles.proto.errors import OutOfMemoryError, UnreachableError
+from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
 from isles.workers.settings import RANK_VARIABLE
 
 CAUSE_SECONDS: Final = 5.0
@@ -120,9 +120,15 @@ class RankGroup:
 
 def _is_cause(code: int) -> bool:
     """Whether a rank cannot have got this exit code merely by losing another rank."""
-    return code in {OutOfMemoryError.exit_code, -signal.SIGKILL, *REFUSAL_CODES, *WAIT_CODES}
+    return code in {OutOfMemoryError.exit_code, RestartError.exit_code, -signal.SIGKILL, *REFUSAL_CODES, *WAIT_CODES}
 
 
 def _specificity(code: int) -> tuple[bool, ...]:
     is_consequence = code in (UnreachableError.exit_code, -signal.SIGABRT)  # NCCL's watchdog aborts
-    return code == OutOfMemoryError.exit_code, _is_cause(code), not is_consequence, code < 0
+    return (
+        code == OutOfMemoryError.exit_code,
+        code == RestartError.exit_code,
+        _is_cause(code),
+        not is_consequence,
+        code < 0,
+    )

@@ -66,6 +66,8 @@ def write_summary(
         task=task,
         num_fragments=num_fragments,
         corpus_digest=corpus_digest,
+        warnings=end.warnings,
+        has_lost_evaluator=end.has_lost_evaluator,
     )
     atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")
     return summary

@@ -4,8 +4,10 @@ Events: ChildExited, Busy, Observed, Interrupted, Misconfigured, Finalized, Tick
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
-Repeated refusals or a crash loop fail the run with an error message. The only unbounded wait is for a script that has
-left a finished run, and may be evaluating or saving its model.
+A child is given up after running out of memory, repeated refusals or a crash loop; a worker or the evaluator also after
+repeating an error without progress. The run continues without the evaluator, and without a worker while others can
+train. Giving up any other child fails it. The only unbounded wait is for a script that has left a finished run, and may
+be evaluating or saving its model.
 
 Every shutdown has the same stages: workers drain, the evaluator reports, results are written (`Finalize`), then the
 outer, the relays and the broker stop. Children are kept alive until their own stage, because a draining worker needs
@@ -18,16 +20,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.proto.errors import OutOfMemoryError, QuarantinedError, StoreFullError
+from isles.ops.launcher.repeated_errors import REPEATS_MAX, RepeatedErrors
+from isles.proto.errors import OutOfMemoryError, QuarantinedError, RestartError, StoreFullError
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""
 BACKOFF_SECONDS: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0)
 """Delay before the n-th restart in a row."""
 CRASHES_MAX: Final = 8
-"""Consecutive crashes without ten seconds of uptime that fail the run: about a minute of retries."""
+"""Consecutive crashes without ten seconds of uptime after which a child is given up: about a minute of retries."""
 REFUSALS_MAX: Final = 3
-"""Consecutive refusals that fail the run. Above 1 because an exiting broker may still hold the store lock."""
+"""Consecutive refusals after which a child is given up. Above 1 because an exiting broker may still hold its lock."""
 REFUSAL_CODES: Final = frozenset({2, 3, 4, 6})
 """Exit codes that need user action: an unchanged restart cannot succeed."""
 STARTUP_FRACTION: Final = 1 / 3
@@ -54,6 +57,11 @@ NAMES_SHOWN: Final = 3
 Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
 Status = Literal["finished", "interrupted", "failed"]
 
+DISPENSABLE: Final = ("worker", "evaluator")
+"""Roles whose members may be given up without failing the run."""
+TERMINATED: Final = -15
+"""Exit code of a process that was asked to end before it could handle SIGTERM."""
+
 AWAITED: Final[dict[Role | Literal["conclude"], str]] = {
     "worker": "{names} to submit remaining work",
     "evaluator": "the last validation",
@@ -73,6 +81,8 @@ class ChildExited:
 
     child: str
     code: int
+    message: str = ""
+    """The last line of its output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +97,8 @@ class Observed:
     """Whether each learner that the broker lists is still in the run."""
     cycle_seconds: float = 0.0
     """Length of a cycle under automatic synchronisation; 0 with fixed settings."""
+    work: Mapping[str, float] = field(default_factory=dict)
+    """Child -> a counter that grows with its progress: a worker's steps, or the tokens at the last validation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +169,9 @@ class End:
 
     status: Status
     text: str
+    warnings: tuple[str, ...] = ()
+    """One message for each child without which the run went on. The supervisor adds them."""
+    has_lost_evaluator: bool = False
 
     @property
     def exit_code(self) -> int:
@@ -196,6 +211,10 @@ class Child:
     num_crashes: int = 0
     """Consecutive crashes since the last healthy period."""
     num_refusals: int = 0
+    errors: RepeatedErrors = field(default_factory=RepeatedErrors)
+    rounds_at_start: int = -1
+    failure: str = ""
+    """Why the child was given up, as a phrase that starts with its name; empty if it was not."""
     last_code: int | None = None
     killed_at: float | None = None
     """Deadline at which the child is killed if still running."""
@@ -213,6 +232,8 @@ class RestartPolicy:
     """The workers are a user's script, which may end before the budget is reached."""
     num_load_turns: int = 1
     """Ranks of a worker that load the model one after another. Each gets the full startup time."""
+    num_required: int = 0
+    """Learners without which the outer does not merge."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
@@ -244,10 +265,11 @@ class RestartPolicy:
         stall_seconds: float,
         has_script: bool = False,
         num_load_turns: int = 1,
+        num_required: int = 0,
     ) -> RestartPolicy:
         """Create a policy for (name, role) pairs."""
         by_name = {name: Child(name, role) for name, role in children}
-        return cls(by_name, drain_seconds, stall_seconds, has_script, num_load_turns)
+        return cls(by_name, drain_seconds, stall_seconds, has_script, num_load_turns, num_required)
 
     @property
     def num_restarts(self) -> int:
@@ -284,7 +306,7 @@ class RestartPolicy:
             self._extend_deadlines(missed)
         match event:
             case ChildExited():
-                self._handle_exit(self.children[event.child], event.code, now)
+                self._handle_exit(self.children[event.child], event.code, event.message, now)
             case Busy():
                 self._handle_busy(self.children[event.child], event.has_grown, now)
             case Observed():
@@ -303,34 +325,54 @@ class RestartPolicy:
 
     def _start(self, child: Child, now: float) -> list[Instruction]:
         child.is_running, child.started_at, child.restart_at, child.killed_at = True, now, None, None
+        child.rounds_at_start = self.rounds
         return [Start(child.name)]
 
-    def _handle_exit(self, child: Child, code: int, now: float) -> None:
+    def _handle_exit(self, child: Child, code: int, message: str, now: float) -> None:
         child.is_running, child.ended_at, child.last_code = False, now, code
         child.killed_at = None
         if self._is_stopping(child):
             child.is_done = True
-            return
-        if code == 0 and child.role in ("worker", "evaluator"):
+            if child.role == "evaluator" and self.status == "finished" and code not in (0, TERMINATED):
+                child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
+        elif code == 0 and child.role in DISPENSABLE:
             # A worker that is asked to leave also exits with 0. The run's progress decides whether it restarts.
             child.is_done = True
-            return
-        self._plan_restart(child, code, now)
+        elif code == RestartError.exit_code and child.role == "worker" and not self.has_script:
+            child.restart_at = now
+        else:
+            self._plan_restart(child, code, message, now)
 
-    def _plan_restart(self, child: Child, code: int, now: float) -> None:
+    def _plan_restart(self, child: Child, code: int, message: str, now: float) -> None:
         self._count_death(child, code, child.ended_at - child.started_at)
+        num_repeats = child.errors.add(code, message) if child.role in DISPENSABLE and code not in WAIT_CODES else 0
         if code == OutOfMemoryError.exit_code:
-            self.culprit = self.culprit or child.name
-            self._close("failed", f"{child.name} ran out of memory", now)
+            reason = "ran out of memory"
         elif child.num_refusals >= REFUSALS_MAX:
-            self.culprit = self.culprit or child.name
-            self._close("failed", f"{child.name} cannot run (exit code {code}, {REFUSALS_MAX} times)", now)
+            reason = f"cannot run (exit code {code}, {REFUSALS_MAX} times)"
+        elif num_repeats >= REPEATS_MAX:
+            reason = f"failed {REPEATS_MAX} times with the same error and no progress ({describe_exit(code)})"
         elif child.num_crashes >= CRASHES_MAX:
-            self.culprit = self.culprit or child.name
-            text = f"{child.name} died {CRASHES_MAX} times in a row, each within {HEALTHY_SECONDS:g} s"
-            self._close("failed", f"{text} ({describe_exit(code)})", now)
+            reason = f"died {CRASHES_MAX} times in a row, each within {HEALTHY_SECONDS:g} s ({describe_exit(code)})"
         else:
             child.restart_at = now + BACKOFF_SECONDS[min(child.num_crashes, len(BACKOFF_SECONDS)) - 1]
+            return
+        child.failure = f"{child.name} {reason}"
+        if child.role not in DISPENSABLE:
+            self.culprit = self.culprit or child.name
+            self._close("failed", child.failure, now)
+
+    def _check_workers_left(self, now: float) -> None:
+        """Fail an unfinished run if the workers that were given up leave too few learners."""
+        workers = [child for child in self.children.values() if child.role == "worker"]
+        failed = [child for child in workers if child.failure]
+        num_left = len(workers) - len(failed) + len(self._invited)
+        if not failed or num_left >= max(1, self.num_required):
+            return
+        last = max(failed, key=lambda child: child.ended_at)
+        shortage = f"--require-learners {self.num_required} cannot be met" if num_left else "no worker is left"
+        self.culprit = last.name
+        self._close("failed", f"{shortage}: {last.failure}" if len(workers) > 1 else last.failure, now)
 
     def _count_death(self, child: Child, code: int, lifetime: float) -> None:
         child.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else child.num_crashes + 1
@@ -357,6 +399,9 @@ class RestartPolicy:
         self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
         for name in observed.is_live.keys() & self.children.keys():
             self.children[name].has_left = not observed.is_live[name]
+        for name in observed.work.keys() & self.children.keys():
+            child = self.children[name]
+            child.errors.observe(observed.work[name], has_new_round=self.rounds > max(0, child.rounds_at_start))
         if self.status is not None:
             return
         if observed.progress < 1:
@@ -364,7 +409,7 @@ class RestartPolicy:
             for child in self.children.values():
                 if child.is_done and child.ended_at < observed.asked_at and not self.has_script:
                     child.is_done = False
-                    self._plan_restart(child, 0, now)
+                    self._plan_restart(child, 0, "", now)
         elif self._completed_at is None:
             self._completed_at = now
 
@@ -433,13 +478,11 @@ class RestartPolicy:
 
     def _advance(self, now: float) -> list[Instruction]:
         """Advance through the shutdown stages as far as possible."""
+        if self.status is None and self._completed_at is None:
+            self._check_workers_left(now)
         if self.status is None and self._is_complete(now):
             self._close("finished", "the budget is reached", now)
-        elif (
-            self.has_script
-            and self._completed_at is None
-            and all(child.is_done for child in self.children.values() if child.role == "worker")
-        ):
+        elif self.has_script and self._completed_at is None and self._have_workers_ended():
             self._close("finished", "the script has ended", now)
         instructions: list[Instruction] = []
         while self._stages:
@@ -453,8 +496,18 @@ class RestartPolicy:
             self._next_stage()
         if self.status is not None:
             self._has_ended = True
-            instructions.append(End(self.status, self.text))
+            instructions.append(End(self.status, self.text, has_lost_evaluator=self._has_lost_evaluator()))
         return instructions
+
+    def _have_workers_ended(self) -> bool:
+        """Return whether a worker has exited normally, and every other one has too or was given up."""
+        workers = [child for child in self.children.values() if child.role == "worker" and not child.failure]
+        return bool(workers) and all(child.is_done for child in workers)
+
+    def _has_lost_evaluator(self) -> bool:
+        """Return whether the evaluator was given up, or was still waiting for a restart when its stage began."""
+        evaluators = (child for child in self.children.values() if child.role == "evaluator")
+        return any(child.failure or child.restart_at is not None for child in evaluators)
 
     def _is_complete(self, now: float) -> bool:
         if self._completed_at is None:
@@ -464,7 +517,7 @@ class RestartPolicy:
         deadline = self._completed_at + self.drain_seconds
         if self.has_script and any(one.is_running and one.has_left and one.started_at <= deadline for one in workers):
             return False
-        is_over = not self._invited and all(child.is_done or _is_quarantined(child) for child in workers)
+        is_over = not self._invited and all(one.is_done or one.failure or _is_quarantined(one) for one in workers)
         return is_over or now - self._completed_at >= self.drain_seconds
 
     def _terminate(self, members: Sequence[Child], now: float) -> list[Instruction]:
@@ -496,7 +549,7 @@ class RestartPolicy:
     def _stop_at_once(self, text: str) -> list[Instruction]:
         self.text, self._has_ended = text, True
         kills: list[Instruction] = [Kill(child.name) for child in self.children.values() if child.is_running]
-        return [*kills, End("interrupted", text)]
+        return [*kills, End("interrupted", text, has_lost_evaluator=self._has_lost_evaluator())]
 
 
 def _is_quarantined(child: Child) -> bool:

@@ -54,6 +54,8 @@ class Summary(BaseModel):
     status: Literal["finished", "interrupted", "failed"]
     text: str = ""
     """Reason that the run ended."""
+    warnings: tuple[str, ...] = ()
+    """One message for each worker or evaluator that failed for good, while the run went on."""
     run: str = ""
     task: str = "gpt"
     progress: float = 0.0
@@ -66,7 +68,10 @@ class Summary(BaseModel):
     val_loss_first: float | None = None
     """Validation loss of version 0 of every fragment."""
     val_loss_last: float | None = None
-    """Latest finite validation loss. It belongs to earlier parameters if the final loss was NaN or infinite."""
+    """Latest finite validation loss. It belongs to earlier parameters if the final loss was NaN or infinite.
+
+    None if the evaluator failed before it validated the final parameters. `losses` still has the earlier values.
+    """
     val_accuracy_last: float | None = None
     """Accuracy of the same parameters, for classification tasks."""
     participation_mean: float = 0.0
@@ -91,6 +96,11 @@ class Summary(BaseModel):
     relays: tuple[RelayLink, ...] = ()
     losses: tuple[Loss, ...] = ()
     """Validation loss curve, evenly subsampled to at most 200 points."""
+
+    @property
+    def is_validated(self) -> bool:
+        """Whether the last point of `losses` belongs to the final parameters."""
+        return bool(self.losses) and round(self.losses[-1].tokens) >= self.tokens_merged
 
 
 _T = TypeVar("_T")
@@ -133,6 +143,8 @@ def summarise(
     task: str,
     num_fragments: int,
     corpus_digest: str = "",
+    warnings: Sequence[str] = (),
+    has_lost_evaluator: bool = False,
 ) -> Summary:
     """Build the summary from the launcher's own data and the broker's last status, if there is one.
 
@@ -141,6 +153,7 @@ def summarise(
     own: dict[str, Any] = {
         "status": ended,
         "text": text,
+        "warnings": tuple(warnings),
         "wall_seconds": round(wall_seconds, 3),
         "starts": starts,
         "restarts": sum(restarts.values()),
@@ -151,7 +164,10 @@ def summarise(
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
-    return Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
+    summary = Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
+    if has_lost_evaluator and not summary.is_validated:
+        return summary.model_copy(update={"val_loss_last": None, "val_accuracy_last": None})
+    return summary
 
 
 def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:

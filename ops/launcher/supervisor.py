@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
+from isles.ops.launcher.failure_text import failure_text
 from isles.ops.launcher.finalize import Finalizer
 from isles.ops.launcher.rank_group import RankGroup
 from isles.ops.launcher.restart_policy import (
@@ -37,7 +39,7 @@ from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.ops.terminal.live import Display, View, warning_line
-from isles.proto.errors import UsageError
+from isles.proto.errors import RestartError, UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
@@ -116,12 +118,13 @@ class Supervisor:
         export_flags: Sequence[str] = (),
         num_ranks: int = 1,
         script: Script | None = None,
+        saves_models: bool = False,
     ) -> None:
         """Set up the supervisor without starting any process.
 
         `commands` holds each child's arguments after `isles`. `state` is saved to the folder periodically. `faults`
         supplies injected faults for display. `export_flags` are added to the final `isles export`. Each worker has
-        `num_ranks` processes, which run `script` if there is one.
+        `num_ranks` processes, which run `script` if there is one. `saves_models` means that the run has `--save-every`.
         """
         self._policy = supervision
         self._commands = commands
@@ -138,11 +141,13 @@ class Supervisor:
         self._export_flags = export_flags
         self._num_ranks = num_ranks
         self._script = script
+        self._saves_models = saves_models
         self._running: dict[str, ChildProcess | RankGroup] = {}
         self._activity = ActivityMonitor()
         self._finalizer: Finalizer | None = None
         self._has_asked_record = self._is_described = self._is_script_checked = False
         self._end: End | None = None
+        self._failed: set[str] = set()
         self._live: frozenset[str] = frozenset()
         self._logs = LogFollower({name: folder.log(name) for name in commands})
         self._began_at = self._written_at = self._logs_read_at = clock.now()
@@ -155,7 +160,7 @@ class Supervisor:
             self._perform(self._policy.start(self._clock.now()))
             while self._end is None:
                 self._step()
-            return self._end
+            return replace(self._end, warnings=tuple(self._view.failures))
         finally:
             self._stop_rest()
             self._display.close()
@@ -181,6 +186,7 @@ class Supervisor:
                 self._logger.info("run.stopping", status=self._policy.status, text=self._policy.text)
             if isinstance(event, ChildExited):
                 self._note_exit(event)
+            self._note_failures()
         self._show()
         if self._clock.now() - self._written_at >= STATE_SECONDS:
             self._write_state()
@@ -195,7 +201,10 @@ class Supervisor:
         self._describe_model()
         is_live = {learner.learner: learner.is_live for learner in status.learners}
         rounds, asked_at = status.totals.rounds_committed, self._poller.status_asked_at
-        return [Observed(status.progress, rounds, asked_at, is_live, automatic_cycle_seconds(status))]
+        work: dict[str, float] = {learner.learner: learner.steps for learner in status.learners}
+        if points := self._poller.curve.points:
+            work["evaluator"] = points[-1].tokens
+        return [Observed(status.progress, rounds, asked_at, is_live, automatic_cycle_seconds(status), work)]
 
     def _describe_model(self) -> None:
         """Log once how the model's tensors are synchronised, according to the run record."""
@@ -226,7 +235,7 @@ class Supervisor:
         for name, code in codes.items():
             if code is not None:
                 self._running.pop(name).close()
-                events.append(ChildExited(name, code))
+                events.append(ChildExited(name, code, self._folder.last_output(name) if code > 0 else ""))
         return events
 
     # ----------------------------------------------------------------------------------------------------- instructions
@@ -288,15 +297,27 @@ class Supervisor:
 
     def _note_exit(self, event: ChildExited) -> None:
         child = self._policy.children[event.child]
-        if event.code == 0 or child.is_done:
+        if event.code == 0 or (child.is_done and not child.failure):
             return
         delay = None if child.restart_at is None else round(child.restart_at - child.ended_at, 3)
         if child.is_running:
             delay = 0.0
         self._logger.warning("child.died", child=child.name, code=event.code, restart_seconds=delay)
-        words = self._folder.last_output(child.name) if event.code > 0 else ""
-        text = f"{child.name} died ({describe_exit(event.code)})" + (f": {words}" if words else "")
+        is_asked = event.code == RestartError.exit_code and self._script is None
+        text = f"{child.name} " + ("asked for a restart" if is_asked else f"died ({describe_exit(event.code)})")
+        text += f": {event.message}" if event.message else ""
         self._view.note(self._clock.now(), text + (", started again" if child.is_running else ""))
+
+    def _note_failures(self) -> None:
+        """Report once each child that was given up. The one that failed the run is named in the run's error."""
+        for name, child in self._policy.children.items():
+            if child.failure and name not in self._failed and self._policy.status in (None, "finished"):
+                self._failed.add(name)
+                message = self._folder.last_output(name) if (child.last_code or 0) > 0 else ""
+                log = self._folder.errors(name) if self._script else self._folder.log(name)
+                text = failure_text(child, message, log, saves_models=self._saves_models)
+                self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
+                self._view.failures.append(text)
 
     def _note_changes(self, status: Status) -> None:
         now = self._clock.now()

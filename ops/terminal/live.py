@@ -86,6 +86,8 @@ class View:
     """Injected faults, if the run has a fault plan."""
     devices: Mapping[str, str] = field(default_factory=dict)
     """Process -> the device that it computes on."""
+    failures: list[str] = field(default_factory=list)
+    """One message for each child without which the run goes on. They stay on the screen."""
 
     def warn(self, now: float, warned: LoggedWarning) -> None:
         """Record a child's warning."""
@@ -134,7 +136,7 @@ class LineDisplay:
         self._console = console
         self._printed_at: float | None = None
         self._last_event: tuple[float, str] | None = None
-        self._num_warned = 0
+        self._num_warned = self._num_failures = 0
         self._devices: dict[str, str] = {}
 
     def update(self, view: View, now: float) -> None:
@@ -143,6 +145,9 @@ class LineDisplay:
             self._print(now - view.started_at, f"{child} uses {device}")
         for event in self._new_events(view):
             self._print(event[0], event[1])
+        for text in view.failures[self._num_failures :]:
+            self._print(now - view.started_at, f"warning: {text}")
+        self._num_failures = len(view.failures)
         if self._printed_at is None or now - self._printed_at >= LINE_SECONDS:
             self._printed_at = now
             if view.warned is not None and view.num_warned > self._num_warned:
@@ -248,6 +253,7 @@ def render(view: View, now: float) -> RenderableType:
     if view.status is not None and view.status.run:
         parts += [_metrics(view, view.status), Text()]
     parts += [_process_table(view, now)]
+    parts += [Text(text, style="yellow") for text in view.failures]
     if view.awaited:
         parts.append(Text(f"waiting for {view.awaited}", no_wrap=True, overflow="ellipsis"))
     if view.faults is not None:
@@ -412,6 +418,8 @@ def child_state(
     """Return a process's state with colour markup. `now` (monotonic) and `unix` are the same instant."""
     if child.restart_at is not None:
         return f"[red]starts again in {max(0.0, child.restart_at - now):.0f} s[/]"
+    if child.failure:
+        return "[red]failed[/]"
     if not child.is_running:
         return "[dim]finished[/]" if child.last_code == 0 else "[dim]stopped[/]"
     if child.killed_at is not None:

@@ -24,9 +24,10 @@ def render_summary(summary: Summary) -> RenderableType:
         f" in {summary.starts} starts" if summary.starts > 1 else "",
         f": {summary.text}." if summary.text else ".",
     )
+    warnings = [Text(f"warning: {text}", style="yellow") for text in summary.warnings]
     if not summary.num_parameters:
-        return Group(Text(), head, Text())
-    return Group(Text(), head, Text(), _summary_grid(summary), Text())
+        return Group(Text(), head, *warnings, Text())
+    return Group(Text(), head, *warnings, Text(), _summary_grid(summary), Text())
 
 
 def _summary_grid(summary: Summary) -> Table:
@@ -43,9 +44,13 @@ def _summary_grid(summary: Summary) -> Table:
         loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
         grid.add_row("  validation loss", loss)
         measured = summary.losses[-1].tokens if summary.losses else 0.0
-        if round(measured) < summary.tokens_merged:  # a loss that is not finite is only logged
+        if not summary.is_validated:  # a loss that is not finite is only logged
             text = f"measured at {amount(measured)} tokens; the last parameters have none: see the evaluator's log"
             grid.add_row("", Text(text, style="yellow"))
+    elif summary.losses:
+        last = summary.losses[-1]
+        text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
+        grid.add_row("  validation loss", Text(text, style="yellow"))
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     grid.add_row(
         "  tokens",

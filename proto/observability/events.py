@@ -128,6 +128,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "run.changed": ("settings_epoch", "changes"),
     "child.started": ("child", "pid"),
     "child.died": ("child", "code", "restart_seconds"),
+    "child.abandoned": ("child", "code", "text"),
     "child.killed": ("child",),
     "run.stopping": ("status", "text"),
     "run.finished": ("status", "summary"),

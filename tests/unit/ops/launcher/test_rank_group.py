@@ -30,6 +30,8 @@ def group_of(folder, *lines):
     [
         (("echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR", "true"), 0, "0 4 2 127.0.0.1"),
         (("exit 5", "echo full $LOCAL_RANK; exit 10"), 10, "rank 1: full 5"),
+        (("kill -9 $$", "echo leaner; exit 11"), 11, "rank 1: leaner"),
+        (("exit 11", "echo full; exit 10"), 10, "rank 1: full"),
         (("exit 1", "kill -9 $$"), -9, "rank 1: signal 9"),
         (("exit 5", "echo bug; exit 70"), 70, "rank 1: bug"),
         (("echo fenced; exit 4", "exit 1"), 4, "fenced"),
@@ -42,7 +44,7 @@ def test_the_exit_code_is_that_of_the_cause(folder, lines, code, words):
         assert (group.poll(), folder.last_output("us-0")) == (code, words)
 
 
-@pytest.mark.parametrize("code", [1, 10])
+@pytest.mark.parametrize("code", [1, 10, 11])
 def test_a_failure_kills_the_other_ranks_and_keeps_its_code(folder, monkeypatch, code):
     monkeypatch.setattr("isles.ops.launcher.rank_group.CAUSE_SECONDS", 0)
     with group_of(folder, "exec sleep 600", f"exit {code}") as group:

@@ -28,7 +28,7 @@ from isles.ops.launcher.restart_policy import (
     Terminate,
     Tick,
 )
-from isles.proto.errors import QuarantinedError, StoreFullError
+from isles.proto.errors import QuarantinedError, RestartError, StoreFullError
 
 CHILDREN = (
     ("broker", "broker"),
@@ -68,6 +68,19 @@ class World:
 
     def exits(self, child: str, code: int) -> list[Instruction]:
         return self.handle(ChildExited(child, code))
+
+    def fails(self, child: str, code: int = 70, message: str = "bad shape") -> list[Instruction]:
+        """Exit after loading a model for two minutes, which resets the counts of crashes and refusals."""
+        self.wait(120)
+        return self.handle(ChildExited(child, code, message))
+
+    def sees_steps(self, steps: int, rounds: int = 0) -> None:
+        self.handle(Observed(0.5, rounds, self.now, work={"us-0": steps}))
+
+    def shut_down(self) -> End:
+        self.handle(Finalized())
+        self.exits("outer", 0)
+        return ends(self.exits("broker", 0))[0]
 
     def observes(self, progress: float, rounds: int = 1) -> list[Instruction]:
         return self.handle(Observed(progress, rounds, self.now))
@@ -191,10 +204,11 @@ def test_a_quarantined_worker_costs_the_others_nothing(world: World) -> None:
 def test_a_refused_child_is_tried_a_few_times_only(world: World, code: int) -> None:
     for _ in range(REFUSALS_MAX):
         assert world.supervision.status is None
+        world.exits("eu-0", code)
         world.exits("us-0", code)
         world.wait(BACKOFF_SECONDS[-1] / 2)
     assert world.supervision.status == "failed"
-    assert f"us-0 cannot run (exit code {code}" in world.supervision.text
+    assert f"no worker is left: us-0 cannot run (exit code {code}" in world.supervision.text
 
 
 def test_a_worker_that_was_asked_to_leave_by_somebody_else_is_started_again(world: World) -> None:
@@ -384,3 +398,88 @@ def test_ranks_that_load_in_turns_get_more_time_until_the_first_round(rounds, li
     assert world.supervision.status is None
     world.wait(2)
     assert world.supervision.status == "failed"
+
+
+@pytest.mark.parametrize("code", [1, 2, 70, -6, -11])
+def test_the_same_error_three_times_stops_a_worker_and_the_last_worker_ends_the_run(world, code):
+    assert [world.fails("us-0", code) for _ in range(3)] == [[Start("us-0")], [Start("us-0")], []]
+    assert (world.wait(600), world.supervision.status) == ([], None)
+    for _ in range(3):
+        world.fails("eu-0", code)
+    assert (world.supervision.status, world.supervision.culprit) == ("failed", "eu-0")
+    assert world.supervision.text.startswith("no worker is left: eu-0 failed 3 times with the same error")
+
+
+@pytest.mark.parametrize("code", [-9, -15, 137, 143, 5, 7, 9, 11])
+def test_kills_lost_links_and_waits_are_no_repeated_errors(world, code):
+    assert all(world.fails("us-0", code) == [Start("us-0")] for _ in range(10))
+
+
+def test_errors_are_compared_without_their_numbers_and_counted_across_other_exits(world):
+    for code, message in ((70, "at 0x7f3a in 2 s"), (70, "other"), (-9, ""), (70, "rank 1: at 0x55bc in 13 s")):
+        assert world.fails("us-0", code, message) == [Start("us-0")]
+    assert world.fails("us-0", 70, "at 0x1 in 4 s") == []
+
+
+@pytest.mark.parametrize(
+    ("observations", "is_stopped"),
+    [
+        (lambda start: [(10 * start, 0)], False),  # new steps
+        (lambda start: [(2, start), (9, start + 1)], False),  # no checkpoint, but rounds are committed
+        (lambda start: [(2, 5), (9, 5)], True),  # the same steps again
+        (lambda start: [(0, start), (500, start + 1)], True),  # only restores its checkpoint, while others train
+    ],
+)
+def test_only_progress_resets_the_count_of_an_error(world, observations, is_stopped):
+    for start in range(1, 4):
+        for steps, rounds in observations(start):
+            world.sees_steps(steps, rounds)
+        world.fails("us-0")
+    assert world.supervision.children["us-0"].is_running != is_stopped
+
+
+def test_a_worker_without_memory_stops_alone_and_is_not_awaited(world):
+    assert world.exits("us-0", 10) == world.observes(0.5) == world.observes(1.0) == []
+    assert world.supervision.awaited == "eu-0 to submit remaining work"
+    assert world.exits("eu-0", 0) == [Terminate("evaluator")]
+    world.exits("evaluator", 0)
+    assert world.shut_down() == End("finished", "the budget is reached")
+
+
+def test_invited_learners_keep_a_run_without_local_workers_going(world):
+    world.handle(Observed(0.5, 1, world.now, {"guest": True}))
+    assert world.exits("us-0", 10) == world.exits("eu-0", 10) == []
+    world.handle(Observed(0.5, 1, world.now, {"guest": False}))
+    assert world.supervision.status == "failed"
+
+
+def test_a_run_ends_if_it_loses_a_required_learner(world):
+    world.supervision.num_required = 2
+    world.exits("us-0", 10)
+    assert world.supervision.text == "--require-learners 2 cannot be met: us-0 ran out of memory"
+
+
+def test_an_outer_without_memory_ends_the_run(world):
+    world.exits("outer", 10)
+    assert (world.supervision.status, world.supervision.text) == ("failed", "outer ran out of memory")
+
+
+def test_a_requested_restart_is_always_immediate(world):
+    assert all(world.exits("us-0", RestartError.exit_code) == [Start("us-0")] for _ in range(2 * CRASHES_MAX))
+
+
+@pytest.mark.parametrize(("code", "seconds"), [(10, 1), (3, 1), (70, 120), (-9, 1)])
+def test_a_run_finishes_without_its_evaluator(world, code, seconds):
+    for _ in range(200):
+        world.wait(seconds)
+        if world.supervision.children["evaluator"].is_running:
+            world.exits("evaluator", code)
+    assert world.supervision.children["evaluator"].failure
+    assert world.finish_training() == [Finalize()]
+    assert world.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
+
+
+def test_a_failure_of_the_last_validation_is_recorded(world):
+    world.finish_training()
+    assert world.exits("evaluator", 10) == [Finalize()]
+    assert world.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)

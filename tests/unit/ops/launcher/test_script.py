@@ -107,3 +107,13 @@ def test_scripts_that_fail_in_turns_at_their_end_do_not_restart_for_ever():
     policy, _ = after_the_budget(a=False, b=False)
     assert policy.handle(ChildExited("a", 1), 100) == [Start("a")]
     assert policy.handle(ChildExited("b", 1), 101) == [Terminate("a")]
+
+
+def test_a_script_that_repeats_its_error_is_given_up_while_the_other_finishes():
+    policy = RestartPolicy.of([("a", "worker"), ("b", "worker")], drain_seconds=9, stall_seconds=0, has_script=True)
+    policy.start(0)
+    for now in range(3):  # 11 has no special meaning in a user's script
+        policy.handle(ChildExited("a", 11), 2 * now)
+        policy.handle(Tick(), 2 * now + 1)
+    assert (bool(policy.children["a"].failure), policy.status) == (True, None)
+    assert (policy.handle(ChildExited("b", 0), 6), policy.status) == ([Finalize()], "finished")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from isles.ops.launcher.summary import (
     LOSSES_MAX,
@@ -14,6 +15,7 @@ from isles.ops.launcher.summary import (
     summarise,
 )
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.terminal.summary import render_summary
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
 
 KEYS = {
@@ -117,3 +119,16 @@ def test_a_long_curve_is_thinned_but_keeps_its_ends(status: Status) -> None:
 
 def test_few_values_are_all_kept() -> None:
     assert chosen_evenly([1, 2, 3], 3) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("tokens", "loss"), [(50.0, None), (99.6, 2.5)])
+def test_after_the_evaluator_failed_only_a_loss_of_the_final_parameters_is_the_last(status, tokens, loss):
+    curve = LossCurve.of([report(1, 2.5, 1, 1).model_copy(update={"tokens": tokens})])
+    ending = {"ended": "finished", "text": "", "wall_seconds": 1, "restarts": {}}
+    summary = summarise(status, curve, **ending, **TRAINED, warnings=["it [failed]"], has_lost_evaluator=True)
+    assert (summary.val_loss_last, summary.losses[-1].value) == (loss, 2.5)
+    console = Console(width=200, record=True)
+    console.print(render_summary(summary))
+    text = console.export_text()
+    assert "warning: it [failed]" in text
+    assert ("unknown for the final model; it was 2.500 at 50 tokens" in text) == (loss is None)

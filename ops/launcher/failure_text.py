@@ -1,0 +1,32 @@
+"""Explain that a run goes on without a worker or its evaluator, and what to do about it. Performs no I/O."""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+from typing import Final
+
+from isles.ops.launcher.restart_policy import Child
+from isles.proto.errors import OutOfMemoryError
+
+EVALUATOR_MEMORY_REMEDY: Final = (
+    "If the GPU is full, add --set evaluator.offload=true or --set evaluator.device=cpu. If the host's memory is, run "
+    "fewer workers or add --no-evaluator."
+)
+
+
+def failure_text(child: Child, message: str, log: PurePath, *, saves_models: bool) -> str:
+    """Describe a child that was given up: the cause, the consequence and the remedy.
+
+    `message` is the last line of its output. `saves_models` means that the run has `--save-every`.
+    """
+    if child.role == "worker":
+        consequence = "It stays stopped until the run is resumed, and other workers take over its share."
+        remedy = ""
+    else:
+        consequence = "Training is not affected, but there is no further validation"
+        consequence += ", and --save-every writes no more models." if saves_models else "."
+        remedy = "Fix the error and resume the run, or add --no-evaluator."
+        if child.last_code == OutOfMemoryError.exit_code:
+            message, remedy = message.replace(OutOfMemoryError.remedy, ""), EVALUATOR_MEMORY_REMEDY
+    cause = f"{child.failure}: {message.rstrip('. ')}" if message else child.failure
+    return " ".join(filter(None, (f"{cause}.", consequence, remedy, f"More in {log}")))

@@ -1,0 +1,48 @@
+"""Count how often a process fails with the same error without making progress. Performs no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+from isles.proto.errors import UnreachableError
+
+REPEATS_MAX: Final = 3
+"""Occurrences of one error after which a restart is not expected to help."""
+KILL_SIGNALS: Final = (1, 2, 9, 15)
+"""SIGHUP, SIGINT, SIGKILL and SIGTERM come from outside. Other signals, such as SIGSEGV, are errors of the process."""
+UNCOUNTED_CODES: Final = frozenset(
+    {0, UnreachableError.exit_code, *(code for number in KILL_SIGNALS for code in (-number, 128 + number))}
+)
+"""Normal exits, lost links and kills. A shell reports a signal as 128 plus its number."""
+VARYING_PARTS: Final = re.compile(r"^rank \d+: |0x[0-9a-f]+|\d+")
+"""Parts of a message that differ between two occurrences of one error: the rank, addresses, times and process IDs."""
+
+
+@dataclass(slots=True)
+class RepeatedErrors:
+    """The errors of one child since its last progress."""
+
+    _counts: Counter[tuple[int, str]] = field(default_factory=Counter)
+    _work: float = 0.0
+    _work_max: float = 0.0
+
+    def add(self, code: int, message: str) -> int:
+        """Record an exit, and return how often it has occurred without progress; 0 if it does not count."""
+        if code in UNCOUNTED_CODES:
+            return 0
+        error = code, VARYING_PARTS.sub("", message)
+        self._counts[error] += 1
+        return self._counts[error]
+
+    def observe(self, work: float, *, has_new_round: bool) -> None:
+        """Record a counter of the child's work, such as its steps, and forget the errors if it shows progress.
+
+        Repeating earlier steps is no progress, unless a round was committed since the child started: a worker without
+        checkpoints counts from 0 at every start.
+        """
+        if work > self._work_max or (has_new_round and work > self._work > 0):
+            self._counts.clear()
+        self._work, self._work_max = work, max(work, self._work_max)

@@ -1,0 +1,56 @@
+"""`isles up` goes on without a failed evaluator or worker, and ends when no worker is left."""
+
+import json
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+
+TASK = """
+import os, sys, time, torch
+
+class Task:
+    dataset = torch.arange(100.0).unsqueeze(1)
+
+    def __init__(self, settings):
+        self.has_validated = False
+
+    def build_model(self, seed):
+        torch.manual_seed(seed)
+        return torch.nn.Sequential(torch.nn.Linear(1, 5), torch.nn.Tanh(), torch.nn.Linear(5, 1))
+
+    def loss(self, model, batch):
+        if "us-1" in sys.argv:
+            raise RuntimeError(f"bad shape in process {os.getpid()}")
+        while not os.path.exists("may-train"):
+            time.sleep(0.05)
+        return model(batch / 100).square().mean()
+
+    def validation_loss(self, model):
+        if self.has_validated:
+            torch.empty(2**60)
+        self.has_validated = True
+        return 7.0
+"""
+FLAGS = ("--task=failing:Task", "--device=cpu", "--tokens=400", "--set=evaluator.every_seconds_min=0")
+
+
+def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path):
+    (tmp_path / "failing.py").write_text(TASK)
+    process = small_run.start(*FLAGS, "--workers=us=2")
+    small_run.wait_for(process, lambda: small_run.count("up", "child.abandoned") > 0, "the end of us-1")
+    (tmp_path / "may-train").touch()
+    output, error = process.communicate(timeout=300)
+    assert process.returncode == 0, error
+    summary = json.loads((small_run.run_dir / "summary.json").read_text())
+    assert (summary["status"], summary["restarts_by_process"]) == ("finished", {"us-1": 2})
+    assert (summary["val_loss_first"], summary["val_loss_last"]) == (7.0, None)
+    assert (small_run.run_dir / "model.safetensors").exists()
+    worker, evaluator = summary["warnings"]
+    assert worker.startswith("us-1 failed 3 times with the same error")
+    assert "bad shape" in worker
+    assert "evaluator.offload" in evaluator
+    assert [one["text"] for one in small_run.events("up") if one["event"] == "child.abandoned"] == [worker, evaluator]
+    assert worker in output
+    assert evaluator in output
+    assert "unknown for the final model" in output
