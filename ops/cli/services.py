@@ -31,7 +31,9 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
+from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.discovery import check_task
+from isles.workers.tasks.settings import TaskSettings
 
 PARENT_GRACE_SECONDS: Final = 5.0
 """Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
@@ -139,6 +141,8 @@ def build(name: str) -> click.Command:
     ) -> int:
         known = [own, "log", *(section for section, _ in process.others)]
         config = load_config(known, file=config_file, stated=stated, assignments=assignments)
+        if isinstance(task := config.sections.get("task"), TaskSettings) and task.model:
+            check_hf_versions()
         if exit_with_parent:
             _exit_with_parent()
         return _run(process, config)

@@ -4,6 +4,8 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
+import venv
 from pathlib import Path
 
 import pytest
@@ -44,3 +46,35 @@ def test_the_lowest_declared_versions_train(project, tmp_path):
     assert summary["tokens_merged"] >= 5000
     assert list((tmp_path / "run" / "workers").rglob("checkpoint.json"))
     run(isles, "check", "run")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_callback_trains_with_the_lowest_declared_versions(project, root, tmp_path):
+    extras = project["project"]["optional-dependencies"]
+    lowest = dict(line.split(">=") for line in extras["transformers"] + extras["trl"] if not line.startswith("isles"))
+    venv.create(tmp_path / "env", symlinks=True)
+    python, packages = tmp_path / "env/bin/python", next(tmp_path.glob("env/lib/*/site-packages"))
+    # Borrow torch and the rest. An old transformers would import the new TRL's `kernels`, which it does not support.
+    borrow = f"import site, sys; site.addsitedir({sysconfig.get_path('purelib')!r}); sys.modules['kernels'] = None"
+    (packages / "borrowed.pth").write_text(borrow)
+    python.with_name("isles").symlink_to(Path(sys.executable).with_name("isles"))
+    pins = [f"{name}=={version}" for name, version in lowest.items()]
+    options = ("--quiet", "--no-compile", "--no-warn-conflicts")
+    subprocess.run([sys.executable, "-m", "pip", "--python", python, "install", *options, *pins], check=True)
+    found = subprocess.check_output([python, "-c", PRINT_VERSIONS, *lowest], text=True).split()
+    assert [*map(Version, found)] == [*map(Version, lowest.values())]
+
+    files = ("tests/integration/learner/test_callbacks.py", "tests/repo/test_docs_own_loop.py")
+    chosen = ("-m", "long", "-k", "(transformers and not transformers_trainer) or trl_sft")
+    options = ("-q", "-p", "pytest_timeout", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'tests'}")
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run([python, "-P", "-m", "pytest", *options, *chosen, *files], cwd=root, env=environment, check=True)
+
+
+def test_the_trl_extra_installs_the_libraries_of_the_hf_extra(project):
+    extras = project["project"]["optional-dependencies"]
+    hf, trl = (
+        {line.partition(">=")[0] for line in one} for one in (extras["hf"], extras["trl"] + extras["transformers"])
+    )
+    assert hf - trl == {"huggingface-hub"}  # which transformers requires
