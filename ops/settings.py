@@ -79,7 +79,9 @@ class UpSettings(BaseModel):
 
     run_dir: Path = Field(default=Path("runs/demo"), description="folder for settings, logs, store, model and summary")
     workers: WorkerCounts = Field(
-        default="us=2,eu=2", description="number of workers, in total (4) or per region (us=2,eu=2)"
+        default="us=2,eu=2",
+        description="number of workers, in total (4) or per region (us=2,eu=2); with GPUs, the default is their number "
+        "divided by the ranks",
     )
     ranks: Annotated[int, Field(ge=1, le=WORKERS_MAX)] = Field(
         default=1, description="processes per worker, each with its own GPU"

@@ -24,6 +24,7 @@ from isles.ops.chaos.target_list import targets_of
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
+from isles.ops.launcher.gpus import sharing_warning
 from isles.ops.launcher.prepare import absolute, prepare
 from isles.ops.launcher.relays import check_relays
 from isles.ops.launcher.run_config import (
@@ -37,6 +38,7 @@ from isles.ops.launcher.run_config import (
     check_worker_overrides,
     merge_with_stored,
     parse_worker_overrides,
+    with_default_workers,
     with_derived,
     with_token_budget,
 )
@@ -48,6 +50,7 @@ from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm.run_record import task_name
+from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
@@ -143,7 +146,7 @@ def _up(
         state = folder.read_state()
         record = read_record(folder.store)
         check_resume(script, folder, state, record, requested)
-        config = merge_with_stored(folder, with_derived(requested), record)
+        config = with_default_workers(merge_with_stored(folder, with_derived(requested), record))
         check_ranks(config, requested)
         check_relays(config.section("up", UpSettings))
         targets = targets_of(config.section("up", UpSettings))
@@ -153,6 +156,10 @@ def _up(
         summary = folder.read_summary()
         is_finished = _is_finished(summary, has_script=bool(script))
         is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
+        if not is_over and task_name(config) == PRETRAINED:
+            check_hf_versions()
+        if not is_over and (warning := sharing_warning(config, per_worker)):
+            click.echo(f"warning: {warning}", err=True)
         budget = _budget(config) if is_over or script else prepare(config, record, per_worker)
         if record is not None and "run.epochs" in config.stated:
             config = with_token_budget(config, budget)

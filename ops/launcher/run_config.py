@@ -12,6 +12,7 @@ from isles.ops.admin.reconfigure import (
     check_budget,
     record_overrides,
 )
+from isles.ops.launcher.gpus import default_workers
 from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.prepare import absolute, with_absolute_paths
 from isles.ops.launcher.relays import choose_relay_addresses
@@ -84,7 +85,8 @@ def _fixed_setting_changes(
 def _merge_unstarted(stored: Config, requested: Config, *, is_changed: bool) -> Config:
     """Merge after a start that failed before the run began.
 
-    A command that names what to train replaces the kept task. Any other command corrects it.
+    A command that names what to train replaces the kept task. Any other command corrects it. Workers that were the
+    default are derived again, so that they follow a corrected `--ranks` or `--device`.
     """
     is_demo = task_name(stored) == BUILT_IN and "task.data" not in stored.stated
     dropped = set(BUDGET_KEYS) if BUDGET_KEYS & requested.stated.keys() else set()
@@ -92,6 +94,10 @@ def _merge_unstarted(stored: Config, requested: Config, *, is_changed: bool) -> 
         dropped |= {*FIXED_SECTIONS, "sync"}
     elif is_changed and (is_demo or "run.task" in requested.stated):
         dropped |= set(FIXED_SECTIONS)
+    up = stored.section("up", UpSettings)
+    if {"up.ranks", "worker.device"} & requested.stated.keys() and up.workers == default_workers(stored):
+        is_derived = stored.section("run", RunSettings).learners == len(up.worker_ids)
+        dropped |= {"up.workers", "run.learners"} if is_derived else {"up.workers"}
     earlier = [one for key, one in stored.stated.items() if dropped.isdisjoint((key, key.partition(".")[0]))]
     models = section_models(has_own_task=task_name(requested if "run" in dropped else stored) not in BUILT_IN_TASKS)
     return resolve(models, earlier=earlier, flags=requested.stated.values())
@@ -108,6 +114,15 @@ def with_derived(requested: Config) -> Config:
         derived.append(replace(device, key="evaluator.device"))
     models = {name: type(section) for name, section in requested.sections.items()}
     return resolve(models, earlier=derived, flags=requested.stated.values())
+
+
+def with_default_workers(config: Config) -> Config:
+    """Derive the workers from the GPUs, unless the command or the stored run sets them."""
+    if "up.workers" in config.stated or (workers := default_workers(config)) == UpSettings().workers:
+        return config
+    derived = [Override(key, workers, "the number of GPUs") for key in ("up.workers", "run.learners")]
+    models = {name: type(section) for name, section in config.sections.items()}
+    return resolve(models, earlier=derived, flags=config.stated.values())
 
 
 def with_token_budget(config: Config, budget: Budget) -> Config:
@@ -161,7 +176,9 @@ def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dic
         worker, _, name = key.rpartition(".")
         source = f"--set worker.{key}={value}"
         if worker not in workers:
-            raise ConfigError(f"{source}: there is no worker {worker}; this run has {', '.join(workers)}")
+            raise ConfigError(
+                f"{source}: there is no worker {worker}; this run has {', '.join(workers)}. See --workers."
+            )
         is_task = name in PER_WORKER_TASK_SETTINGS
         resolve(models, flags=[Override(f"{'task' if is_task else 'worker'}.{name}", value, source)])
     return {key: absolute(value) if key.endswith(".data") else value for key, value in per_worker.items()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
+from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
@@ -32,9 +32,6 @@ RANK_LAUNCHERS: Final = (
     "accelerate.commands.launch",
 )
 """Their copies would compete for one port, and they hide the exit codes of their ranks."""
-GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
-GPU_DRIVER_FILES: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-"""NVIDIA, AMD and WSL. Without any of them, torch is not imported to count GPUs."""
 
 
 @dataclass(frozen=True)
@@ -135,14 +132,3 @@ def plan_script(
 def _shared_settings(config: Config) -> dict[str, Any]:
     given = {f"{name}.{key}": value for name in ("run", "sync") for key, value in config.stated_in(name).items()}
     return {key: value for key, value in given.items() if key in RUN_KEYS or key.startswith("sync.")}
-
-
-def visible_gpus() -> list[str]:
-    """List this process's GPUs as entries of CUDA_VISIBLE_DEVICES."""
-    if GPU_VARIABLE in os.environ:
-        return [entry.strip() for entry in os.environ[GPU_VARIABLE].split(",") if entry.strip()]
-    if not any(Path(name).exists() for name in GPU_DRIVER_FILES):
-        return []
-    import torch
-
-    return [str(index) for index in range(torch.cuda.device_count())]

@@ -1,0 +1,64 @@
+"""Count this machine's GPUs, and fit the workers of `isles up` to them."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from isles.ops.settings import WORKERS_MAX, UpSettings
+from isles.outer.settings import OuterSettings
+from isles.proto.config.loader import Config
+from isles.workers.settings import WorkerSettings, parse_device
+
+GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
+GPU_DRIVER_FILES: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+"""NVIDIA, AMD and WSL. Without any of them, torch is not imported to count GPUs."""
+
+
+def count_gpus() -> int:
+    """Count the GPUs that torch sees under CUDA_VISIBLE_DEVICES. This creates no CUDA context."""
+    if os.environ.get(GPU_VARIABLE) in ("", "-1") or not any(Path(name).exists() for name in GPU_DRIVER_FILES):
+        return 0
+    import torch
+
+    return torch.cuda.device_count()
+
+
+def visible_gpus() -> list[str]:
+    """List this process's GPUs as entries of CUDA_VISIBLE_DEVICES."""
+    if GPU_VARIABLE in os.environ:
+        return [entry.strip() for entry in os.environ[GPU_VARIABLE].split(",") if entry.strip()]
+    return [str(index) for index in range(count_gpus())]
+
+
+def default_workers(config: Config) -> str:
+    """Return `up.workers` for a run that does not set it: as many as have their own GPUs, if it trains on GPUs."""
+    kind, _, index = parse_device(config.section("worker", WorkerSettings).device).partition(":")
+    if kind not in ("auto", "cuda") or not (num_gpus := count_gpus()):
+        return UpSettings().workers
+    count = 1 if index else num_gpus // config.section("up", UpSettings).ranks
+    required = min(config.section("outer", OuterSettings).require_learners, len(UpSettings().worker_ids))
+    return str(min(max(1, count, required), WORKERS_MAX))
+
+
+def sharing_warning(config: Config, worker_settings: Mapping[str, str]) -> str:
+    """Return a warning if several workers will train on one GPU, otherwise an empty string.
+
+    `worker_settings` are those of single workers, such as `us-1.device`.
+    """
+    up, shared = config.section("up", UpSettings), config.section("worker", WorkerSettings).device
+    devices = [parse_device(worker_settings.get(f"{name}.device", shared)).partition(":") for name in up.worker_ids]
+    if sum(kind in ("auto", "cuda") for kind, _, _ in devices) < 2 or not (num_gpus := count_gpus()):
+        return ""
+    users: dict[int, set[str]] = defaultdict(set)
+    for number, (name, (kind, _, index)) in enumerate(zip(up.worker_ids, devices, strict=True)):
+        for rank in range(up.ranks if kind in ("auto", "cuda") else 0):
+            users[int(index) if index else (number * up.ranks + rank) % num_gpus].add(name)
+    gpu, names = max(users.items(), key=lambda item: len(item[1]))
+    if len(names) < 2:
+        return ""
+    remedy = f"--workers {max(1, num_gpus // up.ranks)} with --device auto gives each worker its own"
+    return f"{len(names)} workers share GPU {gpu} ({', '.join(sorted(names))}), and so its memory and time. {remedy}."
