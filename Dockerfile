@@ -3,9 +3,9 @@
 #   docker build --target broker -t isles-broker .
 #   docker build --target train -t isles-train --build-arg TORCH_SOURCE=... .
 #
-# TORCH_SOURCE is the Makefile's: the address of a package index that has CPU builds of torch, or a folder of wheels
+# TORCH_SOURCE is the Makefile's: the address of a package index with another build of torch, or a folder of wheels
 # (`wheels` is the folder of that name beside this file; an absolute path is a folder of the base image). Without it
-# pip's own settings decide, and a plain package index brings 5 GB of CUDA.
+# pip's own settings decide, and a plain package index brings 5 GB of CUDA 13; see docs/guides/accelerators.md.
 ARG PYTHON_IMAGE=python:3.12-slim
 
 FROM ${PYTHON_IMAGE} AS python
@@ -22,8 +22,8 @@ RUN mv wheels/pyproject.toml wheels/constraints.txt . \
  && python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 extras = [one for name in ('cluster', 'dashboard', 'relay') for one in p['optional-dependencies'][name]]; \
 print(*p['dependencies'], *extras, sep='\n', file=open('base.txt', 'w')); \
-hf = [one for one in p['optional-dependencies']['hf'] if not one.startswith('isles')]; \
-print(*p['optional-dependencies']['train'], *hf, sep='\n', file=open('train.txt', 'w'))" \
+train = [one for name in ('train', 'hf', 'bitsandbytes') for one in p['optional-dependencies'][name]]; \
+print(*(one for one in train if not one.startswith('isles')), sep='\n', file=open('train.txt', 'w'))" \
  && $INSTALL -r base.txt
 
 FROM build AS build-broker

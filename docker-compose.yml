@@ -55,7 +55,13 @@ x-task-environment: &task-environment
   ISLES_TASK__PROMPT_COLUMN: ${PROMPT_COLUMN:-}
   ISLES_TASK__COMPLETION_COLUMN: ${COMPLETION_COLUMN:-}
   ISLES_TASK__LABEL_COLUMN: ${LABEL_COLUMN:-}
+  ISLES_TASK__CHAT_TEMPLATE: ${CHAT_TEMPLATE:-}
   ISLES_TASK__LORA_RANK: ${LORA_RANK:-}
+  ISLES_TASK__LORA_ALPHA: ${LORA_ALPHA:-}
+  ISLES_TASK__LORA_DROPOUT: ${LORA_DROPOUT:-}
+  ISLES_TASK__LORA_TARGET_MODULES: ${LORA_TARGET_MODULES:-}
+  ISLES_TASK__LORA_MODULES_TO_SAVE: ${LORA_MODULES_TO_SAVE:-}
+  ISLES_TASK__LOAD_IN_4BIT: ${LOAD_IN_4BIT:-}
   ISLES_TASK__FROM_SCRATCH: ${FROM_SCRATCH:-}
   ISLES_TASK__DTYPE: ${DTYPE:-}
   ISLES_TASK__CONTEXT: ${CONTEXT:-}
@@ -72,6 +78,8 @@ x-worker-environment: &worker-environment
   ISLES_SYNC__BANDWIDTH_MBIT: ${BANDWIDTH_MBIT:-}
   ISLES_TASK__OPTIMIZER: ${OPTIMIZER:-}
   ISLES_WORKER__GRADIENT_ACCUMULATION: ${GRADIENT_ACCUMULATION:-}
+  ISLES_WORKER__MEMORY_LIMIT: ${MEMORY_LIMIT:-}
+  ISLES_WORKER__MICRO_BATCH_SIZE: ${MICRO_BATCH_SIZE:-}
   ISLES_WORKER__PRECISION: ${PRECISION:-}
   ISLES_WORKER__THREADS: ${THREADS:-}
 
@@ -172,7 +180,7 @@ services:
       ISLES_OUTER__KEY: /keys/outer.key
       ISLES_OPERATOR__KEY: /keys/operator.key # for `docker compose exec outer isles check`
     volumes: ["keys-outer:/keys:ro"]
-    mem_limit: ${OUTER_MEMORY:-8g} # must exceed its caches (4.5 GiB), beyond which it spills to disk
+    mem_limit: ${OUTER_MEMORY:-0} # 0 = no limit; under a limit, it shrinks its caches and spills to disk
     restart: unless-stopped
 
   relay-us:

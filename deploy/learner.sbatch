@@ -26,14 +26,17 @@ reason=exit
 trap 'reason=time; scancel --signal=TERM "$SLURM_JOB_ID"' USR1 # reaches the ranks, not this script
 trap 'reason=slurm' TERM # cancelled, or preempted and requeued by SLURM
 
-# srun starts the ranks itself, because torchrun would hide their exit codes.
-srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-  bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID exec "$@"' rank \
-  isles worker --device cuda --parallel fsdp --checkpoint-dir "$folder" "$@" &
-step=$!
-while kill -0 "$step" 2>/dev/null; do wait "$step"; done # a trap interrupts `wait`
-wait "$step"
-code=$?
+while :; do
+  # srun starts the ranks itself, because torchrun would hide their exit codes.
+  srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+    bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID exec "$@"' rank \
+    isles worker --device cuda --parallel fsdp --checkpoint-dir "$folder" "$@" &
+  step=$!
+  while kill -0 "$step" 2>/dev/null; do wait "$step"; done # a trap interrupts `wait`
+  wait "$step"
+  code=$?
+  [[ $reason:$code == exit:11 ]] || break # the ranks saved a leaner memory plan, and start again in this job
+done
 
 case $reason:$code in
   time:*) rm -f "$folder/failures" ;;

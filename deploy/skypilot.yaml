@@ -18,12 +18,14 @@ setup: |
   set -e
   pip install uv
   uv venv --allow-existing --python 3.12 ~/isles-env
-  uv pip install --python ~/isles-env/bin/python --constraint constraints.txt '.[hf,relay]'
+  uv pip install --python ~/isles-env/bin/python --constraint constraints.txt '.[bitsandbytes,hf,relay]'
 
 run: |
   set -e
   source ~/isles-env/bin/activate
   (umask 077 && printenv INVITE > ~/worker.invite)
   unset INVITE
-  torchrun --standalone --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" --no-python \
+  # Ranks that ran out of memory exit, and need a restart on this machine to use the leaner plan that they saved.
+  export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
+  torchrun --standalone --max-restarts 8 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" --no-python \
     isles worker --invite ~/worker.invite --device cuda --parallel fsdp --checkpoint-dir ~/checkpoints

@@ -29,7 +29,7 @@ INPUT_DIR: Final = Path("/input")
 SLOTS_DIR: Final = Path("/data/_slots")
 """In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
 PERMANENT_FAILURES: Final = frozenset({2, 3, 10})
-"""Exit codes for bad input, refusal by the broker and lack of memory."""
+"""Exit codes for bad input, refusal by the broker and lack of memory. Docker restarts after any other error."""
 
 
 class Slots:
@@ -109,8 +109,8 @@ def _declared_workers() -> int:
 
 
 def _unmounted_input() -> str | None:
-    """Find a model or data setting that is clearly a local path, but does not exist in the container."""
-    for key in ("task.model", "task.data", "task.eval_data"):
+    """Find a model, data or template setting that is clearly a local path, but does not exist in the container."""
+    for key in ("task.model", "task.data", "task.eval_data", "task.chat_template"):
         path = os.environ.get(variable_name(key), "")
         is_glob = any(character in path for character in "*?[")
         if path.startswith(("/", ".", "~")) and not is_glob and not os.access(path, os.R_OK):

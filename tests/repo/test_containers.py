@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
@@ -93,12 +97,23 @@ def test_a_worker_dials_the_relay_of_its_region_and_the_broker_while_that_is_sil
         assert f"- worker-{region}=worker@relay-{region}:/keys/worker-{region}\n" in compose
 
 
-def test_the_memory_limit_of_the_outer_exceeds_its_caches(compose):
-    limit = int(re.search(r"OUTER_MEMORY:-(\d+)g", compose)[1]) << 30
-    assert limit > OuterSettings().state_cache_bytes + OuterSettings().payload_cache_bytes
+def test_no_process_whose_memory_grows_with_the_model_has_a_limit_by_default(compose):
+    services = yaml.safe_load(compose)["services"]
+    for name in ("outer", "worker-us", "worker-eu", "evaluator"):
+        assert services[name]["mem_limit"].endswith(":-0}"), name
+
+
+def test_the_training_image_has_the_libraries_for_fine_tuning(dockerfile, root, tmp_path):
+    program = re.search(r'python3 -c "(.*?)"', dockerfile.replace("\\\n", ""))[1]
+    shutil.copy(root / "pyproject.toml", tmp_path)
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+    names = {line.partition(">=")[0] for line in (tmp_path / "train.txt").read_text().splitlines()}
+    assert {"accelerate", "bitsandbytes", "peft", "torch", "transformers"} <= names
+    assert not any(name.startswith("isles") for name in names)
 
 
 def test_without_variables_the_shared_settings_are_unset(compose):
     names = re.findall(r"(ISLES_\w+): \$\{\w+:-\}", compose)
-    assert "ISLES_TASK__MODEL" in names
+    assert {"ISLES_TASK__DTYPE", "ISLES_TASK__GRADIENT_CHECKPOINTING", "ISLES_TASK__LOAD_IN_4BIT"} <= set(names)
+    assert {"ISLES_TASK__MODEL", "ISLES_WORKER__MEMORY_LIMIT"} <= set(names)
     assert resolve(section_models(), environment=dict.fromkeys(names, "")).stated == {}

@@ -41,6 +41,6 @@ def test_the_secret_becomes_a_private_file(task, start, tmp_path):
     secret = 'secret = "$(a)%s*"\n[invite]'
     output = start("bash", "-c", task["run"], INVITE=secret, SKYPILOT_NUM_GPUS_PER_NODE="4").finish()
     file = tmp_path / "worker.invite"
-    assert f"--nproc-per-node 4 --no-python isles worker --invite {file} " in output
+    assert f"--max-restarts 8 --nproc-per-node 4 --no-python isles worker --invite {file} " in output
     assert secret not in output
     assert (file.read_text(), file.stat().st_mode & 0o777) == (secret + "\n", 0o600)

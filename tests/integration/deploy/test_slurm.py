@@ -49,6 +49,12 @@ def test_a_failing_job_is_requeued_four_times(sbatch):
     assert REQUEUE not in sbatch(isles="exit 5").finish(5)
 
 
+def test_a_requested_restart_stays_in_the_job_and_is_no_failure(sbatch, tmp_path):
+    output = sbatch(isles='echo >> "starts-$RANK"; (($(wc -l < "starts-$RANK") > 6)) || exit 11').finish()
+    assert REQUEUE not in output
+    assert (tmp_path / "starts-0").read_text() == 7 * "\n"
+
+
 def test_a_cancelled_job_is_not_requeued(sbatch):
     job = sbatch(isles='echo "rank $RANK"; exec tail -f /dev/null')
     job.until(lambda: job.output.count("rank") == 2)

@@ -54,7 +54,12 @@ def test_the_evaluator_is_ranked_after_the_workers():
 
 @pytest.mark.parametrize(
     ("command", "code", "result"),
-    [("worker", 2, 0), ("worker", 3, 0), ("worker", 10, 0), ("evaluate", 10, 0), ("worker", 5, 5), ("export", 2, 2)],
+    [
+        *(("worker", code, 0) for code in (2, 3, 10)),
+        *(("worker", code, code) for code in (5, 11)),
+        ("evaluate", 10, 0),
+        ("export", 2, 2),
+    ],
 )
 def test_only_permanent_failures_of_services_prevent_a_restart(command, code, result, monkeypatch, capsys):
     monkeypatch.setattr(container, "run", lambda _: code)
