@@ -1,9 +1,9 @@
 # One command per chore; `make` alone lists them. Needs nothing but Python 3.11 or newer and its venv module.
 #
-#   TORCH_SOURCE   where pip finds a build of torch without CUDA: the address
-#                  of a package index, or a folder of wheels. Without it pip's
-#                  own settings decide, and on Linux a plain package index
-#                  brings 5 GB of CUDA.
+#   TORCH_SOURCE   where pip finds a build of torch for the CPU or an older
+#                  driver: the address of a package index, or a folder of
+#                  wheels. Without it pip's own settings decide, and on Linux
+#                  a plain package index brings 5 GB of CUDA 13.
 #   PYTHON         the interpreter that makes .venv; without it the first
 #                  python3* that is new enough
 #   RUN_DIR        run folder of `make demo`
@@ -26,8 +26,8 @@ CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(wildcard benchmarks/*.py benchmarks/*/run.py))
 
-# A URL is an index beside the configured one, anything else a folder of wheels. The build that wins is the one
-# without CUDA either way: pip ranks 2.13.0+cpu above 2.13.0.
+# A URL is an index beside the configured one, anything else a folder of wheels. Its build wins either way: pip ranks
+# 2.13.0+cpu and 2.13.0+cu126 above 2.13.0.
 TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
