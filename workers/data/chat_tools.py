@@ -126,7 +126,7 @@ def as_user(messages: list[Message], role: str, form: str) -> list[Message]:
 
 
 def tool_use_as_text(messages: list[Message], tools: list[Any]) -> list[Message]:
-    """Write tool definitions, calls and results into ordinary messages."""
+    """Write tool definitions, calls and results into ordinary messages. Data version 1 depends on the exact text."""
     plain = list(map(_calls_as_text, messages))
     return as_user(_definitions_as_text(plain, tools) if tools else plain, "tool", _RESULT)
 

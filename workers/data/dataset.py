@@ -127,7 +127,7 @@ def holds_images(settings: DataSettings) -> bool:
     for images in (True, False):
         with suppress(NoFilesError):
             files.update(find_sources(settings, Notes(), images=images).train)
-    if tables := [path for path in files if format_of(path) in ("parquet", "arrow")]:
+    if tables := [path for path in files if format_of(path, settings.data_version) in ("parquet", "arrow")]:
         with reading(min(tables)), min(tables).open("rb") as file:
             for batch in table_batches(min(tables), file):
                 return bool(image_columns(batch.schema)) and not Layouts(settings).matching(batch.schema.names)

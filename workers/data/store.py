@@ -50,7 +50,7 @@ def hold_out(count: int) -> list[int]:
 
 def validation_rows(path: Path) -> list[int]:
     """Hold out stored examples together with their continuations. Return no rows if that would leave none to train."""
-    continued = np.fromfile(path.with_suffix(".continued"), bool)
+    continued = np.frombuffer(path.with_suffix(".continued").read_bytes(), bool)
     starts = np.flatnonzero(np.append(~continued, True))
     groups = hold_out(len(starts) - 1) if len(starts) > 2 else []
     return [row for group in groups for row in range(starts[group], starts[group + 1])]
