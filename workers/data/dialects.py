@@ -48,14 +48,17 @@ def role_of(value: Any) -> str | None:
         return None
     fields = {column_key(str(name)): item for name, item in value.items()}
     role = fields.get("role") or fields.get("from")
-    if not isinstance(role, str) or fields.keys().isdisjoint((*CONTENT_FIELDS, "tool_calls", "function_call")):
+    has_content = not fields.keys().isdisjoint((*CONTENT_FIELDS, "tool_calls", "function_call"))
+    if not isinstance(role, str) or not (has_content or len(fields) == 1):
         return None
     return ROLES.get(column_key(role)) or MORE_ROLES.get(column_key(role), "")
 
 
 def is_chat(value: Any) -> bool:
-    """Return whether a value is a list of messages."""
-    return isinstance(value, list) and bool(value) and isinstance(value[0], dict) and any(map(role_of, value))
+    """Return whether a value is a list of messages, even if a role is misspelt."""
+    if not isinstance(value, list) or not value or not isinstance(value[0], dict):
+        return False
+    return value[0].keys() >= {"role", "content"} or any(map(role_of, value))
 
 
 def is_parts(value: Any) -> bool:

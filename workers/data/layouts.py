@@ -40,7 +40,7 @@ ANSWERS: Final = ("output", "response", "completion", "solution", "answer", *CHO
 
 TOKEN_MASKS: Final = ("completion_mask", "assistant_masks")
 UNSUPPORTED: Final = {
-    ("completions", "labels"): "stepwise labels are for reward models. Use TRL's PRMTrainer with IslesCallback",
+    ("completions", "labels"): "stepwise labels are for reward models. Join the good steps into one completion",
     ("segments",): "labelled segments are not supported. Tokenise them, and pass input_ids and labels",
     ("role", "content"): "the record is a single message. Put the messages of each chat in one list",
     ("from", "value"): "the record is a single message. Put the messages of each chat in one list",
@@ -95,7 +95,7 @@ class Layouts:
 
     def is_message(self, record: Any) -> bool:
         """Return whether an item of a JSON array is a message of a chat, rather than a record."""
-        if self._is_version_1 or not role_of(record):
+        if self._is_version_1 or not is_chat([record]):
             return False
         return not self.matching(record) or (self._layout == "auto" and len(record) == 2)  # only `role` and `text`
 
@@ -277,13 +277,19 @@ class Layouts:
             turns, tools = standard_messages(turns, report), standard_tools(tools)
         messages = [to_message(as_object(turn, "message"), report) for turn in turns]
         if not any(map(is_trained, messages)):
-            is_marked = messages and is_trained({**messages[-1], "weight": 1})
-            raise RecordError("no reply is marked to be trained" if is_marked else "no assistant reply")
+            raise RecordError(_why_no_reply(messages, row))
         if "system" in row and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": to_content(row.pop("system"))})
         elif row.get("system") == messages[0]["content"]:
             del row["system"]
         return Chat(messages, to_tools(tools))
+
+
+def _why_no_reply(messages: list[Message], row: Row) -> str:
+    for name in filter(row.__contains__, ANSWERS):
+        return f"no assistant reply; to add one, pass the chat as --prompt-column, and --completion-column {name}"
+    is_marked = messages and is_trained({**messages[-1], "weight": 1})
+    return "no reply is marked to be trained" if is_marked else "no assistant reply"
 
 
 def _named(given: list[str], defaults: list[tuple[str, ...]]) -> list[tuple[str, ...]]:

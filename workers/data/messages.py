@@ -45,6 +45,8 @@ def is_trained(message: Message) -> bool:
 def to_message(fields: dict[str, Any], report: Report) -> Message:
     """Convert a message in the format of OpenAI or ShareGPT. Unknown fields are reported, and kept for the template."""
     role = column_key(str(take(fields, "role", "from", default="")))
+    if not role:
+        raise RecordError("a message has no role; give each a `role` and a `content`")
     if role not in ROLES:
         raise RecordError(f"unknown role {role[:20]!r}; expected system, user, assistant or tool")
     content = take(fields, "content", "value")

@@ -10,13 +10,16 @@ from typing import Any, Final
 from isles.proto.errors import UsageError
 from isles.workers.data.dialects import is_chat, role_of
 from isles.workers.data.notes import RecordError
-from isles.workers.data.values import as_flag, as_object, as_text, column_key, is_empty, take
+from isles.workers.data.values import as_flag, as_object, as_text, column_key, take
 
 CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
 REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")
 LABELS: Final = ("label", "kto_tag", "chosen", "weight")
 NO_LABELS: Final = "none"
 """The value of --label-column that turns the labels off."""
+
+MISSING: Final = frozenset({"", "none", "null", "nan", "na", "n/a", "#n/a", "-", "?"})
+"""Ways to write that a row has no label."""
 
 NO_PROMPT: Final = "a preference pair without a prompt; name the prompt's column with --prompt-column"
 
@@ -118,6 +121,8 @@ class AnswerLabels:
         if name not in self._is_binary:
             rows = (record for record in self._records() if isinstance(record, dict))
             values = (item for row in rows for key, item in row.items() if column_key(key) == name)
-            others = (item for item in values if not is_empty(item) and not isinstance(item, RecordError))
+            others = (
+                item for item in values if not isinstance(item, RecordError) and column_key(str(item)) not in MISSING
+            )
             self._is_binary[name] = all(as_flag(item) is not None for item in others)
         return self._is_binary[name]

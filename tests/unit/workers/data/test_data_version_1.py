@@ -1,4 +1,4 @@
-"""A run that release 0.2.0 stored keeps its examples. The digests are those that commit a192928 gives for these files."""
+"""A run that release 0.2.0 stored keeps its examples. The digests were computed with commit a192928."""
 
 import io
 

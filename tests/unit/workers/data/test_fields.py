@@ -92,7 +92,7 @@ def test_a_preference_pair_trains_only_its_chosen_answer(name):
 
 def test_flags_select_the_columns_of_a_pair():
     record = {"ask": "Q", "chosen": "Bay 4", "rejected": "Look"}
-    with pytest.raises(RecordError, match="without a prompt.*--prompt-column"):
+    with pytest.raises(RecordError, match=r"without a prompt.*--prompt-column"):
         convert(record)
     assert marked(convert(record, prompt_column="ask", layout="instruction")[0]) == "Q|[Bay 4]"
     content, warnings = convert(record, prompt_column="ask", completion_column="rejected")
@@ -117,6 +117,10 @@ def test_a_column_of_classes_is_named_and_skips_nothing(write, load):
     data = load(write("a.csv", "question,answer,label\nQ,a,0\nQ,b,1\nQ,c,2\n"))
     assert answers(data) == ["a", "b", "c"]
     assert data.warnings[0].startswith("Ignored the column 'label' (first at a.csv, line 2).")
+
+
+def test_a_missing_label_does_not_turn_the_others_off(write, load):
+    assert answers(load(write("a.csv", "question,answer,label\nQ,a,0\nQ,b,1\nQ,c,N/A\nQ,d,\n"))) == ["b", "c", "d"]
 
 
 def test_the_label_column_can_be_named_or_turned_off(write, load):

@@ -1,6 +1,6 @@
 """Files as spreadsheets, pandas and other trainers write them give the same examples as clean ones."""
 
-import datetime
+import datetime as dt
 import gzip
 import json
 import zipfile
@@ -149,7 +149,7 @@ def test_a_workbook_reports_the_sheets_that_it_skips(reference, write, load):
 
 
 def test_the_cells_of_a_workbook_become_text(load):
-    cells = [4, 0.1 + 0.2, datetime.date(2024, 5, 1), False, "a_x000D_\nb", "=1+1", "#N/A"]
+    cells = [4, 0.1 + 0.2, dt.date(2024, 5, 1), False, "a_x000D_\nb", "=1+1", "#N/A"]
     data = load(
         workbook(Data=[("question", "answer", "label"), *(("Q", cell, True) for cell in cells), ("Q", "x", False)])
     )
@@ -174,9 +174,14 @@ UNSUPPORTED = {
     "workbook.csv": (b"PK\3\4\0", "is a workbook or an archive"),
     "lfs.txt": ("version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "prompts.jsonl": ([{"prompt": CHATS[0][:1]}], "a prompt but no answer"),
-    "steps.jsonl": ([{"prompt": "Q", "completions": ["a"], "labels": [False]}], "PRMTrainer"),
+    "steps.jsonl": ([{"prompt": "Q", "completions": ["a"], "labels": [False]}], "for reward models"),
     "segments.jsonl": ([{"segments": [{"label": False, "text": "a"}]}], "pass input_ids and labels"),
     "segments.json": ([{"segments": [{"label": False, "text": "a"}]}], "pass input_ids and labels"),
+    "reply-apart.jsonl": ([{"messages": CHATS[0][:1], "response": "A"}], "--completion-column response"),
+    "no-role.jsonl": ([{"conversation": [{"human": "Q", "assistant": "A"}]}], "a message has no role"),
+    "misspelt.jsonl": ([{"prompt": [{"role": "usr", "content": "Q"}], "completion": "A"}], "unknown role 'usr'"),
+    "misspelt-list.jsonl": ([[{"role": "usr", "content": "Q"}, CHATS[0][1]]], "unknown role 'usr'"),
+    "no-content.jsonl": ([{"prompt": [{"role": "user"}], "completion": "A"}], "a message has no content"),
     "single.jsonl": (CHATS[0], "a single message"),
 }
 
