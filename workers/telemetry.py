@@ -25,6 +25,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.workers.tensors.dtensors import is_dtensor, local
+from isles.workers.tensors.fork_safety import keep_after_fork
 
 WINDOW_SECONDS: Final = 1.0
 """Shortest time over which metrics are averaged: one default heartbeat."""
@@ -160,6 +161,7 @@ class _HostCopy:
             self._copies.append((tensors, torch.stack(list(tensors.values())).to("cpu", non_blocking=is_async)))
             if is_async:
                 self._events.append(_record_event(device))
+        keep_after_fork(self)
         self.has_blocked = len(self._events) < len(self._copies)
 
     def is_done(self) -> bool:

@@ -56,7 +56,7 @@ def build(name: str) -> click.Command:
         metavar="SECONDS",
         help="Time to wait for each reply.",
     )
-    @click.option("--device", default=None, metavar="DEVICE", help="Check this GPU instead: auto, cuda, cuda:N or mps.")
+    @click.option("--device", default=None, metavar="DEVICE", help="Check this device instead: cuda, cuda:N, mps, cpu.")
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of a table.")
     def doctor(
         broker: str | None,
@@ -74,6 +74,8 @@ def build(name: str) -> click.Command:
         failed one are skipped.
 
         With --device it needs no broker: it runs a learner's copies between GPU and host, and verifies every value.
+        It then trains a tiny model with a forked DataLoader, in each precision, in 4 bits, through a kill, and on two
+        ranks if there are two GPUs. That takes a few minutes.
 
         Exits with 1 if a check fails.
         """
@@ -121,6 +123,7 @@ def _check_device(name: str, *, is_json: bool) -> int:
     require("torch")
     from isles.ops.doctor.device import examine_device
     from isles.ops.doctor.findings import Finding, is_healthy
+    from isles.ops.doctor.training import examine_training
     from isles.workers.tensors.device import choose_device
 
     try:
@@ -129,6 +132,7 @@ def _check_device(name: str, *, is_json: bool) -> int:
         findings = [Finding("device", "wrong", str(error))]
     else:
         name, findings = str(device), examine_device(device)
+        findings += examine_training(device, lambda check: click.echo(f"checking: {check}", err=True))
     if is_json:
         found = [asdict(finding) for finding in findings]
         click.echo(json.dumps({"device": name, "is_well": is_healthy(findings), "findings": found}, indent=2))

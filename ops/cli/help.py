@@ -21,8 +21,8 @@ class ShortHelp(NamedTuple):
 SHORT_HELP: Final = {
     "up": ShortHelp(
         "isles up --model ./base-model --data train.jsonl --workers 2 --epochs 1",
-        "--model --data --lora-rank --workers --ranks --parallel --device --epochs --tokens --batch-size "
-        "--learning-rate --run-dir --config --set",
+        "--model --data --lora-rank --load-in-4bit --workers --ranks --parallel --device --epochs --tokens "
+        "--batch-size --learning-rate --run-dir --config --set",
     ),
     "data": ShortHelp(
         "isles data train.jsonl --model ./base-model",
@@ -81,8 +81,8 @@ SHORT_HELP: Final = {
     ),
     "plan": ShortHelp(
         "isles plan --parameters 1B --sites 4 --up-gbit 1",
-        "--model --parameters --measure --sites --step-seconds --up-gbit --down-gbit --interval-steps --num-fragments "
-        "--plot --json",
+        "--model --lora-rank --gpu-memory --parameters --measure --sites --step-seconds --up-gbit --down-gbit "
+        "--interval-steps --num-fragments --plot --json",
     ),
 }
 """Example and common options of every command."""

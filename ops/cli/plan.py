@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from isles.ops.cli.extras import require
-from isles.ops.cli.options import SettingOption, settings_command
+from isles.ops.cli.options import SettingOption, setting_options, settings_command
 from isles.ops.planning.capacity.settings import PlanSettings
+from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Override, parse_count, resolve
 from isles.proto.errors import UsageError
+from isles.proto.run_record import Scalar
+from isles.workers.settings import WorkerSettings, parse_memory
 
+if TYPE_CHECKING:
+    from isles.ops.planning.capacity.gpu import GpuPlan
+
+EXIT_DOES_NOT_FIT: Final = 1
 SECTION: Final = "plan"
 """Section name used in error messages. These settings exist only as flags."""
 
@@ -30,10 +38,19 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
 }  # fmt: skip
 """Heading -> settings of `PlanSettings`; parameters may be written as 5B."""
 
+TASK_FIELDS: Final = (
+    "lora_rank", "lora_target_modules", "lora_modules_to_save", "load_in_4bit", "from_scratch", "context", "batch_size",
+    "optimizer", "gradient_checkpointing",
+)  # fmt: skip
+WORKER_FIELDS: Final = ("precision", "gradient_accumulation", "micro_batch_size")
+TRAINING_HEADING: Final = "Training, as in `isles up` (need --model)"
+
 TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egress cost of a run.
 
 With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
 8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training.
+
+With --gpu-memory, it also shows how a worker would fit --model into a GPU, and exits with 1 if it cannot.
 """
 
 
@@ -42,6 +59,7 @@ def build(name: str) -> click.Command:
         click.Option(["--model"], metavar="NAME", help="Hugging Face model or folder. No weights are read."),
         click.Option(["--revision"], default="", metavar="REVISION", help="Branch, tag or commit of --model."),
         click.Option(["--trust-remote-code"], is_flag=True, help="Let --model run its own Python code."),
+        click.Option(["--gpu-memory"], metavar="SIZE", help="Fit --model into a GPU of this size, such as 24GiB."),
         click.Option(["--measure"], is_flag=True, help="Measure the CPU rates on this machine."),
         click.Option(["--parameters"], metavar="N", help="Model size, such as 350M or 5B.  [default: 5B]"),
         click.Option(["--json", "is_json"], is_flag=True, help="Print one JSON object instead of tables."),
@@ -55,7 +73,12 @@ def build(name: str) -> click.Command:
         for heading, fields in GROUPS.items()
         for field in fields
     ]
-    return settings_command(name, TEXT, [*own, *options], _run, example="")
+    training = [
+        *setting_options("task", TRAINING_HEADING, own="task", only=TASK_FIELDS),
+        *setting_options("worker", TRAINING_HEADING, own="worker", only=WORKER_FIELDS),
+        *setting_options("up", TRAINING_HEADING, own="up", only=("ranks", "parallel")),
+    ]
+    return settings_command(name, TEXT, [*own, *options, *training], _run, example="")
 
 
 def _run(
@@ -64,13 +87,12 @@ def _run(
     model: str | None,
     revision: str,
     trust_remote_code: bool,
+    gpu_memory: str | None,
     measure: bool,
     parameters: str | None,
     is_json: bool,
     plot: Path | None,
 ) -> int:
-    from isles.ops.planning.capacity import report
-
     if model is not None and parameters is not None:
         raise UsageError("--model and --parameters both give the model's size. Pass only one of them.")
     if model is None and (revision or trust_remote_code):
@@ -79,34 +101,65 @@ def _run(
         from isles.ops.terminal.plotting import check_plot
 
         check_plot(plot)
-    given = [*stated]
+    if any(one.key == "task.lora_rank" for one in stated):  # adapters are fp32, so --dtype is about the frozen weights
+        stated = [replace(one, key="task.dtype") if one.key == f"{SECTION}.dtype" else one for one in stated]
+    given = [one for one in stated if one.key.startswith(f"{SECTION}.")]
+    training = [one for one in stated if one not in given]
+    if model is None and (training or gpu_memory):
+        raise UsageError(
+            f"{training[0].source.removeprefix('the flag ') if training else '--gpu-memory'} needs --model."
+        )
     if parameters is not None:
         given.append(Override(f"{SECTION}.parameters", str(parse_size(parameters)), "the flag --parameters"))
     settings = resolve({SECTION: PlanSettings}, flags=given).section(SECTION, PlanSettings)
+    gpu = None
     if model is not None:
-        require("torch", "transformers")
-        from isles.ops.planning.capacity.pretrained import with_model
-        from isles.workers.models.pretrained import ModelSource
-
-        settings = with_model(settings, ModelSource(model, revision, trust_remote_code))
+        source: dict[str, Scalar] = {"model": model, "revision": revision, "trust_remote_code": trust_remote_code}
+        settings, gpu = _plan_model(settings, source, training, gpu_memory)
     if measure:
         from isles.ops.planning.capacity.measure import measure_rates
 
         rates = measure_rates(settings.parameters // settings.num_fragments, settings.sync)
         settings = settings.model_copy(update={"rates": rates})
-    if is_json:
-        click.echo(report.as_json(settings))
-    else:
-        from isles.ops.terminal.format import make_console
-
-        console = make_console()
-        for part in report.render(settings):
-            console.print(part, soft_wrap=True)
+    _print(settings, gpu, is_json=is_json)
     if plot is not None:
         from isles.ops.planning.capacity.plot import draw
 
         draw(plot, settings)
-    return 0
+    return EXIT_DOES_NOT_FIT if gpu and not gpu.fits else 0
+
+
+def _plan_model(
+    settings: PlanSettings, source: Mapping[str, Scalar], training: Sequence[Override], gpu_memory: str | None
+) -> tuple[PlanSettings, GpuPlan | None]:
+    """Return `settings` with the model's sizes, and the plan for a GPU if its size is given."""
+    config = resolve(section_models(), known=("task", "worker", "up"), flags=training)
+    try:
+        gpu_bytes = parse_memory(gpu_memory or 0)
+    except ValueError:
+        gpu_bytes = 0
+    if gpu_memory is not None and not gpu_bytes:
+        raise UsageError(f"--gpu-memory {gpu_memory:.40} is not a size. Write it with its unit, such as 24GiB.")
+    require("torch", "transformers")
+    from isles.ops.planning.capacity.gpu import plan_gpu
+    from isles.ops.planning.capacity.pretrained import planned_task, with_model
+
+    task = planned_task({**config.sections["task"].model_dump(exclude_unset=True), **source})
+    up = config.section("up", UpSettings)
+    worker = config.section("worker", WorkerSettings).model_copy(update={"parallel": up.parallel})
+    return with_model(settings, task), plan_gpu(task, worker, gpu_bytes, up.ranks) if gpu_bytes else None
+
+
+def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool) -> None:
+    from isles.ops.planning.capacity import report
+    from isles.ops.terminal.format import make_console
+
+    if is_json:
+        click.echo(report.as_json(settings, **({"gpu": gpu.as_json()} if gpu else {})))
+        return
+    console = make_console()
+    for part in (*report.render(settings), *(gpu.render() if gpu else ())):
+        console.print(part, soft_wrap=True)
 
 
 def parse_size(text: str) -> int:

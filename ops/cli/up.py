@@ -102,7 +102,7 @@ def build(name: str) -> click.Command:
             "worker",
             "Workers",
             own="up",
-            only=("step_seconds", "device", "precision", "gradient_accumulation"),
+            only=("step_seconds", "device", "precision", "gradient_accumulation", "memory_limit", "micro_batch_size"),
             flags={"worker.device": "--device"},
         ),
         *setting_options("outer", "Outer optimizer", own="up", only=("require_learners",)),

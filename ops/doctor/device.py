@@ -110,7 +110,7 @@ def examine_device(device: torch.device) -> list[Finding]:
     """Check the copies between the host and `device`, which must be the current one."""
     if device == HOST:
         advice = "if this machine has a GPU, pass --device cuda to see why it is not used"
-        return [Finding("device", "warning", "the CPU needs no copies, so nothing was checked", advice)]
+        return [Finding("device", "warning", "this is the CPU, which needs no copies; no GPU was checked", advice)]
     checks: dict[str, Callable[[], list[Finding]]] = {
         name: partial(_check_copies, device, name) for name in ("float32", "bfloat16")
     }

@@ -29,6 +29,7 @@ from isles.ops.monitor.status_poller import StatusPoller, watch
 from isles.ops.settings import LogSettings, UpSettings
 from isles.ops.terminal.format import make_console
 from isles.ops.terminal.live import View, make_display
+from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, RunSettings, flag_name
@@ -141,6 +142,7 @@ class Launch:
             stall_seconds=settings.stall_seconds,
             has_script=self.script is not None,
             num_load_turns=settings.ranks if settings.parallel == "fsdp" else 1,
+            num_required=self.config.section("outer", OuterSettings).require_learners,
         )
         lines = {name: line for name, (_, line) in children.items()}
         chaos = self._chaos_session(lines, supervision)

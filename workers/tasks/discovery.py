@@ -12,6 +12,7 @@ from typing import cast
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
+from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, REQUIRED, Task, defines, is_task_name
 from isles.workers.tasks.settings import parse_settings
 
@@ -100,6 +101,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> Task:
 
         return make_gpt_task(parse_settings(settings or {}))
     if name == PRETRAINED:
+        check_hf_versions()
         from isles.workers.tasks.pretrained import make_pretrained_task
 
         return make_pretrained_task(settings or {})

@@ -117,8 +117,10 @@ class MemoryPlanner:
             if (high := self.peak(largest)) <= self.budget:
                 return largest
             if (low := self.peak(smallest)) <= self.budget:
-                # The peak is convex in the size, so the straight line between the two never underestimates it.
-                return replace(largest, size=1 + (self.budget - low) * (largest.size - 1) // (high - low))
+                size = 1 + (self.budget - low) * (largest.size - 1) // (high - low)  # the peak is almost linear
+                while self.peak(replace(largest, size=size)) > self.budget:
+                    size -= max(1, size // 8)
+                return replace(largest, size=size)
         return leanest
 
     def check(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
@@ -37,7 +38,10 @@ class TensorMemory(TorchDispatchMode):
         self._operations_left -= function.namespace != "prim"
         if self._operations_left < 0:
             raise TooManyOperationsError
-        result = function(*arguments, **(options or {}))
+        if function.__name__ == "_grouped_mm.default" and is_fake(arguments[0]):  # its fake kernel takes only bf16
+            result = function(*(one.bfloat16() for one in arguments[:2]), *arguments[2:]).to(arguments[0].dtype)
+        else:
+            result = function(*arguments, **(options or {}))
         for tensor in (one for one in tree_leaves(result) if isinstance(one, Tensor)):
             if (storage := tensor.untyped_storage()) not in self._seen:
                 self._seen.add(storage)

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-import torch
+from collections.abc import Mapping
 
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.proto.manifest import Manifest
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import Scalar, SyncSettings
 from isles.proto.sizing import ModelSize, choose_num_fragments
-from isles.workers.models.pretrained import ModelSource
+from isles.workers.tasks.base import PRETRAINED
+from isles.workers.tasks.configured import MicroBatchTask
+from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
 
 
-def with_model(settings: PlanSettings, source: ModelSource) -> PlanSettings:
-    """Fill in the model's sizes, and the H and P of a new run unless they were given. Reads no weights."""
-    config = source.config
-    with torch.device("meta"):
-        model = source.load(config, torch.float32, from_scratch=True)
-    tensors = describe(model, allow_meta=True)
+def planned_task(settings: Mapping[str, Scalar]) -> MicroBatchTask:
+    """Return the task of `--model`, without data. Reads no weights."""
+    task = load_task(PRETRAINED, settings)
+    assert isinstance(task, MicroBatchTask)
+    return task
+
+
+def with_model(settings: PlanSettings, task: MicroBatchTask) -> PlanSettings:
+    """Fill in the sizes of the trained tensors, and the H and P of a new run unless they were given."""
+    tensors = describe(task.build_meta_model(), allow_meta=True)
     given, sync, count = settings.model_fields_set, SyncSettings(), settings.num_fragments
     if "num_fragments" not in given:
         count = choose_num_fragments([spec.num_values for spec in tensors.specs if spec.is_synchronised], sync)

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 
-def as_json(settings: PlanSettings) -> str:
-    """Format the plan as one JSON object."""
+def as_json(settings: PlanSettings, **more: Any) -> str:
+    """Format the plan as one JSON object, with `more` as further keys."""
     ours, needed = loads(settings), needs(settings)
     up, down = value_bits(settings)
     plain = {
@@ -55,7 +55,7 @@ def as_json(settings: PlanSettings) -> str:
         "recipe_bytes": round(merge_record_bytes(settings)),
         "egress_dollars": round(egress_dollars(ours, settings), 2),
     }
-    return json.dumps(plain, indent=2)
+    return json.dumps(plain | more, indent=2)
 
 
 def _load(load: Load, settings: PlanSettings) -> dict[str, Any]:

@@ -1,0 +1,32 @@
+"""`isles doctor --device` trains through each path. On the CPU it runs the checks that a GPU gets."""
+
+import json
+
+import pytest
+import torch
+
+from isles.ops.doctor import steps
+from isles.ops.doctor.tiny_run import write_tiny_run
+
+CHECKS = ["forked loader", "bf16 autocast", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_all_checks_pass_on_the_cpu(capsys):
+    from isles.ops.cli.main import run
+
+    code = run(["doctor", "--device", "cpu", "--json"])
+    _, *findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [(one["check"], one["verdict"]) for one in findings] == [(name, "ok") for name in CHECKS], findings
+    assert code == 0
+
+
+@pytest.mark.slow
+def test_a_device_that_computes_wrongly_is_found(tmp_path, monkeypatch):
+    def wrong_under_autocast(inputs, inplace=False):
+        return inputs * (30 if torch.is_autocast_enabled("cpu") else inputs.sigmoid())
+
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
+    monkeypatch.setattr("torch.nn.functional.silu", wrong_under_autocast)
+    assert steps.check_steps("fp16", write_tiny_run(tmp_path), torch.device("cpu"), "fp16").verdict == "wrong"
