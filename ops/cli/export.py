@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,13 +19,15 @@ from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import BrokerEndpoint, key_in, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
-from isles.proto.errors import StoreError, UnreachableError, UsageError
+from isles.proto.errors import IslesError, StoreError, UnreachableError, UsageError
+from isles.proto.messages import AskStatus, ReportInfo, Status
 from isles.proto.run_record import Scalar
 from isles.workers.tasks.base import METADATA_KEY, PRETRAINED, SHARD_BYTES
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:
+    from isles.brokers.store.places import Place
     from isles.ops.launcher.run_dir import RunFolder
     from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
 
@@ -74,6 +77,13 @@ def build(name: str) -> click.Command:
         help="Local copy of the base model, if the run was started from a folder on another machine.",
     )
     @click.option(
+        "--chat-template",
+        default="",
+        envvar=variable_name("task.chat_template"),
+        metavar="FILE",
+        help="Local copy of the run's chat template, if the run was started with one on another machine.",
+    )
+    @click.option(
         "--trust-remote-code",
         is_flag=True,
         envvar=variable_name("task.trust_remote_code"),
@@ -90,6 +100,7 @@ def build(name: str) -> click.Command:
         timeout: float,
         merge: bool,
         model: str,
+        chat_template: str,
         trust_remote_code: bool,
         model_output: Path | None,
     ) -> int:
@@ -105,7 +116,7 @@ def build(name: str) -> click.Command:
         is_file = path.suffix == ".safetensors"
         if is_file and shard_bytes:
             raise click.UsageError("--shard-bytes needs a folder as --output")
-        with _open_parameters(run_dir or BrokerEndpoint(str(broker), key), timeout) as parameters:
+        with _open_parameters(run_dir or BrokerEndpoint(str(broker), key), timeout) as (parameters, read_reports):
             file = None
             if parameters.record.task == PRETRAINED and not is_file:
                 model_output = path
@@ -116,9 +127,9 @@ def build(name: str) -> click.Command:
             else:
                 click.echo(write_parameters(parameters, file := path))
             if model_output is not None:
-                own: dict[str, Scalar] = {"model": model or base_model_of(run_dir)}
-                own["trust_remote_code"] = trust_remote_code
-                click.echo(write_model(parameters, model_output, own, file, shard_bytes or SHARD_BYTES, merge=merge))
+                own = local_settings(run_dir, model, chat_template) | {"trust_remote_code": trust_remote_code}
+                size, reports = shard_bytes or SHARD_BYTES, read_reports()
+                click.echo(write_model(parameters, model_output, own, file, size, merge=merge, reports=reports))
         return 0
 
     export.params.insert(1, key_option())
@@ -126,20 +137,43 @@ def build(name: str) -> click.Command:
 
 
 @contextmanager
-def _open_parameters(source: Path | IndexUrl | BrokerEndpoint, timeout: float) -> Iterator[GlobalParameters]:
-    """Read a run folder through its broker, and a store folder or a shared store directly."""
+def _open_parameters(
+    source: Path | IndexUrl | BrokerEndpoint, timeout: float
+) -> Iterator[tuple[GlobalParameters, Callable[[], Sequence[ReportInfo]]]]:
+    """Yield the parameters, and a function that reads the newest reports.
+
+    A run folder is read through its broker, and a store folder or a shared store directly.
+    """
     with ExitStack() as stack:
         if isinstance(source, Path) and (source / "store").is_dir():
             source = stack.enter_context(broker_of(source, timeout))
         if isinstance(source, BrokerEndpoint):
-            yield stack.enter_context(stream_parameters(source, timeout))
+            yield stack.enter_context(stream_parameters(source, timeout)), partial(_ask_reports, source, timeout)
         else:
             from isles.brokers.store.places import store_of
 
             place = store_of(source) if isinstance(source, Path) else source  # fails before the slow import of torch
             from isles.ops.admin.stored_parameters import read_parameters
 
-            yield read_parameters(place)
+            yield read_parameters(place), partial(_stored_reports, place)
+
+
+def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInfo]:
+    """Return the newest reports, or none: a model card without a loss is no reason to fail."""
+    from isles.workers.comm.global_parameters import ASK_SECONDS, ask
+
+    with closing(endpoint.connect()) as connection, suppress(IslesError):
+        request = AskStatus(wants_newest=True)
+        return ask(connection, request, Status, min(timeout, ASK_SECONDS), address=endpoint.address).reports
+    return ()
+
+
+def _stored_reports(place: Place) -> Sequence[ReportInfo]:
+    from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX
+    from isles.brokers.store.places import read_store
+
+    with read_store(place) as store:
+        return store.index.reports(0, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=True)
 
 
 def read_description(path: Path) -> dict[str, Any]:
@@ -274,6 +308,7 @@ def write_model(
     shard_bytes: int,
     *,
     merge: bool,
+    reports: Sequence[ReportInfo] = (),
 ) -> str:
     """Write a folder for `from_pretrained` and return a message.
 
@@ -283,13 +318,18 @@ def write_model(
 
     record = parameters.record
     task = load_task(PRETRAINED, adopt(record.task_settings, own))
-    save_pretrained(task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes)
+    save_pretrained(task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes, reports=reports)
     return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
 
 
-def base_model_of(run_dir: Path | IndexUrl | None) -> str:
-    """Return the `--model` with which `isles up` was started in this folder, or an empty text."""
-    if not isinstance(run_dir, Path) or not (run_dir / "config.toml").is_file():
-        return ""
-    config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
-    return str(getattr(config.sections["task"], "model", ""))
+def local_settings(run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "") -> dict[str, Scalar]:
+    """Return the given `--model` and `--chat-template`, or else those with which `isles up` was started in a folder."""
+    if isinstance(run_dir, Path) and (run_dir / "config.toml").is_file():
+        from isles.ops.launcher.run_dir import RunFolder
+
+        config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
+        model = model or str(getattr(config.sections["task"], "model", ""))
+        if not chat_template and (original := getattr(config.sections["task"], "chat_template", "")):
+            saved = RunFolder(run_dir).model_dir / "chat_template.jinja"  # the original may have been edited since
+            chat_template = str(saved if saved.is_file() else original)
+    return {"model": model, "chat_template": chat_template}

@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.export import base_model_of
+from isles.ops.cli.export import local_settings
 from isles.ops.cli.options import Number
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
 from isles.workers.tasks.base import BUILT_IN_TASKS, PRETRAINED
 from isles.workers.tasks.sharing import adopt
 
@@ -47,6 +46,7 @@ def build(name: str) -> click.Command:
         metavar="TEXT",
         help="The beginning of the text, the user's message after training on chats, or an image file to classify.",
     )
+    @click.option("--chat-template", default="", metavar="FILE", help="Copy of the run's chat template, with --model.")
     @click.option("--trust-remote-code", is_flag=True, help="Run Python code that comes with the base model.")
     @click.option(
         "--num-tokens",
@@ -102,7 +102,16 @@ def build(name: str) -> click.Command:
     return sample
 
 
-SAMPLING: Final = ("prompt", "num_tokens", "temperature", "seed", "device", "task", "trust_remote_code")
+SAMPLING: Final = (
+    "prompt",
+    "num_tokens",
+    "temperature",
+    "seed",
+    "device",
+    "task",
+    "trust_remote_code",
+    "chat_template",
+)
 
 
 def continuation(
@@ -115,13 +124,14 @@ def continuation(
     device: str,
     task: str,
     trust_remote_code: bool = False,
+    chat_template: str = "",
 ) -> Iterator[str]:
     """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task."""
     description, tensors = read_parameters(path)
     trained_on = description.get("task")
     settings = description["task_settings"]
     if task in BUILT_IN_TASKS and trained_on == PRETRAINED:
-        own: dict[str, Scalar] = {"model": base_model_of(path.parent), "trust_remote_code": trust_remote_code}
+        own = local_settings(path.parent, chat_template=chat_template) | {"trust_remote_code": trust_remote_code}
         task, settings = PRETRAINED, adopt(settings, own)
         if not settings["model"]:
             raise UsageError(f"{path} was trained from a local model. Use `isles sample RUN`, which knows its path.")

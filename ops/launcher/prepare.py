@@ -63,11 +63,11 @@ def absolute(source: str) -> str:
 
 
 def with_absolute_paths(config: Config) -> Config:
-    """Return `config` with the task that it implies, and with absolute paths of the model and the data."""
+    """Return `config` with the task that it implies, and with absolute paths of its local files."""
     task = config.sections["task"]
     if not isinstance(task, TaskSettings):
         return config
-    paths = {name: absolute(getattr(task, name)) for name in SOURCES if getattr(task, name)}
+    paths = {name: absolute(getattr(task, name)) for name in (*SOURCES, "chat_template") if getattr(task, name)}
     run = config.sections["run"].model_copy(update={"task": task_name(config)})
     return replace(config, sections={**config.sections, "run": run, "task": task.model_copy(update=paths)})
 
@@ -85,6 +85,7 @@ def derived_keys(config: Config) -> set[str]:
 
 
 def model_flags(config: Config) -> list[str]:
-    """Return the flags with which `isles export` finds the run's base model on this machine."""
+    """Return the flags with which `isles export` finds the run's base model and chat template on this machine."""
     settings = config.section("task", TaskSettings)
-    return ["--model", settings.model, *(["--trust-remote-code"] if settings.trust_remote_code else [])]
+    template = ["--chat-template", settings.chat_template] if settings.chat_template else []
+    return ["--model", settings.model, *template, *(["--trust-remote-code"] if settings.trust_remote_code else [])]

@@ -68,7 +68,8 @@ def _layers(parent: nn.Module, blocks: set[nn.Module]) -> Iterator[nn.Module]:
     Hooks on a block itself would not run when gradient checkpointing recomputes it.
     """
     for child in parent.children():
-        if type(child).forward is nn.Module.forward or not blocks.isdisjoint(child.modules()):
+        has_trained_rows = any(hasattr(one, "trainable_tokens_delta") for one in (child, *child.children()))
+        if type(child).forward is nn.Module.forward or has_trained_rows or not blocks.isdisjoint(child.modules()):
             yield from _layers(child, blocks)
         elif next(child.parameters(), None) is not None:
             yield child

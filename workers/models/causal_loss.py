@@ -183,20 +183,14 @@ class CausalLoss:
     @torch.no_grad()
     def probe(self) -> Abilities:
         """Find out with a few tokens which shortcuts the model allows. Leaves its mode and all generators unchanged."""
-        device, modes = self._model.device, {module: module.training for module in self._model.modules()}
-        size = self._model.config.get_text_config().vocab_size
-        ids = torch.randint(size, (sum(PROBE_LENGTHS),), generator=torch.Generator().manual_seed(0))
+        ids = probe_tokens(self._model.config, sum(PROBE_LENGTHS))
         first, second = ((one, one) for one in torch.split(ids, list(PROBE_LENGTHS)))
-        try:
-            with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-                self._model.train()
-                chunked_loss = _holds(lambda: self._has_same_loss(first[0]))
-                self._model.eval()
-                packing = _holds(lambda: self._keeps_examples_apart(first, second))
-                return Abilities(chunked_loss, packing, _holds(lambda: self._ignores_padding(first[0])))
-        finally:
-            for module, is_training in modes.items():
-                module.training = is_training
+        with probing(self._model):
+            self._model.train()
+            chunked_loss = _holds(lambda: self._has_same_loss(first[0]))
+            self._model.eval()
+            packing = _holds(lambda: self._keeps_examples_apart(first, second))
+            return Abilities(chunked_loss, packing, _holds(lambda: self._ignores_padding(first[0])))
 
     def _has_same_loss(self, ids: Tensor) -> bool:
         batch = _rows(ids[None])
@@ -232,6 +226,24 @@ class CausalLoss:
         }
         masked, unmasked = (self._forward(MicroBatch.padded(batch, has_mask=one)).logits for one in (True, False))
         return _is_close(unmasked[:, :length], masked[:, :length])
+
+
+def probe_tokens(config: Any, count: int) -> Tensor:
+    """Return fixed random tokens from the middle of the vocabulary. Its ends hold padding and image placeholders."""
+    size = config.get_text_config().vocab_size
+    return torch.randint(size // 4, size * 3 // 4, (count,), generator=torch.Generator().manual_seed(0))
+
+
+@contextmanager
+def probing(model: Any) -> Iterator[None]:
+    """Restore the mode of every module, and all random generators."""
+    device, modes = model.device, {module: module.training for module in model.modules()}
+    try:
+        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+            yield
+    finally:
+        for module, is_training in modes.items():
+            module.training = is_training
 
 
 def router_weight(config: Any) -> float:

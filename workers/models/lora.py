@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import warnings
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from torch import nn
 
 from isles.proto.errors import ConfigError
+from isles.workers.models import structure
+from isles.workers.models.expert_adapters import keep_expert_adapters_apart
+from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
 from isles.workers.models.pretrained import ModelSource, classifier_heads
+from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
 from isles.workers.tasks.settings import TaskSettings
 
 
-def add_lora(model: Any, rank: int, source: ModelSource, settings: TaskSettings | None = None) -> Any:
-    """Freeze `model` and add adapters to its linear layers. A classifier's head trains fully.
+def add_lora(
+    model: Any, rank: int, source: ModelSource, settings: TaskSettings | None = None, tokens: Sequence[int] = ()
+) -> Any:
+    """Freeze `model` and add adapters. A classifier's head trains fully, and so do the embedding rows of `tokens`.
 
     `settings` may change alpha, dropout, the target modules and the fully trained modules.
 
@@ -24,64 +31,69 @@ def add_lora(model: Any, rank: int, source: ModelSource, settings: TaskSettings 
     import peft
 
     settings = settings or TaskSettings()
-    options: dict[str, Any] = {"task_type": "CAUSAL_LM", "target_modules": "all-linear"}
-    heads: dict[str, nn.Module] = {}
+    heads = classifier_heads(model) if source.is_image_classifier else {}
+    options = _options(model, rank, source, settings)
+    if tokens and (tables := _token_tables(model, options)):
+        options["trainable_token_indices"] = {name: sorted(tokens) for name in tables}
+    # peft refuses dropout for the whole model if it has stacked experts, which cannot have any.
+    dropout = 0.0 if options.get("target_parameters") else settings.lora_dropout
+    model.name_or_path = str(source.folder) if source.is_local else source.name  # the adapter refers to it
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", message="fan_in_fan_out")  # peft corrects it for GPT-2's layers
+        warnings.filterwarnings("ignore", message="Unsupported layer type")  # of stacked experts, which it does wrap
+        try:
+            config = peft.LoraConfig(r=rank, lora_dropout=dropout, **options)
+            wrapped = peft.get_peft_model(model, config, revision=source.revision or None)
+        except ValueError as error:
+            remedy = "Change --lora-target-modules." if settings.lora_target_modules else "Leave out --lora-rank."
+            raise ConfigError(f"Cannot add LoRA to --model {source.name}: {error} {remedy}") from error
+    if "target_parameters" in options:
+        wrapped.active_peft_config.target_modules = set(options["target_modules"])  # peft shortens a long list
+        keep_expert_adapters_apart(wrapped)
+        keep_rows_apart(wrapped)
+    # peft trains a copy of each head. The unused original is frozen, so it must be bit-equal on every machine, which
+    # random initialisation does not guarantee.
+    for parameter in (parameter for head in heads.values() for parameter in head.parameters()):
+        nn.init.zeros_(parameter)
+    for module in list(wrapped.modules()):
+        if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
+            module.momentum = 0.0  # an adapter does not store running statistics
+        if dropout != settings.lora_dropout and _is_adapter(module) and not hasattr(module, "parameter_name"):
+            module.lora_dropout[wrapped.active_adapter] = nn.Dropout(settings.lora_dropout)
+    for parameter in wrapped.parameters() if settings.lora_modules_to_save or tokens else ():
+        if parameter.requires_grad:
+            parameter.data = parameter.data.float()  # small updates of a 16-bit weight are rounded away
+    return wrapped
+
+
+def _options(model: Any, rank: int, source: ModelSource, settings: TaskSettings) -> dict[str, Any]:
+    alpha = settings.lora_alpha or 2 * rank
+    options: dict[str, Any] = {"lora_alpha": int(alpha) if alpha == int(alpha) else alpha}
+    follows_structure = settings.model_version > 1 and not source.is_image_classifier
+    names = []
+    if settings.lora_target_modules not in ("", "all-linear"):
+        modules = structure.text_modules(model) if follows_structure else dict(model.named_modules())
+        flag = "--lora-target-modules"
+        names = checked_names(modules, settings.lora_target_modules, flag, with_stacks=follows_structure)
     if source.is_image_classifier:
         heads = classifier_heads(model)
         linear = (name for name, module in model.named_modules() if isinstance(module, nn.Linear))
         targets = [name for name in linear if name.partition(".")[0] not in heads]
         if not targets:
             raise ConfigError(f"--model {source.name} has no linear layers for LoRA. Leave out --lora-rank.")
-        options = {"target_modules": targets, "modules_to_save": list(heads)}
-    if settings.lora_target_modules not in ("", "all-linear"):
-        options["target_modules"] = _module_names(model, settings.lora_target_modules, "--lora-target-modules")
+        options |= {"target_modules": names or targets, "modules_to_save": list(heads)}
+    else:
+        options |= {"task_type": "CAUSAL_LM", "target_modules": names or "all-linear"}
+        options |= target_options(model, rank, alpha, names) if follows_structure else {}
     if settings.lora_modules_to_save:
-        saved = _module_names(model, settings.lora_modules_to_save, "--lora-modules-to-save")
+        saved = checked_names(dict(model.named_modules()), settings.lora_modules_to_save, "--lora-modules-to-save")
         options |= _fully_trained(model, sorted({*options.get("modules_to_save", ()), *saved}))
-    alpha = settings.lora_alpha or 2 * rank
-    options |= {"lora_alpha": int(alpha) if alpha == int(alpha) else alpha, "lora_dropout": settings.lora_dropout}
-    model.name_or_path = str(source.folder) if source.is_local else source.name  # the adapter refers to it
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message="fan_in_fan_out")  # peft corrects it for GPT-2's layers
-        try:
-            config = peft.LoraConfig(r=rank, **options)
-            wrapped = peft.get_peft_model(model, config, revision=source.revision or None)
-        except ValueError as error:
-            raise ConfigError(f"Cannot add LoRA to --model {source.name}: {error} Leave out --lora-rank.") from error
-    # peft trains a copy of each head. The unused original is frozen, so it must be bit-equal on every machine, which
-    # random initialisation does not guarantee.
-    for parameter in (parameter for head in heads.values() for parameter in head.parameters()):
-        nn.init.zeros_(parameter)
-    for module in wrapped.modules():
-        if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
-            module.momentum = 0.0  # an adapter does not store running statistics
-    for parameter in wrapped.parameters() if settings.lora_modules_to_save else ():
-        if parameter.requires_grad:
-            parameter.data = parameter.data.float()  # small updates of a 16-bit weight are rounded away
-    return wrapped
-
-
-def _matching(model: nn.Module, name: str) -> list[nn.Module]:
-    return [module for path, module in model.named_modules() if f".{path}".endswith(f".{name}")]
-
-
-def _module_names(model: nn.Module, text: str, flag: str) -> list[str]:
-    """Split a list of module names. peft would ignore a misspelt one as long as another matches."""
-    names = sorted(set(text.replace(",", " ").split()))
-    for name in names or [text]:
-        if not _matching(model, name):
-            owners = (
-                path for path, one in model.named_modules() if next(one.parameters(recurse=False), None) is not None
-            )
-            known = ", ".join(sorted({path.rpartition(".")[2] for path in owners if path}))
-            raise ConfigError(f"{flag}: the model has no module {name!r}. Choose from {known}.")
-    return names
+    return options
 
 
 def _fully_trained(model: Any, names: list[str]) -> dict[str, Any]:
     """Return peft's options. Tied embeddings stay tied, or the merged model would lose one of the two."""
-    modules = [module for name in names for module in _matching(model, name)]
-    weights = [parameter for module in modules for parameter in module.parameters()]
+    weights = [parameter for module in named_modules(model, names) for parameter in module.parameters()]
     if any(not weight.is_floating_point() for weight in weights):
         raise ConfigError(
             "--lora-modules-to-save names a layer that is in 4 bits, which cannot train. Name only embeddings, the "
@@ -89,3 +101,50 @@ def _fully_trained(model: Any, names: list[str]) -> dict[str, Any]:
         )
     uses = Counter(parameter for _, parameter in model.named_parameters(remove_duplicate=False))
     return {"modules_to_save": names, "ensure_weight_tying": any(uses[weight] > 1 for weight in weights)}
+
+
+def _token_tables(model: Any, options: dict[str, Any]) -> list[str]:
+    """Name the embeddings and the output head, unless they train in another way. Tied ones go together."""
+    others = named_modules(model, [*options["target_modules"], *options.get("modules_to_save", ())])
+    excluded = {one for module in others for one in module.parameters()}
+    tables = [one for one in (model.get_input_embeddings(), model.get_output_embeddings()) if one is not None]
+    excluded |= {one for table in tables if not can_train_rows(table) for one in table.parameters()}
+    modules = dict(model.named_modules())
+    chosen = [path for path, one in modules.items() if one in tables and excluded.isdisjoint(one.parameters())]
+    return short_names(chosen, modules)
+
+
+def _is_adapter(module: nn.Module) -> bool:
+    return "lora_A" in dict(module.named_children())
+
+
+def describe_lora(wrapped: Any) -> list[str]:
+    """Say which layers have adapters, which train fully, and which matrices stay frozen."""
+    modules = structure.text_modules(wrapped.get_base_model())
+    groups: dict[str, list[str]] = defaultdict(list)
+    adapted = set()
+    for path, module in modules.items():
+        if _is_adapter(module):
+            adapter: Any = module
+            name = getattr(adapter, "parameter_name", "weight")
+            adapted.add(weight := getattr(adapter.get_base_layer(), name))
+            place = "each expert's " if weight.dim() == 3 and hasattr(adapter, "parameter_name") else ""
+            groups[f"adapters of rank {adapter.r[wrapped.active_adapter]} on {place}"].append(f"{path}.{name}")
+    parts = [kind + _listed(paths) for kind, paths in groups.items()]
+    parts += [f"all of {', '.join(saved)}"] if (saved := wrapped.active_peft_config.modules_to_save) else []
+    frozen = [
+        f"{path}.{name}"
+        for path, module in modules.items()
+        for name, one in module.named_parameters(recurse=False)
+        if one.dim() > 1 and not (one.requires_grad or one in adapted or "original_module" in path or "bias" in name)
+    ]
+    count = sum(one.numel() for one in wrapped.parameters() if one.requires_grad)
+    sentences = [f"LoRA trains {count:,} values: {'; '.join(parts)}."]
+    return sentences + ([f"These have no adapter: {_listed(frozen)}."] if frozen else [])
+
+
+def _listed(paths: Iterable[str]) -> str:
+    """List the last telling part of each parameter's path, once."""
+    untelling = ("weight", "base_layer", "token_adapter")
+    names = ([part for part in path.split(".") if part not in untelling and not part.isdigit()] for path in paths)
+    return ", ".join(dict.fromkeys(parts[-1] for parts in names))

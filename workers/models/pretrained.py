@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatch
 from functools import cached_property
@@ -19,8 +19,11 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UnreachableError, UsageError
+from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
+from isles.workers.models.structure import is_multimodal
+from isles.workers.models.token_rows import untrained_tokens
 from isles.workers.tasks.sharing import HUB_PREFIX
 from isles.workers.training.memory import is_out_of_memory
 
@@ -40,6 +43,9 @@ CONFIG_FILES: Final = (
     "*.model",
     "*.tiktoken",
 )
+"""The digest of a model covers these and the weights, so stored runs depend on this list."""
+COMPANION_FILES: Final = ("*processor*.json", "[Ll][Ii][Cc][Ee][Nn][CcSs][Ee]*", "NOTICE*", "Notice*", "USE_POLICY*")
+"""Further files that belong in a result. A local folder may hold anything else, such as private notes."""
 WEIGHT_FILES: Final = ("model*.safetensors", "model.safetensors.index.json")
 """Pickled weights are never downloaded or loaded."""
 
@@ -55,9 +61,14 @@ class ModelSource:
         name: A local folder or a Hub name. With the prefix `hf://` it is always a Hub name.
         revision: Branch, tag or commit on the Hub; empty for the default branch.
         trust_remote_code: Whether Python files that come with the model may run.
+        is_whole: Use the checkpoint as it was published: a multimodal model with all its towers, and its companion
+            files. Otherwise use the class that transformers has for text generation.
     """
 
-    def __init__(self, name: str, revision: str = "", trust_remote_code: bool = False) -> None:
+    def __init__(
+        self, name: str, revision: str = "", trust_remote_code: bool = False, *, is_whole: bool = True
+    ) -> None:
+        self.is_whole = is_whole
         self.is_local = not name.startswith(HUB_PREFIX) and Path(name).expanduser().exists()
         self.name = name.removeprefix(HUB_PREFIX)
         self._revision = revision
@@ -72,7 +83,7 @@ class ModelSource:
             folder = Path(self.name).expanduser().resolve()
         else:
             code = ("*.py",) if self._options["trust_remote_code"] else ()
-            folder = self._download(CONFIG_FILES + code, self._revision)
+            folder = self._download(CONFIG_FILES + code + (COMPANION_FILES if self.is_whole else ()), self._revision)
         if (folder / "adapter_config.json").exists():
             raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first with `isles export --merge`.")
         if not (folder / "config.json").is_file():
@@ -97,7 +108,7 @@ class ModelSource:
                 f"--model {self.name} is quantised with {kind}, which cannot be trained. Use the unquantised model, "
                 "with --load-in-4bit if memory is short."
             )
-        if not _is_causal(config) and not _is_image_classifier(config):
+        if not _is_causal(config) and not _is_image_classifier(config) and not _has_causal_decoder(config):
             raise UsageError(
                 f"--model {self.name} has type {config.model_type!r}, which is neither a causal language model nor "
                 "an image classifier. Train it with a custom task (--task module:function)."
@@ -106,7 +117,21 @@ class ModelSource:
 
     @property
     def is_image_classifier(self) -> bool:
-        return not _is_causal(self.config)
+        return not _is_causal(self.config) and _is_image_classifier(self.config)
+
+    @property
+    def _auto_class(self) -> Any:
+        config = self.config
+        if self.is_image_classifier:
+            return transformers.AutoModelForImageClassification
+        if not _is_causal(config):
+            return transformers.AutoModelForMultimodalLM
+        is_text_only = modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.model_type) in (
+            config.architectures or ()
+        )
+        has_own_code = "AutoModelForCausalLM" in getattr(config, "auto_map", {})
+        has_towers = self.is_whole and is_multimodal(config) and not is_text_only and not has_own_code
+        return transformers.AutoModelForMultimodalLM if has_towers else transformers.AutoModelForCausalLM
 
     @property
     def vocab_size(self) -> int:
@@ -119,6 +144,8 @@ class ModelSource:
         # Without tokenizer files, transformers builds an empty tokenizer instead of failing.
         if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:
             raise UsageError(f"--model {self.name} has no tokenizer files. Add them with tokenizer.save_pretrained().")
+        if self.is_whole and not tokenizer.chat_template and (path := self.folder / "chat_template.json").is_file():
+            tokenizer.chat_template = read_chat_template(str(path))  # where a multimodal processor keeps it
         return tokenizer
 
     @cached_property
@@ -149,8 +176,7 @@ class ModelSource:
         self, config: Any, dtype: torch.dtype, *, from_scratch: bool, in_4bit_on: torch.device | None = None
     ) -> Any:
         """Build the model on the CPU, or in 4 bits on a device. New weights are drawn from torch's global generator."""
-        is_image = self.is_image_classifier
-        auto = transformers.AutoModelForImageClassification if is_image else transformers.AutoModelForCausalLM
+        is_image, auto = self.is_image_classifier, self._auto_class
         # An explicit None overrides a config that names an attention kernel on the Hub, which is remote code.
         options = {"dtype": dtype, "attn_implementation": None, **self._options}
         with self._loading("weights"):
@@ -175,14 +201,32 @@ class ModelSource:
 
     def load_generation_config(self, model: Any) -> None:
         """Give a model that was built from the config the generation settings that `from_pretrained` would."""
-        if not model.can_generate():
-            return
+        if model.can_generate():
+            model.generation_config = self.generation_config()
+
+    def generation_config(self) -> Any:
+        """Read the generation settings that `from_pretrained` gives the model, also when it loads an adapter."""
         with self._loading("generation config"):
             if (self.folder / "generation_config.json").is_file():
-                model.generation_config = transformers.GenerationConfig.from_pretrained(self.folder)
-            else:
-                config = json.loads((self.folder / "config.json").read_bytes())
-                model.generation_config = transformers.GenerationConfig.from_model_config(config)
+                return transformers.GenerationConfig.from_pretrained(self.folder)
+            config = json.loads((self.folder / "config.json").read_bytes())
+            return transformers.GenerationConfig.from_model_config(config)
+
+    @property
+    def companion_files(self) -> list[Path]:
+        """The tokenizer, processor and licence files."""
+        own = ("config.json", "generation_config.json")
+        return [path for path in self._files(CONFIG_FILES + COMPANION_FILES) if path.name not in own]
+
+    @property
+    def tensor_files(self) -> list[Path]:
+        """The safetensors files. Downloads them."""
+        return [path for path in self._weight_files if path.suffix == ".safetensors"]
+
+    def untrained_tokens(self, candidates: Sequence[int]) -> list[int]:
+        """Return those of `candidates` that pre-training never saw. Downloads the weights."""
+        with self._loading("weights"):
+            return untrained_tokens(self.tensor_files, self.vocab_size, candidates)
 
     @cached_property
     def _weight_files(self) -> list[Path]:
@@ -260,6 +304,13 @@ def _is_causal(config: Any) -> bool:
         and not getattr(config, "is_encoder_decoder", False)
         and (not is_encoder or getattr(config, "is_decoder", False))
     )
+
+
+def _has_causal_decoder(config: Any) -> bool:
+    """Return whether a multimodal model is a causal language model with more inputs, as Qwen-VL is."""
+    parts = (config, text := config.get_text_config())
+    has_encoder = any(getattr(one, "is_encoder_decoder", False) for one in parts)
+    return is_multimodal(config) and hasattr(text, "vocab_size") and not has_encoder
 
 
 def _is_image_classifier(config: Any) -> bool:

@@ -76,7 +76,7 @@ class TaskSettings(DataSettings, _TrainingSettings):
     model: Text = Field(default="", description="causal language model or image classifier: a Hub name or a folder")
     revision: Text = Field(default="", description="branch, tag or commit of a Hub model; the run pins the commit")
     lora_rank: Annotated[int, Field(ge=0, le=4096)] = Field(
-        default=0, description="train LoRA adapters of this rank on all linear layers; 0 = train all weights"
+        default=0, description="train LoRA adapters of this rank on linear layers and experts; 0 = train all weights"
     )
     lora_alpha: NotNegative = Field(default=0.0, description="adapters are scaled by alpha / rank; 0 = twice the rank")
     lora_dropout: Annotated[float, Field(ge=0, lt=1)] = Field(
@@ -90,6 +90,9 @@ class TaskSettings(DataSettings, _TrainingSettings):
     )
     load_in_4bit: bool = Field(
         default=False, description="QLoRA: keep the frozen linear layers in 4 bits; needs bitsandbytes"
+    )
+    model_version: Annotated[int, Field(ge=1, le=2)] = Field(
+        default=2, description="version of the rules that choose model class and adapters; a stored run keeps its own"
     )
     from_scratch: bool = Field(default=False, description="initialise the model randomly from its config")
     dtype: Literal["fp32", "bf16", "fp16"] = Field(

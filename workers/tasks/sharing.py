@@ -42,7 +42,7 @@ ALWAYS_RECORDED: Final = frozenset(
     }
 )  # fmt: skip
 """The settings that wire 3.0 workers know. Others are recorded only if they differ from `implied`."""
-FORMER_DEFAULTS: Final[Mapping[str, Scalar]] = {"dtype": "fp32", "data_version": 1}
+FORMER_DEFAULTS: Final[Mapping[str, Scalar]] = {"dtype": "fp32", "data_version": 1, "model_version": 1}
 """What a record means by leaving out a setting that has another default in new runs."""
 
 COMMIT: Final = re.compile(r"[0-9a-f]{40}")
@@ -55,7 +55,8 @@ def implied(name: str) -> Scalar:
 
 def recorded(settings: TaskSettings) -> dict[str, Scalar]:
     """Select the settings for the run record. The task adds its pinned sources."""
-    values = settings.model_dump(exclude=set(LOCAL if settings.data else LOCAL | {"data_version"}))
+    unused = {f"{source}_version" for source in ("data", "model") if not getattr(settings, source)}
+    values = settings.model_dump(exclude=set(LOCAL | unused))
     return {name: value for name, value in values.items() if name in ALWAYS_RECORDED or value != implied(name)}
 
 

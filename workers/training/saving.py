@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -16,17 +16,21 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, UsageError
+from isles.proto.messages import ReportInfo
 from isles.proto.runtime.atomic_files import replacing
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES
+from isles.workers.tasks.model_card import CARD_FILE, model_card
 from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""
 FOLDER_DESCRIPTION: Final = "isles.json"
 """In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
+LOSS_METRIC: Final = "validation_loss"
+"""Name of the validation loss in reports."""
 SHARD_INDEX: Final = "model.safetensors.index.json"
 NUMBER_CHARACTERS_MAX: Final = 24
 """Room in a header for each version and for the token count, which are known only after the last tensor."""
@@ -62,14 +66,23 @@ def save_folder(task: Any, model: nn.Module, parameters: GlobalParameters, outpu
     """Write `model`, which holds `parameters`, with the task's `save`. Raises UsageError."""
     with _replacing_folder(parameters, output) as partial:
         task.save(model, partial)
+        _write_card(parameters, partial, ())
 
 
 def save_pretrained(
-    task: Any, parameters: GlobalParameters, output: Path, *, file: Path | None, merge: bool, shard_bytes: int
+    task: Any,
+    parameters: GlobalParameters,
+    output: Path,
+    *,
+    file: Path | None,
+    merge: bool,
+    shard_bytes: int,
+    reports: Sequence[ReportInfo] = (),
 ) -> None:
     """Write a folder for `from_pretrained`. `file` is an export of `parameters`, if there is one. Raises UsageError.
 
     transformers must do the writing, since it renames and splits some tensors. It gets them as a memory-mapped file.
+    The model card gives the validation loss if `reports` has one for exactly these versions.
     """
     with _replacing_folder(parameters, output) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
         _check_space(parameters, output, num_copies=1 if file else 2)
@@ -90,6 +103,14 @@ def save_pretrained(
                 )
         model.load_state_dict(tensors, strict=False, assign=is_whole)
         task.save(model, partial, merge=merge, shard_bytes=shard_bytes)
+        _write_card(parameters, partial, reports)
+
+
+def _write_card(parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo]) -> None:
+    losses = [one.value for one in reports if one.name == LOSS_METRIC and one.versions == parameters.versions]
+    is_adapter = (folder / "adapter_config.json").exists()
+    card = model_card(parameters.record, parameters.tokens, losses[-1] if losses else None, is_adapter=is_adapter)
+    (folder / CARD_FILE).write_text(card, encoding="utf-8")
 
 
 def _write_files(parameters: GlobalParameters, layout: Mapping[Path, Specs]) -> None:
@@ -129,6 +150,8 @@ def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Pa
         with tempfile.TemporaryDirectory(dir=output, prefix=".partial-") as temporary:
             partial = Path(temporary)
             yield partial
+            if (output / CARD_FILE).exists() and output / CARD_FILE not in earlier:  # the user's own
+                (partial / CARD_FILE).unlink(missing_ok=True)
             names = sorted(path.name for path in partial.iterdir())
             description = json.dumps(describe(parameters) | {"files": names}, indent=2, sort_keys=True)
             (partial / FOLDER_DESCRIPTION).write_text(description + "\n", encoding="utf-8")

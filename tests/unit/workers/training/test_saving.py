@@ -81,7 +81,7 @@ def test_a_streamed_folder_equals_that_of_the_model_in_memory(
     task.save(model, tmp_path / "plain", merge=True, shard_bytes=10_000)
     names = {path.name for path in (tmp_path / "plain").iterdir()}
     assert "model.safetensors.index.json" in names
-    assert {path.name for path in (tmp_path / "streamed").iterdir()} == names | {"isles.json"}
+    assert {path.name for path in (tmp_path / "streamed").iterdir()} == names | {"isles.json", "README.md"}
     shards = {name for name in names if name.endswith(".safetensors")}  # filled in different orders
     found, expected = (
         {key: one for name in shards for key, one in load_file(tmp_path / folder / name).items()}

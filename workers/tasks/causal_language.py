@@ -1,0 +1,195 @@
+"""Next-token prediction with a transformers language model, or with the text half of a multimodal one."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+
+from isles.proto.digests import digest_of
+from isles.proto.errors import ConfigError, UsageError
+from isles.proto.run_record import Scalar
+from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
+from isles.workers.data.chat_template import read_chat_template
+from isles.workers.data.dataset import PreparedData, load_text
+from isles.workers.data.notes import Notes
+from isles.workers.models.casting import without_casts
+from isles.workers.models.causal_checks import find_fault
+from isles.workers.models.causal_loss import router_weight
+from isles.workers.models.pretrained import ModelSource
+from isles.workers.tasks.causal_step import CausalStep
+from isles.workers.tasks.configured import Batch
+from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
+from isles.workers.tasks.settings import TaskSettings
+
+TEMPLATE_DIGEST: Final = "meta_chat_template_digest"
+STOP_TOKENS: Final = "meta_stop_tokens"
+TRAINED_TOKENS: Final = "meta_trained_tokens"
+TOKENS_SHOWN: Final = 8
+
+
+class CausalLanguageTask(PretrainedTask, CausalStep):
+    """Next-token prediction with a dense or mixture-of-experts model."""
+
+    def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
+        """Set up the task. Raises ConfigError if `--chat-template` is not the file of the run."""
+        super().__init__(settings, source, metadata)
+        self._template = read_chat_template(settings.chat_template) if settings.chat_template else ""
+        self._template_digest = digest_of(self._template.encode()) if self._template else ""
+        if metadata and (expected := metadata.get(TEMPLATE_DIGEST, "")) != self._template_digest:
+            if not expected:
+                raise ConfigError("This run uses the model's own chat template. Leave out --chat-template.")
+            own = f"{settings.chat_template} has {self._template_digest:.12}" if self._template else "none was given"
+            raise ConfigError(
+                f"This run was started with a --chat-template file of content digest {expected!s:.12}, but {own}. "
+                "Pass --chat-template with a copy of that file; templates are never taken from a run."
+            )
+
+    def _load_data(self) -> PreparedData:
+        source = self._source
+        return load_text(self._settings, source.tokenizer, self._settings.context, vocab_size=source.vocab_size)
+
+    @property
+    def _is_chat(self) -> bool:
+        return bool(self._metadata["meta_is_chat"]) if self._metadata else self.data.layout in CHAT_LAYOUTS
+
+    @property
+    def _has_chats(self) -> bool:
+        """Whether any example was rendered with a template, even if most were not."""
+        if self._metadata:
+            return bool(self._metadata.get("meta_has_chats", self._is_chat))
+        return self._is_chat or bool(self.data.chat_template)
+
+    def _data_metadata(self) -> dict[str, Scalar]:
+        if self._metadata:
+            return dict(self._metadata)
+        entries: dict[str, Scalar] = {"meta_is_chat": self._is_chat, "meta_has_chats": self._has_chats}
+        entries |= in_pieces(STOP_TOKENS, self._stop_tokens) | in_pieces(TRAINED_TOKENS, self._trained_tokens)
+        return entries | ({TEMPLATE_DIGEST: self._template_digest} if self._template else {})
+
+    @cached_property
+    def _stop_tokens(self) -> list[int]:
+        """The tokens that end the trained replies."""
+        if self._settings.data_version > 1:
+            return self._recorded_list(STOP_TOKENS) if self._metadata else list(self.data.stop_token_ids)
+        token = ChatRenderer(self._tokenizer, Notes()).end_of_turn if self._is_chat else ""
+        return [self._tokenizer.convert_tokens_to_ids(token)] if token else []
+
+    @cached_property
+    def _trained_tokens(self) -> list[int]:
+        if self._metadata or not self._settings.lora_rank or self._settings.model_version == 1:
+            return self._recorded_list(TRAINED_TOKENS)
+        return self._source.untrained_tokens([*self.data.special_token_ids, *self._replaced_stops.values()])
+
+    @cached_property
+    def _replaced_stops(self) -> dict[int, int]:
+        """Stop tokens at which the base model does not stop -> the token that an adapter learns to predict instead.
+
+        transformers and inference servers take the stop tokens from the base model, whatever an adapter's folder says.
+        """
+        if not self._settings.lora_rank or self._settings.model_version == 1:
+            return {}
+        own, eos = _end_tokens(self._source.generation_config()), self._tokenizer.eos_token_id
+        own = [token for token in own if 0 <= token < len(self._tokenizer)]
+        others = [token for token in self.data.stop_token_ids if token not in own]
+        return dict.fromkeys(others, eos if eos in own else own[0]) if own else {}
+
+    def _collate(self, examples: Sequence[Any]) -> Batch:
+        batch = super()._collate(examples)
+        for token, replacement in self._replaced_stops.items():
+            batch["labels"].masked_fill_(batch["labels"] == token, replacement)
+        return batch
+
+    @property
+    def data_warnings(self) -> Sequence[str]:
+        own = _end_tokens(self._source.generation_config())
+        known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
+        if not (unknown := set(self.data.stop_token_ids) - known):
+            return self.data.warnings
+        warning = (
+            f"Replies at this site end with {self._shown(sorted(unknown))}, which the data that started the run did "
+            "not have. Add that to eos_token_id in the result's generation_config.json."
+        )
+        return [*self.data.warnings, warning]
+
+    def inspect(self, model: Any) -> list[str]:
+        """Describe the training. Raises UsageError for a model that would silently learn something else."""
+        if fault := find_fault(model):
+            fault = f"--model {self._source.name} cannot be trained to predict the next token: {fault}."
+            if self._settings.model_version > 1:
+                raise UsageError(f"{fault} Use another model, or a custom task (--task module:function).")
+        sentences = [*([fault] if fault else []), *super().inspect(model)]
+        if self._trained_tokens:
+            has_rows = bool(model.active_peft_config.trainable_token_indices)
+            remedy = "" if self._settings.lora_modules_to_save else " Name the embeddings in --lora-modules-to-save."
+            outcome = "Their embedding rows train too." if has_rows else f"Their rows cannot train alone.{remedy}"
+            sentences.append(f"The base model has not learnt the tokens {self._shown(self._trained_tokens)}. {outcome}")
+        if replaced := self._replaced_stops:
+            sentences.append(
+                f"The base model does not stop at {self._shown(list(replaced))}, and an adapter cannot change that, so "
+                f"it learns to end its replies with {self._shown(list(replaced.values())[:1])}."
+            )
+        return sentences
+
+    def _shown(self, tokens: list[int]) -> str:
+        more = f" and {len(tokens) - TOKENS_SHOWN} more" if len(tokens) > TOKENS_SHOWN else ""
+        return ", ".join(self._tokenizer.convert_ids_to_tokens(tokens[:TOKENS_SHOWN])) + more
+
+    @cached_property
+    def _tokenizer(self) -> Any:
+        """The tokenizer with the chat template that training used."""
+        tokenizer = self._source.tokenizer
+        if self._template or (not tokenizer.chat_template and self._has_chats):
+            tokenizer = copy.deepcopy(tokenizer)
+            tokenizer.chat_template = self._template or DEFAULT_CHAT_TEMPLATE
+        return tokenizer
+
+    @property
+    def has_batch_loss(self) -> bool:
+        return bool(router_weight(self._source.config))
+
+    def _save_processor(self, folder: Path) -> None:
+        self._tokenizer.save_pretrained(folder)
+
+    def _adapt(self, model: Any) -> None:
+        """Stop generation at the end of a turn too, which is not a base model's EOS token."""
+        if not model.can_generate():
+            return
+        own = model.generation_config.eos_token_id
+        ends = {self._tokenizer.eos_token_id, *_end_tokens(model.generation_config), *self._stop_tokens} - {None}
+        if ends and ends != {own if isinstance(own, int) else None}:
+            model.generation_config.eos_token_id = sorted(ends)
+
+    def sample(self, model: Any, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
+        """Answer `prompt` as the assistant if the run trained on chats; otherwise continue it."""
+        tokenizer = self._tokenizer
+        if self._is_chat:
+            turn = [{"role": "user", "content": prompt}]
+            ids = tokenizer.apply_chat_template(turn, add_generation_prompt=True, return_dict=True)["input_ids"]
+        else:
+            ids = tokenizer(prompt)["input_ids"] or [tokenizer.eos_token_id]
+        limit = getattr(self._source.config.get_text_config(), "max_position_embeddings", None) or len(ids) + num_tokens
+        if len(ids) >= limit:
+            raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
+        inputs = torch.tensor([ids], device=model.device)
+        torch.manual_seed(seed)
+        with without_casts(model):
+            output = model.generate(
+                input_ids=inputs,
+                attention_mask=torch.ones_like(inputs),
+                max_new_tokens=min(num_tokens, limit - len(ids)),
+                do_sample=temperature > 0,
+                **({"temperature": temperature} if temperature > 0 else {}),
+            )
+        # Decoded with the prompt, since some tokenizers drop the leading space of a text.
+        before, after = (str(tokenizer.decode(one, skip_special_tokens=True)) for one in (ids, output[0]))
+        return ("\n" if self._is_chat else "") + after[len(before) :]
+
+
+def _end_tokens(generation_config: Any) -> list[int]:
+    ends = generation_config.eos_token_id
+    return [] if ends is None else [ends] if isinstance(ends, int) else list(ends)

@@ -1,0 +1,123 @@
+"""Image classification with a transformers model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from PIL import Image, ImageOps
+from torch import Tensor, nn
+from torch.nn import functional
+
+from isles.proto.errors import ConfigError, UsageError
+from isles.proto.run_record import Scalar
+from isles.workers.data.dataset import PreparedData, load_images
+from isles.workers.models.pretrained import classifier_heads
+from isles.workers.tasks.configured import Batch
+from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
+from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
+
+
+class ImageClassificationTask(PretrainedTask):
+    """Single-label image classification. One image counts as one token."""
+
+    def _load_data(self) -> PreparedData:
+        data = load_images(self._settings)
+        if self._metadata and (unknown := sorted(set(data.labels) - set(self._classes))):
+            raise ConfigError(
+                f"--data has the class {unknown[0]!r}, which this run does not have. The worker that starts a run "
+                "must have an image of every class."
+            )
+        return data
+
+    @cached_property
+    def _classes(self) -> list[str]:
+        """The model's own classes if they include the data's, so that its trained head is kept; else the data's."""
+        if self._metadata:
+            return self._recorded_list("meta_classes")
+        own = [name for _, name in sorted(self._source.config.id2label.items())]
+        if not self._settings.data:  # for `isles plan`
+            return own
+        return own if self.is_fine_tuning and set(self.data.labels) <= set(own) else list(self.data.labels)
+
+    @cached_property
+    def _class_ids(self) -> dict[str, int]:
+        return {name: number for number, name in enumerate(self._classes)}
+
+    def _data_metadata(self) -> dict[str, Scalar]:
+        return in_pieces("meta_classes", self._classes)
+
+    def _config(self) -> Any:
+        config = super()._config()
+        config.id2label, config.label2id = dict(enumerate(self._classes)), self._class_ids
+        config.problem_type = "single_label_classification"
+        return config
+
+    def _save_processor(self, folder: Path) -> None:
+        self._source.image_processor.save_pretrained(folder)
+        if not (folder / "config.json").exists():  # an adapter has no other place for the class names
+            self._config().save_pretrained(folder / "base_config")
+
+    def _adapt(self, model: Any) -> None:
+        """Reset a head that was trained for other classes, even if their number is the same."""
+        if model.config.id2label != self._source.config.id2label:
+            for parameter in (one for head in classifier_heads(model).values() for one in head.parameters()):
+                if len(parameter) == len(self._classes):
+                    nn.init.normal_(parameter, std=0.02 if parameter.dim() > 1 else 0.0)
+
+    def _pixels(self, images: list[Any]) -> Tensor:
+        pixels: Tensor = self._source.image_processor(images, return_tensors="pt")["pixel_values"]
+        return pixels
+
+    def _collate(self, examples: Sequence[Any]) -> Batch:
+        labels = [self._class_ids[self.data.labels[label]] for _, label in examples]
+        return {"pixel_values": self._pixels([image for image, _ in examples]), "labels": torch.tensor(labels)}
+
+    def count_tokens(self, batch: Batch) -> int:
+        return len(batch["labels"])
+
+    @property
+    def example_tokens_max(self) -> int:
+        return 1
+
+    def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
+        ranges = row_ranges(self.count_tokens(batch), 1, limit)
+        pieces = [{name: values[rows] for name, values in batch.items()} for rows in ranges]
+        return [Part(piece, self.count_tokens(piece) / self.count_tokens(batch)) for piece in pieces]
+
+    def largest_batch(self, size: int) -> Batch:
+        pixels = self._pixels([Image.new("RGB", (256, 256))]).repeat_interleave(size, dim=0)
+        return {"pixel_values": pixels, "labels": torch.zeros(size, dtype=torch.long)}
+
+    def loss(self, model: Any, batch: Batch) -> Tensor:
+        return functional.cross_entropy(_logits(model, batch["pixel_values"]), batch["labels"].to(model.device))
+
+    @torch.no_grad()
+    def validation_metrics(self, model: nn.Module) -> dict[str, float]:
+        """Return the loss in nats per image, and the top-1 accuracy."""
+        pairs = [(_logits(model, one["pixel_values"]).cpu(), one["labels"]) for one in self._validation_batches()]
+        logits, labels = (torch.cat(parts) for parts in zip(*pairs, strict=True))
+        accuracy = (logits.argmax(dim=1) == labels).float().mean()
+        return {"loss": float(functional.cross_entropy(logits, labels)), "accuracy": float(accuracy)}
+
+    def validation_loss(self, model: nn.Module) -> float:
+        return self.validation_metrics(model)["loss"]
+
+    @torch.no_grad()
+    def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
+        """Classify the image whose path is `prompt`."""
+        try:
+            with Image.open(prompt) as image:
+                pixels = self._pixels([ImageOps.exif_transpose(image).convert("RGB")])
+        except OSError as error:
+            raise UsageError(f"Cannot read {prompt!r} ({error}). Pass an image file as --prompt.") from error
+        probability, label = _logits(model, pixels)[0].softmax(dim=0).max(dim=0)
+        return f": {self._classes[int(label)]} ({float(probability):.0%})"
+
+
+def _logits(model: Any, pixels: Tensor) -> Tensor:
+    logits: Tensor = model(pixel_values=pixels.to(model.device, model.dtype)).logits
+    return logits.float()

@@ -1,0 +1,52 @@
+"""The README.md of an exported model. It is made from the run record, which holds no local path and no URL."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from isles.proto.run_record import RunRecord, Scalar
+from isles.workers.tasks.sharing import HUB_PREFIXES, implied
+
+CARD_FILE: Final = "README.md"
+HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+SHOWN: Final = ("context", "batch_size", "optimizer", "learning_rate", "warmup_fraction", "weight_decay")
+SHOWN_IF_SET: Final = ("lora_rank", "lora_alpha", "lora_dropout", "dtype", "load_in_4bit", "private_data")
+
+
+def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapter: bool) -> str:
+    """Return the card for weights that were trained on `tokens` and have the validation loss `loss`, if known."""
+    settings = record.task_settings
+    model, data = _hub_name(settings, "model"), _hub_name(settings, "data")
+    is_text, is_new = "meta_is_chat" in settings, bool(settings.get("from_scratch"))
+    header = {
+        "library_name": "peft" if is_adapter else "transformers",
+        "pipeline_tag": None if is_text else "image-classification",
+        "base_model": None if is_new else model,
+        "datasets": [data] if data else None,
+        "tags": ["isles"],
+    }
+    base = f"`{model}`, revision `{settings.get('revision')!s:.12}`" if model else "a local model"
+    unit = "token" if is_text else "image"
+    rows = {
+        "Architecture of" if is_new else "Base model": base,
+        "Data": f"`{data}`, revision `{settings.get('data_revision')!s:.12}`" if data else "local files",
+        f"Trained {unit}s": f"{round(tokens):,}",
+        **({} if loss is None else {"Validation loss": f"{loss:.4f} nats per {unit}"}),
+    }
+    names = [*(SHOWN if is_text else SHOWN[1:]), *(name for name in SHOWN_IF_SET if settings.get(name))]
+    rows |= {f"`{name}`": str(settings.get(name, implied(name))) for name in names}
+    with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"
+    kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
+    lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]
+    lines += ["# Model card", "", f"{kind}, trained with isles.", "", "| | |", "|---|---|"]
+    return "\n".join([*lines, *(f"| {name} | {value} |" for name, value in rows.items()), ""])
+
+
+def _hub_name(settings: Mapping[str, Scalar], source: str) -> str:
+    """Return the repository that the run pins, without a data set's config; empty for local files."""
+    value, prefix = str(settings.get(source, "")), HUB_PREFIXES[source]
+    name = value.removeprefix(prefix).partition(":")[0]
+    return name if value.startswith(prefix) and HUB_NAME.fullmatch(name) else ""

@@ -1,0 +1,219 @@
+"""What the tasks behind `--model` share: loading, wrapping and saving a transformers model."""
+
+from __future__ import annotations
+
+import copy
+import json
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import nn
+
+from isles.proto.errors import ConfigError
+from isles.proto.run_record import Scalar
+from isles.workers.models.casting import cast_on_use
+from isles.workers.models.lora import add_lora, describe_lora
+from isles.workers.models.pretrained import ModelSource
+from isles.workers.models.published_files import add_unused_weights, copy_missing
+from isles.workers.models.quantisation import dequantise, describe_quantised, is_4bit, prepare_quantised, use_stand_ins
+from isles.workers.models.structure import freeze_other_towers, other_towers
+from isles.workers.tasks.base import SHARD_BYTES
+from isles.workers.tasks.configured import DataTask
+from isles.workers.tasks.settings import TaskSettings
+from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
+
+SCALAR_LENGTH_MAX: Final = 4096
+"""Longest text in the run record."""
+DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+HOST: Final = torch.device("cpu")
+
+
+class PretrainedTask(DataTask):
+    """Loads, wraps and saves the model; subclasses supply data and loss."""
+
+    supports_autocast = True
+
+    def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
+        super().__init__(settings)
+        self._source = source
+        self._metadata = metadata
+
+    def check_model(self) -> None:
+        """Raise ConfigError if the model's files are not those of the run. Downloads the weights."""
+        if (expected := self._metadata.get("meta_model_digest")) and expected != self._model_digest:
+            raise ConfigError(
+                f"--model {self._source.name} has content digest {self._model_digest[:12]}, but the run's model has "
+                f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files."
+            )
+
+    @abstractmethod
+    def _data_metadata(self) -> dict[str, Scalar]:
+        """Return what export and sampling must know about the data."""
+
+    @abstractmethod
+    def _save_processor(self, folder: Path) -> None: ...
+
+    @abstractmethod
+    def _adapt(self, model: Any) -> None:
+        """Adapt a freshly loaded model to the data."""
+
+    @property
+    def _trained_tokens(self) -> list[int]:
+        """The tokens whose embedding rows train beside the adapters."""
+        return []
+
+    def _recorded_list(self, name: str) -> list[Any]:
+        """Read a list that `in_pieces` has put into the run record; empty if it is not there."""
+        pieces = sorted(key for key in self._metadata if key.startswith(f"{name}_"))
+        return list(json.loads("".join(str(self._metadata[key]) for key in pieces) or "[]"))
+
+    def _config(self) -> Any:
+        return copy.deepcopy(self._source.config)
+
+    @cached_property
+    def _model_digest(self) -> str:
+        return self._source.digest(with_weights=not self._settings.from_scratch)
+
+    @property
+    def is_fine_tuning(self) -> bool:
+        return not self._settings.from_scratch
+
+    @property
+    def shared_settings(self) -> dict[str, Scalar]:
+        shared = {name: value for name, value in super().shared_settings.items() if name not in GPT_ONLY}
+        if not self._source.is_local:
+            shared |= {"model": HUB_PREFIX + self._source.name, "revision": self._source.revision}
+        return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
+
+    def build_model(self, seed: int) -> nn.Module:
+        return self.build_on(seed, HOST)
+
+    def build_on(self, seed: int, device: torch.device) -> nn.Module:
+        model = self._wrap(self._load(seed, device if self._settings.load_in_4bit else None))
+        return model if self._settings.load_in_4bit else model.to(device)
+
+    def build_for_export(self, seed: int) -> nn.Module:
+        """Build the model without quantising it, which takes minutes on a CPU and does not change an adapter."""
+        return self._wrap(self._load(seed, HOST if is_4bit(self._source.config) else None))
+
+    def build_meta_model(self) -> nn.Module:
+        with torch.device("meta"):
+            model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
+            if self._settings.load_in_4bit:
+                use_stand_ins(model, self._source.config)
+            return self._wrap(model, with_rows=False)  # choosing the rows takes weights, and they are only a few
+
+    def _load(self, seed: int, in_4bit_on: torch.device | None) -> Any:
+        self.check_model()
+        settings, config = self._settings, self._config()
+        torch.manual_seed(seed)
+        model = self._source.load(
+            config, DTYPES[settings.dtype], from_scratch=settings.from_scratch, in_4bit_on=in_4bit_on
+        )
+        if in_4bit_on:
+            prepare_quantised(model, self._model_digest)
+        self._adapt(model)
+        return model
+
+    def _wrap(self, model: Any, *, with_rows: bool = True) -> nn.Module:
+        """Add checkpointing, adapters and casts, as the settings ask."""
+        settings = self._settings
+        if settings.gradient_checkpointing:
+            if not model.supports_gradient_checkpointing:
+                raise ConfigError(f"{type(model).__name__} does not support --gradient-checkpointing. Leave it out.")
+            self.set_checkpointing(model, True)
+        built: nn.Module = model
+        if settings.lora_rank:
+            tokens = self._trained_tokens if with_rows else []
+            built = add_lora(model, settings.lora_rank, self._source, settings, tokens)
+        elif self._source.is_whole:
+            freeze_other_towers(model)
+        if (settings.dtype != "fp32" or settings.load_in_4bit) and not self._source.is_image_classifier:
+            cast_on_use(built)
+        return built
+
+    def can_checkpoint(self, model: Any) -> bool:
+        return bool(model.supports_gradient_checkpointing) and self.can_split(model)  # BatchNorm would count twice
+
+    def set_checkpointing(self, model: Any, is_on: bool) -> None:
+        if is_on and not model.is_activation_checkpointing:
+            model.activation_checkpointing_enable()
+            model.disable_input_require_grads()  # only reentrant checkpointing needs them
+        elif not is_on and model.is_activation_checkpointing:
+            model.activation_checkpointing_disable()
+
+    def inspect(self, model: Any) -> list[str]:
+        settings = self._settings
+        sentences = describe_lora(model) if settings.lora_rank else []
+        if self._source.is_whole and (towers := other_towers(model.get_base_model() if settings.lora_rank else model)):
+            sentences.append(f"Only the text half of this multimodal model trains. Frozen: {', '.join(towers)}.")
+        return [*sentences, *([describe_quantised(model)] if settings.load_in_4bit else []), *super().inspect(model)]
+
+    def build_skeleton(self) -> nn.Module:
+        """Build the model without LoRA on the meta device, for saving weights that come from elsewhere."""
+        self.check_model()
+        with torch.device("meta"):
+            model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
+        if not self._settings.from_scratch:
+            self._source.load_generation_config(model)
+        self._adapt(model)
+        skeleton: nn.Module = model
+        return skeleton
+
+    def save(self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES) -> None:
+        """Write a folder for `from_pretrained`. `merge` folds a LoRA adapter into `model`, which changes it."""
+        source = self._source
+        if self._settings.lora_rank and not merge:
+            model.save_pretrained(folder, save_embedding_layers=False)
+            (folder / "README.md").unlink(missing_ok=True)  # peft's card is empty, and may name a local path
+        else:
+            model = self._merged(model) if self._settings.lora_rank else model
+            _save_weights(model, folder, shard_bytes)
+            if source.is_whole:
+                add_unused_weights(model, source.tensor_files, folder)
+        if model.can_generate():
+            model.generation_config.to_json_file(folder / "generation_config.json", use_diff=True)
+        self._save_processor(folder)
+        if source.is_whole:
+            is_replaced = bool(self._settings.chat_template)
+            files = (one for one in source.companion_files if not (is_replaced and one.stem == "chat_template"))
+            copy_missing(files, folder)
+
+    def _merged(self, trained: Any) -> Any:
+        model: Any = self._dequantised(trained) if self._settings.load_in_4bit else trained
+        for name, parameter in model.named_parameters():
+            if parameter.requires_grad and "lora_" not in name:  # a fully trained module is in fp32
+                parameter.data = parameter.data.to(DTYPES[self._settings.dtype])
+        return model.merge_and_unload()
+
+    def _dequantised(self, trained: Any) -> nn.Module:
+        """Put the adapters of `trained` on the values of the 4-bit weights, whose errors they have learnt to offset."""
+        base = self._load(0, HOST)
+        dequantise(base)
+        for path, tower in other_towers(trained.get_base_model()).items():
+            if all(one.is_floating_point() for one in tower.parameters()):  # as published, without rounding errors
+                base.set_submodule(path, tower)
+        model = self._wrap(base)
+        adapters = {name: one for name, one in trained.named_parameters() if one.requires_grad}
+        assert not model.load_state_dict(adapters, strict=False).unexpected_keys
+        return model
+
+
+def in_pieces(name: str, values: Sequence[Any]) -> dict[str, Scalar]:
+    """Return entries of the run record that hold a list of any length."""
+    text, size = json.dumps(values), SCALAR_LENGTH_MAX
+    return {f"{name}_{start // size:04}": text[start : start + size] for start in range(0, len(text), size)}
+
+
+def _save_weights(model: Any, folder: Path, shard_bytes: int) -> None:
+    """Leave out the generation settings: transformers refuses to save some that it loads, such as an unused top_p."""
+    with ExitStack() as restore:
+        if model.can_generate():
+            restore.callback(setattr, model, "generation_config", model.generation_config)
+            model.generation_config = type(model.generation_config)()
+        model.save_pretrained(folder, max_shard_size=shard_bytes)
