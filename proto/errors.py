@@ -131,8 +131,9 @@ class OutOfMemoryError(IslesError):
 
     exit_code = 10
     remedy = (
-        "Lower --batch-size (and raise --gradient-accumulation), add --gradient-checkpointing, or run fewer workers "
-        "per device. In a new run, lower --context or use --lora-rank."
+        "Lower --batch-size (and raise --gradient-accumulation), set a lower --memory-limit, run fewer workers per "
+        "device, or shard the model with --parallel fsdp. In a new run, use --lora-rank, --load-in-4bit or a lower "
+        "--context."
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 import torch
 
 from isles.ops.doctor.findings import Finding
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.launcher.child_process import THREAD_VARIABLES, ChildProcess, child_environment
 from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
 from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.logs import LogReader
@@ -32,7 +32,7 @@ class _Run:
     """One `isles up` with a single worker."""
 
     def __init__(self, folder: Path, variables: Mapping[str, str] | None = None) -> None:
-        self._environment = {**child_environment(1), **(variables or {})}
+        self._environment = {**child_environment(1), **dict.fromkeys(THREAD_VARIABLES, "1"), **(variables or {})}
         self.folder = RunFolder(folder)
         self.events: list[dict[str, Any]] = []
         """What the worker has logged."""
@@ -75,7 +75,9 @@ def check_restart(folder: Path, settings: Mapping[str, Scalar], device: torch.de
             killed_at.append(len(names))
 
     timing = ["--step-seconds=0.1", "--set=worker.checkpoint_seconds=1", "--set=worker.log_every_seconds=0.001"]
-    summary = run.complete([*_flags(settings), f"--device={device}", "--epochs=5", *timing], kill_once)
+    summary = run.complete(
+        [*_flags(settings), f"--device={device}", "--epochs=3", "--log-level=debug", *timing], kill_once
+    )
     later = run.events[killed_at[0] :] if killed_at else []
     rejoined = next((at for at, one in enumerate(later) if one["event"] == "learner.joined"), len(later))
     step = next((one["steps"] for one in later[rejoined:] if one["event"] == "learner.progressed"), 0)
@@ -98,7 +100,7 @@ def check_forked_loader(folder: Path, device: torch.device) -> Finding:
 
 def check_ranks(folder: Path, settings: Mapping[str, Scalar], device: torch.device, parallel: str) -> Finding:
     """Train one worker of two ranks, with NCCL on GPUs and with Gloo on the CPU."""
-    flags = [*_flags(settings), f"--device={device.type}", "--epochs=2", "--ranks=2", f"--parallel={parallel}"]
+    flags = [*_flags(settings), f"--device={device.type}", "--epochs=1", "--ranks=2", f"--parallel={parallel}"]
     summary = _Run(folder / parallel).complete([*flags, "--micro-batch-size=2"])
     if summary["restarts"]:
         return Finding(parallel, "wrong", f"the run needed {summary['restarts']} restarts", REPORT)

@@ -4,6 +4,7 @@ import json
 import math
 import os
 import sys
+from dataclasses import astuple
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from isles.workers.data.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.device import choose_rank_device
+from isles.workers.training.memory_plan import MemoryPlan
 from isles.workers.training.parallel.model import ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import join_ranks
 from isles.workers.training.precision import AUTOCAST_DTYPES
@@ -74,6 +76,19 @@ def compare(task, ranks, device, accumulation=2, precision="fp32", tolerance=1e-
     return expected
 
 
+def compare_unequal_splits(task, ranks, device):
+    """Rank 0 splits its batches and recomputes, and the others do not. In training mode, routers have a loss too."""
+    found = []
+    for plan in (None, None if ranks.rank else MemoryPlan(1, 1, checkpointing=True)):
+        sharded = ShardedModel(lambda: task.build_model(1), ranks, device, None)
+        for model in (ReplicatedModel(task.build_model(1).to(device), ranks), sharded):
+            optimizer = torch.optim.SGD(model.module.train().parameters(), lr=0.1)
+            step, stream = InnerStep(task, model, optimizer, WorkerSettings(), plan), task.batches({}, 1)
+            stream.seek(0)
+            found.append([value for _ in range(2) for value in astuple(step.run(stream))])
+    assert found[1:] == [pytest.approx(found[0], rel=1e-4)] * 3
+
+
 def check_decisions(ranks, device):
     def fenced():
         raise FencedError("replaced")
@@ -107,6 +122,8 @@ def main():
                 compare(task, ranks, device, precision="bf16", tolerance=5e-3)
             else:
                 compare(task, ranks, device)
+            if "gpt2" not in settings["model"]:  # it has dropout
+                compare_unequal_splits(task, ranks, device)
         check_decisions(ranks, device)
 
 

@@ -85,7 +85,7 @@ def test_steps_match_one_process_with_one_large_batch(tiny_model, chat_file, ima
         {**text, "model": tied},
         {**text, "model": tied, "lora_rank": 1},
         {**text, "model": str(tiny_model()), "lora_rank": 3, "dtype": "bf16"},
-        {**text, "model": str(tiny_model("mixtral"))},
+        {**text, "model": str(tiny_model("mixtral", router_aux_loss_coef=1.0))},
         {"model": str(tiny_model("vit")), "data": str(image_folder(count=4)), "lora_rank": 2},
     ]
     torchrun(Path(__file__).with_name("step_cases.py"), json.dumps(cases))

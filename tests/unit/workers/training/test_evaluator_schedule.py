@@ -20,6 +20,15 @@ def test_an_evaluation_is_due_once_every_fragment_has_advanced() -> None:
     assert not schedule(every_cycles=2).is_due(11.0, is_finished=False)
 
 
+def test_validation_takes_at_most_its_fraction_of_the_time_until_the_run_is_finished():
+    one = schedule(time_fraction_max=0.05)
+    one.note_evaluated({0: 4}, begun_at=100.0, busy_seconds=30.0)
+    one.see({0: 5}, now=140.0)
+    assert not one.is_due(699.0, is_finished=False)
+    assert one.is_due(700.0, is_finished=False)
+    assert one.is_due(150.0, is_finished=True)
+
+
 def test_evaluations_begin_no_more_often_than_the_setting_says() -> None:
     one = schedule()
     one.note_evaluated({0: 4}, begun_at=10.0)
