@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from inspect import isfunction
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -39,8 +41,10 @@ def cast_on_use(model: nn.Module) -> None:
         if isinstance(layer, nn.Embedding):  # casting the rows that are looked up is cheaper
             layer.register_forward_hook(_cast_rows)
         else:
-            layer.register_forward_pre_hook(_cast_weights)
+            layer.register_forward_pre_hook(_cast_weights, with_kwargs=True)
             layer.register_forward_hook(_restore, always_call=True)
+            for name in _other_entries(layer):
+                setattr(layer, name, partial(_call_with_casts, layer, name))
 
 
 @contextmanager
@@ -75,10 +79,29 @@ def _layers(parent: nn.Module, blocks: set[nn.Module]) -> Iterator[nn.Module]:
             yield child
 
 
-def _cast_weights(layer: nn.Module, _inputs: object) -> None:
-    _replaced[layer] = replaced = []
+def _other_entries(layer: nn.Module) -> set[str]:
+    """Return the methods by which a model may run a layer without its hooks, as Gemma 3n does with AltUp."""
+    kind = type(layer)
+    methods = {name for name, value in vars(kind).items() if isfunction(value) and not name.startswith("_")}
+    return set() if kind.__module__.startswith("peft.") else methods - {"forward", "extra_repr"}
+
+
+def _call_with_casts(layer: nn.Module, name: str, *inputs: Any, **options: Any) -> Any:
+    method = getattr(type(layer), name)
+    if layer in _replaced:  # called by the layer itself
+        return method(layer, *inputs, **options)
+    try:
+        _cast_weights(layer, (), {})
+        return method(layer, *inputs, **options)
+    finally:
+        _restore(layer, None, None)
+
+
+def _cast_weights(layer: nn.Module, inputs: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Cast 16-bit inputs too: some models convert an input to the stored type of the layer that gets it."""
+    replaced = _replaced.setdefault(layer, [])
     if layer not in _enabled:
-        return
+        return None
     dtype = compute_dtype(next(layer.parameters()).device)
     for module in layer.modules():
         attributes, table = vars(module), vars(module)["_parameters"]
@@ -97,6 +120,12 @@ def _cast_weights(layer: nn.Module, _inputs: object) -> None:
             if weight.dtype in HALF_DTYPES or (is_quantised and name == "bias"):
                 replaced.append((table, name, weight))
                 table[name] = _cast(weight, dtype if weight.dim() > 1 or is_quantised else torch.float32)
+    cast_options = {name: _cast_input(one, dtype) for name, one in options.items()}
+    return tuple(_cast_input(one, dtype) for one in inputs), cast_options
+
+
+def _cast_input(value: Any, dtype: torch.dtype) -> Any:
+    return value.to(dtype) if isinstance(value, Tensor) and value.dtype in HALF_DTYPES else value
 
 
 def _cast(weight: Tensor, dtype: torch.dtype) -> nn.Parameter:
@@ -106,7 +135,7 @@ def _cast(weight: Tensor, dtype: torch.dtype) -> nn.Parameter:
 
 
 def _restore(layer: nn.Module, _inputs: object, _output: object) -> None:
-    for table, name, value in _replaced.pop(layer, ()):
+    for table, name, value in reversed(_replaced.pop(layer, [])):
         table[name] = value
 
 

@@ -47,14 +47,16 @@ def _sees_future(model: Any, ids: Tensor, padding: int) -> bool:
 
 
 def _shifts_labels(model: Any, ids: Tensor) -> bool:
-    """Change one label. The loss must change as the logits before it say, whatever other terms it has."""
+    """The first label must not count, and another must count as the logits before it say. Other terms cancel."""
     inputs = {"input_ids": ids, "attention_mask": torch.ones_like(ids), "use_cache": False}
-    logits = model(**inputs).logits[0, PREFIX - 1].float()
-    typical, highest = logits.argsort()[[len(logits) // 2, -1]]
-    losses = []
-    for token in (typical, highest):
+    logits = model(**inputs).logits[0].float()
+    typical, highest = logits.argsort(dim=1)[:, [logits.shape[1] // 2, -1]].T
+
+    def loss(first: Tensor, later: Tensor) -> float:
         labels = torch.full_like(ids, IGNORE_INDEX)
-        labels[0, PREFIX] = token
-        losses.append(float(model(**inputs, labels=labels).loss))
-    expected = float(logits[highest] - logits[typical])
-    return abs(losses[0] - losses[1] - expected) <= 0.05 * expected + 1e-5
+        labels[0, 0], labels[0, PREFIX] = first[0], later[PREFIX - 1]
+        return float(model(**inputs, labels=labels).loss)
+
+    reference, gaps = loss(typical, typical), logits.amax(dim=1) - logits.gather(1, typical[:, None])[:, 0]
+    errors = reference - loss(highest, typical), reference - loss(typical, highest) - float(gaps[PREFIX - 1])
+    return all(abs(error) <= 0.1 * float(gaps[at]) + 1e-5 for error, at in zip(errors, (0, PREFIX - 1), strict=True))

@@ -131,8 +131,9 @@ class CausalLoss:
     def _decoder_calls(self) -> Iterator[list[tuple[Any, Any]]]:
         """Collect (module, output) for each call of a transformers model inside this one. The decoder returns last."""
         calls: list[tuple[Any, Any]] = []
+        inner = (child for child in self._model.children() if hasattr(child, "base_model"))
         with ExitStack() as hooks:
-            for module in {self._model.base_model, self._model.get_decoder()} - {self._model}:
+            for module in {self._model.base_model, self._model.get_decoder(), *inner} - {self._model}:
                 hooks.enter_context(module.register_forward_hook(lambda one, _, output: calls.append((one, output))))
             yield calls
 
@@ -174,7 +175,9 @@ class CausalLoss:
         if batch.other_routes:
             routes = [torch.cat(pair) for pair in zip(routes, batch.other_routes, strict=True)]
         stub = type(output)(last_hidden_state=output[0][:1, :1].detach(), router_logits=tuple(routes))
-        loss: Tensor = self._router_weight * self._run_head(decoder, stub).aux_loss
+        if (balance := getattr(self._run_head(decoder, stub), "aux_loss", None)) is None:
+            return torch.zeros((), device=output[0].device)  # Llama 4 has the coefficient, but no such loss
+        loss: Tensor = self._router_weight * balance
         # The caller weighs the loss by `share`, but this micro-batch's part of the gradient must count in full.
         return loss if batch.share == 1 else loss.detach() + (loss - loss.detach()) / batch.share
 

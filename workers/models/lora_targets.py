@@ -28,7 +28,8 @@ def target_options(model: Any, rank: int, alpha: float, names: Sequence[str]) ->
         layers, matrices = [path for path in named if path not in special], [f"{path}.weight" for path in special]
     else:
         skipped = {model.get_output_embeddings(), *routers, *structure.fused_layers(model)}
-        layers = [path for path, one in modules.items() if structure.is_linear(one) and one not in skipped]
+        linear = {path: one for path, one in modules.items() if structure.is_linear(one) and one not in skipped}
+        layers = [path for path, one in linear.items() if structure.maps_features(one)]
     # peft takes a bare name such as gate_proj to mean the stacked experts too, at another rank.
     has_experts = any(map(structure.expert_stacks, modules.values()))
     parameters = [path for path, _ in model.named_parameters(remove_duplicate=False)]

@@ -154,9 +154,14 @@ class ModelSource:
         with self._loading("image processor"):
             return transformers.AutoImageProcessor.from_pretrained(self.folder, backend="pil", **self._options)
 
+    @property
+    def positions_max(self) -> int:
+        """The longest input. A config says that there is no limit by omission, or by -1."""
+        return max(0, getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0) or sys.maxsize
+
     def context(self, requested: int | None) -> int:
         """Return the tokens per example. Raises UsageError if the model cannot take the requested number."""
-        limit = getattr(self.config.get_text_config(), "max_position_embeddings", None) or sys.maxsize
+        limit = self.positions_max
         if requested is not None and requested > limit:
             raise UsageError(f"--context {requested} exceeds the {limit} positions of {self.name}. Lower --context.")
         return requested or min(limit, DEFAULT_CONTEXT)

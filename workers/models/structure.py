@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
+import torch
 import transformers
 from torch import nn
 from transformers.models.auto import modeling_auto
@@ -60,9 +62,24 @@ def is_linear(module: nn.Module) -> bool:
     return isinstance(module, nn.Linear | Conv1D)
 
 
+def maps_features(layer: nn.Module) -> bool:
+    """Return whether a linear layer gives one tensor of `out_features`, to which an adapter's output can be added.
+
+    Subclasses may do anything, so they are tried on the meta device. A packed weight is that of a plain layer.
+    """
+    if not isinstance(layer, nn.Linear) or type(layer) is nn.Linear or not layer.weight.is_floating_point():
+        return True
+    tensors = {name: torch.empty_like(one, device="meta") for name, one in layer.state_dict().items()}
+    inputs = torch.empty(2, layer.in_features, dtype=layer.weight.dtype, device="meta")
+    with suppress(RuntimeError, TypeError, ValueError, IndexError):
+        output = torch.func.functional_call(layer, tensors, (inputs,))
+        return isinstance(output, torch.Tensor) and output.shape == (2, layer.out_features)
+    return False
+
+
 def expert_stacks(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return the module's own parameters that hold one matrix for each expert."""
-    if isinstance(module, nn.Conv1d | nn.ConvTranspose1d):
+    if not hasattr(module, "num_experts") and "Expert" not in type(module).__name__:  # such as a convolution
         return {}
     own = module.named_parameters(recurse=False)
     return {name: one for name, one in own if one.dim() == 3 and min(one.shape) > 1}
@@ -71,14 +88,15 @@ def expert_stacks(module: nn.Module) -> dict[str, nn.Parameter]:
 def routers(model: Any) -> set[nn.Module]:
     """Return the modules beside a group of experts that end in a score for each expert, and all their children.
 
-    Some have one more score, for skipping the experts. A shared expert's gate has a single one.
+    Some have more scores, for skipping the experts. A shared expert's gate has a single one.
     """
     width, found = getattr(model.config.get_text_config(), "hidden_size", 0), set[nn.Module]()
     for parent in model.modules():
         if counts := {count for child in parent.children() for count in _expert_counts(child)}:
             scores = {1, *counts, *(count + 1 for count in counts)} - {width}
             for child in parent.children():
-                if not _expert_counts(child) and _last_outputs(child) in scores:
+                stated = [count for name, count in vars(child).items() if name.endswith("_experts")]
+                if not _expert_counts(child) and _last_outputs(child) in (*scores, *stated):
                     found.update(child.modules())
     return found
 

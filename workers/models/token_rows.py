@@ -58,8 +58,9 @@ def keep_rows_apart(model: nn.Module) -> None:
     """Replace peft's forward pass for trained rows, which copies the whole table and computes a gradient for it."""
     from peft.tuners.trainable_tokens import TrainableTokensLayer
 
-    for layer in model.modules():
-        if isinstance(layer, TrainableTokensLayer):
+    for wrapper in model.modules():
+        if isinstance(layer := dict(wrapper.named_children()).get("token_adapter"), TrainableTokensLayer):
+            wrapper.out_features = layer.out_features  # some models ask their head
             layer.forward = partial(_look_up if isinstance(layer.base_layer, nn.Embedding) else _score, layer)
 
 

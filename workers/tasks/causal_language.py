@@ -124,9 +124,9 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
                 raise UsageError(f"{fault} Use another model, or a custom task (--task module:function).")
         sentences = [*([fault] if fault else []), *super().inspect(model)]
         if self._trained_tokens:
-            has_rows = bool(model.active_peft_config.trainable_token_indices)
-            remedy = "" if self._settings.lora_modules_to_save else " Name the embeddings in --lora-modules-to-save."
-            outcome = "Their embedding rows train too." if has_rows else f"Their rows cannot train alone.{remedy}"
+            is_trained = any(one.requires_grad for one in model.get_output_embeddings().parameters())
+            remedy = "To train their rows in this architecture, name its output head in --lora-modules-to-save."
+            outcome = "Their embedding rows train too." if is_trained else remedy
             sentences.append(f"The base model has not learnt the tokens {self._shown(self._trained_tokens)}. {outcome}")
         if replaced := self._replaced_stops:
             sentences.append(
@@ -172,7 +172,7 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             ids = tokenizer.apply_chat_template(turn, add_generation_prompt=True, return_dict=True)["input_ids"]
         else:
             ids = tokenizer(prompt)["input_ids"] or [tokenizer.eos_token_id]
-        limit = getattr(self._source.config.get_text_config(), "max_position_embeddings", None) or len(ids) + num_tokens
+        limit = self._source.positions_max
         if len(ids) >= limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
         inputs = torch.tensor([ids], device=model.device)

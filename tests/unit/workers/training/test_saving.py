@@ -7,11 +7,13 @@ import weakref
 
 import pytest
 import torch
+from huggingface_hub import ModelCard
 from safetensors.torch import load_file
 from torch import nn
 
 from isles.ops.cli.export import read_description
 from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm.global_parameters import FragmentValues, StreamedParameters
 from isles.workers.comm.join import NewRun
@@ -90,3 +92,40 @@ def test_a_streamed_folder_equals_that_of_the_model_in_memory(
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     for name in names - shards - {"model.safetensors.index.json"}:
         assert (tmp_path / "streamed" / name).read_bytes() == (tmp_path / "plain" / name).read_bytes(), name
+
+
+@pytest.mark.parametrize("is_from_hub", [False, True])
+def test_the_model_card_has_the_loss_of_its_versions_and_no_path(tiny_model, chat_file, tmp_path, is_from_hub):
+    task = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file()), "lora_rank": 2})
+    model, out = task.build_model(1), tmp_path / "out"
+    pinned = {"model": "hf://owner/base", "revision": "a" * 40, "data": "hf://datasets/owner/chats:en"}
+    settings = task.shared_settings | (pinned if is_from_hub else {"model": str(tmp_path), "data": "https://host/x"})
+
+    def card_with(*reported):
+        parameters = streamed(model)
+        parameters.record = parameters.record.model_copy(update={"task_settings": settings})
+        fragments = range(len(parameters.manifest.fragments))
+        common = {"seq": 1, "name": "validation_loss", "reporter": "evaluator", "unix": 0}
+        reports = [ReportInfo(value=loss, versions=dict.fromkeys(fragments, one), **common) for one, loss in reported]
+        saving.save_pretrained(task, parameters, out, file=None, merge=False, shard_bytes=10**9, reports=reports)
+        return ModelCard.load(out / "README.md")
+
+    assert "loss" not in card_with((7, 2.5)).content
+    card = card_with((2**53 - 1, 1.25), (7, 2.5))
+    assert "| Validation loss | 1.2500 nats per token |" in card.text
+    assert "| `lora_rank` | 2 |" in card.text
+    assert (card.data.base_model, card.data.datasets) == (
+        ("owner/base", ["owner/chats"]) if is_from_hub else (None, None)
+    )
+    assert tmp_path.name not in card.content
+    assert "://" not in card.content
+
+
+def test_a_users_own_readme_is_kept(tiny_model, chat_file, tmp_path):
+    task = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file())})
+    model, out = task.build_model(1), tmp_path / "out"
+    saving.save_shards(streamed(model), out)
+    (out / "README.md").write_text("mine")
+    for _ in range(2):
+        saving.save_folder(task, model, streamed(model), out)
+    assert (out / "README.md").read_text() == "mine"

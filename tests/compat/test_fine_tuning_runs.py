@@ -1,0 +1,86 @@
+"""Fine-tuning runs of release 0.2.0 keep their model class, adapters and tensors, and export the same weights."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from isles.proto.run_record import RunRecord
+from isles.workers.comm.join import NewRun
+from isles.workers.comm.run_record import make_task, shared_task_settings
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tensors.inspection import describe
+from support.architectures import byte_tokenizer, tiny_architecture
+from support.releases import check_out
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
+RUNS = [("llama", 4), ("qwen3_moe", 4), ("gpt_oss", 4), ("gemma3", 4), ("gemma3", 0), ("qwen3_5", 4), ("qwen3_5", 0)]
+TEMPLATE = (
+    "{% for turn in messages %}{{ turn.role[0] }}:{{ turn.content }}<|over|>{% endfor %}"
+    "{% if add_generation_prompt %}a:{% endif %}"
+)
+RELEASED = """
+import json, sys, pathlib, torch
+from safetensors.torch import save_file
+from isles.proto.errors import ConfigError
+from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.comm.join import NewRun
+from isles.workers.comm.run_record import make_task, shared_task_settings
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tensors.inspection import describe
+
+for own, rank, folder, new_settings in json.loads(sys.argv[1]):
+    folder, task = pathlib.Path(folder), load_task("hf", own | {"lora_rank": rank})
+    model = task.build_model(1).eval()
+    run = NewRun("main", SyncSettings(), Budget(tokens=1), 1, "hf", shared_task_settings(task), task.corpus_digest)
+    record = run.record(run.manifest(describe(model)))
+    trained = {name: one.data for name, one in model.named_parameters() if one.requires_grad}
+    for one in trained.values():
+        one += 0.05 * torch.randn_like(one)
+    save_file(trained, folder / "trained.safetensors")
+    found = {"record": record.model_dump_json(), "loss": task.validation_loss(model)}
+    task.save(model, folder / "old-False")
+    task.save(model, folder / "old-True", merge=True)
+    try:
+        make_task(record.model_copy(update={"task_settings": new_settings}), "hf", own)
+    except ConfigError as error:
+        found["refusal"] = str(error)
+    (folder / "found.json").write_text(json.dumps(found))
+"""
+
+
+def test_stored_runs_continue_and_new_runs_refuse_released_workers(tmp_path, chat_file, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
+    runs = []
+    for kind, rank in RUNS:
+        folder, model = tmp_path / f"{kind}-{rank}", tiny_architecture(kind)
+        model.get_input_embeddings().weight.data[259] = 0  # a new run would train this row
+        model.bfloat16().save_pretrained(folder / "base")
+        byte_tokenizer(["<|over|>"], TEMPLATE).save_pretrained(folder / "base")
+        (folder / "base" / "LICENSE").write_text("not part of the digest")
+        own = {"model": str(folder / "base"), "data": str(chat_file())}
+        runs.append([own, rank, str(folder), shared_task_settings(load_task("hf", own | {"data_version": 1}))])
+    environment = check_out("a192928", tmp_path / "release")
+    subprocess.run([sys.executable, "-P", "-c", RELEASED, json.dumps(runs)], env=environment, check=True)
+
+    for (kind, rank), (own, *_) in zip(RUNS, runs, strict=True):
+        folder = tmp_path / f"{kind}-{rank}"
+        found = json.loads((folder / "found.json").read_text())
+        assert "there is no setting task.model_version" in found["refusal"]
+        record = RunRecord.model_validate_json(found["record"])
+        task = make_task(record, "hf", own)
+        assert shared_task_settings(task) == record.task_settings
+        model = task.build_model(1).eval()
+        assert NewRun("main", record.sync, record.budget).manifest(describe(model)).digest == record.manifest_digest
+        assert not model.load_state_dict(load_file(folder / "trained.safetensors"), strict=False).unexpected_keys
+        assert task.validation_loss(model) == pytest.approx(found["loss"], rel=1e-5)
+        for merge in (False, True):
+            task.save(model, new := folder / f"new-{merge}", merge=merge)
+            for old in (folder / f"old-{merge}").iterdir():
+                if old.suffix == ".safetensors":
+                    torch.testing.assert_close(load_file(new / old.name), load_file(old), rtol=0, atol=0)
+                elif old.name != "adapter_config.json":  # peft writes its sets in any order
+                    assert (new / old.name).read_text() == old.read_text(), (kind, old.name)
