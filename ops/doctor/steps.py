@@ -36,7 +36,7 @@ def check_steps(name: str, settings: Mapping[str, Scalar], device: torch.device,
     evaluated.load_state_dict({key: one for key, one in model.named_parameters() if one.requires_grad}, strict=False)
     expected.append(task.validation_loss(evaluated))
     offload_blocks(evaluated, lambda values: values.to(device))
-    with autocast(precision, device):
+    with torch.no_grad(), autocast(precision, device):
         losses.append(task.validation_loss(evaluated))
     differences = torch.tensor(losses) - torch.tensor(expected)
     text = f"the loss fell from {losses[0]:.2f} to {losses[-1]:.2f}, within {differences.abs().max():.4f} of the CPU's"

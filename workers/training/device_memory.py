@@ -30,6 +30,7 @@ class DeviceMemory:
         free: What one process could allocate now, after the driver's share.
         num_workers: Training processes on the device, including this one.
         has_evaluator: Whether an evaluator may need room on it.
+        is_busy: Whether another process uses it, or will.
     """
 
     kind: str
@@ -37,6 +38,7 @@ class DeviceMemory:
     free: int
     num_workers: int = 1
     has_evaluator: bool = False
+    is_busy: bool = False
 
     @classmethod
     def of_gpu(cls, total: int, *, num_workers: int = 1, has_evaluator: bool = True) -> DeviceMemory:
@@ -57,10 +59,13 @@ class DeviceMemory:
 
 def measure_device(device: torch.device, environment: Mapping[str, str] = os.environ) -> DeviceMemory:
     """Measure the device of this process. Memory that the process already holds for tensors counts as free."""
-    num_workers, has_evaluator = neighbours(device, environment)
+    num_listed, has_evaluator = neighbours(device, environment)
+    num_workers = max(1, num_listed)
     if device.type == "cuda":
         free, total = torch.cuda.mem_get_info(device)
-        return DeviceMemory("cuda", total, free + torch.cuda.memory_reserved(device), num_workers, has_evaluator)
+        free += torch.cuda.memory_reserved(device)
+        is_busy = num_listed > 0 or total - free > 3 * CONTEXT_BYTES  # more than this process and a desktop take
+        return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy)
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
         return DeviceMemory("mps", total, total, num_workers, has_evaluator)
@@ -69,13 +74,13 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
 
 
 def neighbours(device: torch.device, environment: Mapping[str, str]) -> tuple[int, bool]:
-    """Return the number of training processes on `device`, and whether the evaluator is there too.
+    """Return the number of training processes known to be on `device`, and whether the evaluator is there too.
 
-    `isles up` lists its processes in the environment. Any other worker is taken to be alone, except that an evaluator
-    runs on the first GPU by default.
+    `isles up` lists its processes in the environment. Without it none is known, and an evaluator is taken to run on
+    the first GPU, as it does by default.
     """
     if not (listed := environment.get(WORKER_DEVICES_VARIABLE)):
-        return 1, not device.index
+        return 0, not device.index
 
     def is_here(name: str, local_rank: int) -> bool:
         kind, _, index = parse_device(name).partition(":")
@@ -87,7 +92,7 @@ def neighbours(device: torch.device, environment: Mapping[str, str]) -> tuple[in
 
     names, evaluator = listed.split(","), environment.get(EVALUATOR_DEVICE_VARIABLE)
     count = sum(is_here(name, local_rank) for local_rank, name in enumerate(names))
-    return max(1, count), bool(evaluator and is_here(evaluator, len(names)))
+    return count, bool(evaluator and is_here(evaluator, len(names)))
 
 
 def enforce_limit(device: torch.device, limit: int) -> None:

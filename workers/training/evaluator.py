@@ -20,7 +20,7 @@ from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
-from isles.proto.errors import PayloadError, UnreachableError, UsageError
+from isles.proto.errors import OutOfMemoryError, PayloadError, UnreachableError, UsageError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
@@ -38,7 +38,7 @@ from isles.workers.tensors.inspection import check_frozen
 from isles.workers.training.device_memory import measure_device, release_cache
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_plan import MemoryPlanner
+from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision
 from isles.workers.training.saving import save_folder, save_tensors
 
@@ -147,7 +147,8 @@ class Evaluator:
             time_fraction_max=settings.time_fraction_max,
         )
         self._device = next(model.parameters()).device
-        self._precision = choose_precision("auto", self._device, task)
+        is_released_run = record.task == PRETRAINED and "model_version" not in record.task_settings
+        self._precision = choose_precision("fp32" if is_released_run else "auto", self._device, task)
         self._parameters = GlobalParameters(record)
         self._has_first = False
         self._unreported: list[Report] = []
@@ -242,10 +243,11 @@ class Evaluator:
 
     def _evaluate(self, parameters: GlobalParameters, begun_at: float) -> None:
         self._load(parameters)
-        validate = getattr(self._task, "validation_metrics", lambda model: {"loss": self._task.validation_loss(model)})
         loaded_at = self._clock.now()
-        with autocast(self._precision, self._device):
-            metrics = dict(validate(self._model))
+        metrics = self._validate()
+        if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
+            self._precision = "fp32"
+            metrics = self._validate()
         release_cache(self._device)
         self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
         if (loss := metrics.pop("loss", None)) is None:
@@ -265,6 +267,13 @@ class Evaluator:
             if math.isfinite(value) and math.isfinite(loss)
         ]
         self._report()
+
+    def _validate(self) -> dict[str, float]:
+        validate = getattr(self._task, "validation_metrics", lambda model: {"loss": self._task.validation_loss(model)})
+        with torch.no_grad():  # only for creating the context, since a custom task may validate with gradients
+            context = autocast(self._precision, self._device)
+        with context:
+            return dict(validate(self._model))
 
     def _report(self) -> None:
         while self._unreported:
@@ -360,11 +369,18 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
 
 
 def _should_offload(task: Task, settings: EvaluatorSettings, device: torch.device) -> bool:
-    """Decide from the sizes alone, as a worker on the same GPU does when it leaves room for the evaluator."""
+    """Decide from the sizes alone, as a worker on the same GPU does when it leaves room for the evaluator.
+
+    Raises:
+        OutOfMemoryError: If there is no room, since taking it could make the worker fail instead.
+    """
     if "offload" in settings.model_fields_set or device.type != "cuda" or not isinstance(task, MicroBatchTask):
         return settings.offload
-    shape = StepShape(choose_precision("auto", device, task))
-    return MemoryPlanner(task, shape, measure_device(device)).offloads_evaluator
+    memory = measure_device(device)
+    planner = MemoryPlanner(task, StepShape(choose_precision("auto", device, task)), memory)
+    if memory.is_busy and planner.crowds_out_evaluator:
+        raise OutOfMemoryError(NO_ROOM)
+    return planner.offloads_evaluator
 
 
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:

@@ -86,7 +86,9 @@ class MemoryEstimator:
     @property
     def static_bytes(self) -> int:
         """Weights, gradients and optimizer state of one rank."""
-        return (self.weight_bytes + self.trained_bytes + self._state_bytes) // self._num_shards
+        is_replicated = self._shape.num_ranks > 1 and not self._shape.is_sharded
+        gradients = self.trained_bytes * (1 + is_replicated)  # DDP keeps its buckets while gradients accumulate
+        return (self.weight_bytes + gradients + self._state_bytes) // self._num_shards
 
     def step(self, size: int, checkpointing: bool) -> Estimate:
         """Estimate a training step."""

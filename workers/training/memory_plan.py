@@ -23,6 +23,10 @@ CPU_TOKENS: Final = 1024
 COPY_FRACTION: Final = 1 / 4
 """The buffer for background copies holds two fragments, which is at most this fraction of the trained weights."""
 COPY_DEVICE_FRACTION_MAX: Final = 1 / 16
+NO_ROOM: Final = (
+    "A worker needs this GPU for itself, so the evaluator does not run on it. For validation losses, give it another "
+    "with --set evaluator.device=cuda:N, or use --load-in-4bit in a new run."
+)
 SUGGESTED_RANK: Final = 16
 CONTEXT_MIN: Final = 256
 RANKS_SUGGESTED: Final = (2, 4, 8, 16, 32, 64)
@@ -127,7 +131,10 @@ class MemoryPlanner:
         """Raise OutOfMemoryError, naming flags that would fit, if not even the leanest plan does."""
         if self.fits():
             return
-        needed, where = self.peak(self._leanest), "--memory-limit allows" if self._memory_limit else "its device has"
+        needed, where = (
+            self.peak(self._leanest),
+            "--memory-limit allows" if self._memory_limit == self._capacity else "its device has",
+        )
         remedies = list(self._remedies())
         advice = f"It would fit with: {'; or '.join(remedies)}." if remedies else "Use a smaller model or more memory."
         raise OutOfMemoryError(
@@ -147,12 +154,17 @@ class MemoryPlanner:
         """Say what was chosen, and how well it fits."""
         peak = f"{'roughly ' * self.estimate(plan).is_rough}{gibibytes(self.peak(plan))}"
         text = f"{plan.text[0].upper()}{plan.text[1:]}; estimated peak {peak} of {gibibytes(self.budget)} available."
-        return text if self.peak(plan) <= self.budget else f"{text} Other processes on the device may not fit."
+        if self._device.has_evaluator and self.crowds_out_evaluator:
+            return f"{text} {NO_ROOM}"
+        return text if self.peak(plan) <= self.budget else f"{text} That may be too little."
 
     @cached_property
     def budget(self) -> int:
         """The bytes to plan with: the limit, or this worker's share after the other processes and a margin."""
-        return round((self._memory_limit or self._device.share(self.evaluator_bytes)) * self._device.usable_fraction)
+        share = self._device.share(self.evaluator_bytes)
+        if self._memory_limit:
+            share = self._memory_limit if self._device.kind == "cpu" else min(self._memory_limit, self._device.free)
+        return round(share * self._device.usable_fraction)
 
     @property
     def copy_bytes(self) -> int:
@@ -173,14 +185,25 @@ class MemoryPlanner:
     @property
     def evaluator_bytes(self) -> int:
         """The evaluator's tensors on this device, or 0 if it is elsewhere."""
-        if not self._device.has_evaluator or self._device.kind == "cpu":
+        if not self._device.has_evaluator or self._device.kind == "cpu" or self.crowds_out_evaluator:
             return 0
         return self._estimator.validation_bytes(offload=self.offloads_evaluator)
 
+    @cached_property
+    def crowds_out_evaluator(self) -> bool:
+        """Whether a worker fits this GPU only without the evaluator. Both can tell, since only sizes decide."""
+        if self._device.kind != "cuda" or self._shape.is_sharded:
+            return False
+        gpu = DeviceMemory.of_gpu(self._device.total)
+        beside = gpu.share(self._estimator.validation_bytes(offload=self.offloads_evaluator)) * gpu.usable_fraction
+        return self._estimator.static_bytes <= gpu.free and beside < self.peak(self._leanest) <= gpu.free
+
     @property
     def _capacity(self) -> int:
-        """The bytes beyond which trying is pointless. A limit overrides what the device reports."""
-        return self._memory_limit or (self._device.total if self._device.kind == "cpu" else self._device.free)
+        """The bytes beyond which trying is pointless."""
+        if self._device.kind == "cpu":
+            return self._memory_limit or self._device.total
+        return min(self._memory_limit or self._device.free, self._device.free)
 
     @cached_property
     def _fastest(self) -> MemoryPlan:

@@ -22,6 +22,9 @@ def choose_precision(precision: Precision, device: torch.device, task: object) -
 
 
 def autocast(precision: Precision, device: torch.device) -> AbstractContextManager[Any]:
-    """Return the context for forward passes in a resolved precision."""
+    """Return the context for forward passes in a resolved precision.
+
+    Without gradients, casts of weights are not cached: they would stay on the device after an offloaded layer has left.
+    """
     dtype = AUTOCAST_DTYPES.get(precision)
-    return nullcontext() if dtype is None else torch.autocast(device.type, dtype)
+    return nullcontext() if dtype is None else torch.autocast(device.type, dtype, cache_enabled=torch.is_grad_enabled())

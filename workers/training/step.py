@@ -81,7 +81,7 @@ class InnerStep:
         """Sentences for the log on how the model is trained."""
         if isinstance(task, MicroBatchTask):
             self._adopt(plan or initial_plan(task, self._model.module, settings.micro_batch_size))
-            with self._autocast():
+            with torch.no_grad(), self._autocast():
                 self.notes = self._model.infer(partial(task.inspect, self._model.module))
 
     def run(self, stream: Batches) -> StepResult:
@@ -161,7 +161,7 @@ class InnerStep:
         parts: list[Part] = self._splitter.split(module, batch, self._plan.limit)
         parts += [Part(parts[-1].batch, 0.0)] * (self._model.count_passes(len(parts)) - len(parts))
         if len(parts) > 1 and self._splitter.couples_examples(module):
-            with self._autocast():
+            with torch.no_grad(), self._autocast():
                 return self._model.infer(partial(self._splitter.link, module, parts))
         return parts
 

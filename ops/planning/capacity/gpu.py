@@ -27,7 +27,7 @@ class GpuPlan:
         gpu_bytes: The size of the GPU.
         fits: Whether the worker can train on it.
         peak_bytes: The worker's tensors at the peak of a step.
-        total_bytes: The same, plus the evaluator and the driver's memory for both processes.
+        total_bytes: The same, plus the evaluator and the driver's memory for each process.
         parts: Bytes by use, which add up to `total_bytes`.
     """
 
@@ -73,7 +73,7 @@ def plan_gpu(task: MicroBatchTask, settings: WorkerSettings, gpu_bytes: int, num
         "activations": step.activations,
         "buffer_for_copies": planner.copy_bytes,
         "evaluator": planner.evaluator_bytes,
-        "driver": 2 * CONTEXT_BYTES,
+        "driver": (2 if planner.evaluator_bytes else 1) * CONTEXT_BYTES,
     }
     return GpuPlan(
         planner.describe(plan),

@@ -2,6 +2,7 @@
 
 import json
 import weakref
+from dataclasses import replace
 
 import pytest
 import torch
@@ -13,14 +14,17 @@ from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.comm.run_record import make_task, shared_task_settings
-from isles.workers.settings import WorkerSettings
+from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.discovery import load_task
+from isles.workers.training import evaluator
 from isles.workers.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
 from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.training.memory_fit import MemoryFit, make_planner
 from isles.workers.training.memory_plan import MemoryPlan, MemoryPlanner
 from isles.workers.training.parallel.ranks import SINGLE, Ranks
+from isles.workers.training.precision import autocast
 from isles.workers.training.step import InnerStep
+from isles.workers.training.tensor_memory import TensorMemory
 
 pytestmark = pytest.mark.slow
 GIB = 2**30
@@ -111,6 +115,28 @@ def test_a_run_that_cannot_fit_is_refused_before_its_weights_with_flags_that_fit
         "It would fit with: --lora-rank 16 --load-in-4bit in a new run"
         in json.loads(capsys.readouterr().out)["gpu"]["text"]
     )
+
+
+def test_a_card_that_fits_only_the_worker_goes_to_the_worker(llama_8b, monkeypatch):
+    task, gpu = load_task("hf", {"model": llama_8b, "lora_rank": 16}), DeviceMemory.of_gpu(20 * GIB)
+    planner = MemoryPlanner(task, StepShape("bf16"), gpu, memory_limit=40 * GIB)
+    plan = planner.choose()
+    assert planner.peak(plan) <= planner.budget < gpu.free
+    assert (planner.evaluator_bytes, "evaluator.device" in planner.describe(plan)) == (0, True)
+    monkeypatch.setattr(evaluator, "choose_precision", lambda *_: "bf16")
+    monkeypatch.setattr(evaluator, "MemoryPlanner", lambda *_: planner)
+    monkeypatch.setattr(evaluator, "measure_device", lambda _: gpu)
+    assert evaluator._should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+    monkeypatch.setattr(evaluator, "measure_device", lambda _: replace(gpu, is_busy=True))
+    with pytest.raises(OutOfMemoryError, match="needs this GPU for itself"):
+        evaluator._should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+
+
+def test_validation_under_autocast_keeps_no_cast_of_the_weights():
+    model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(8)))
+    with torch.no_grad(), autocast("bf16", CPU), TensorMemory(model.parameters()) as memory:
+        model(torch.ones(1, 64))
+    assert memory.peak < 2 * 2 * 64 * 64
 
 
 def test_the_check_comes_before_the_weights_in_the_launcher_and_at_a_join(tiny_model, chat_file, tmp_path, capsys):
@@ -220,8 +246,8 @@ def test_bitsandbytes_is_refused_under_fsdp():
 @pytest.mark.parametrize(
     ("workers", "evaluator", "index", "expected"),
     [
-        ("", "", 0, (1, True)),
-        ("", "", 1, (1, False)),
+        ("", "", 0, (0, True)),
+        ("", "", 1, (0, False)),
         ("auto,auto", "auto", 0, (1, True)),
         ("auto,auto", "auto", 1, (1, False)),
         ("auto,auto,auto", "cpu", 0, (2, False)),
