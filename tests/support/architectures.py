@@ -47,6 +47,7 @@ CHANGES = {
     "lfm2_moe": {"layer_types": ["conv", "full_attention"]},
     "mimo_v2_flash": {"num_key_value_heads": 2, "head_dim": 24},
     "mistral4": {"head_dim": 16, "rope_parameters": None},
+    "xlstm": {"num_blocks": 2, "hidden_size": 128, "embedding_dim": 128},
     "zaya": {"num_experts_per_tok": 1},
     "falcon_h1": {"mamba_d_ssm": 128},
     "granitemoehybrid": {"layer_types": ["mamba", "attention"]},

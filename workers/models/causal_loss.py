@@ -131,9 +131,11 @@ class CausalLoss:
     def _decoder_calls(self) -> Iterator[list[tuple[Any, Any]]]:
         """Collect (module, output) for each call of a transformers model inside this one. The decoder returns last."""
         calls: list[tuple[Any, Any]] = []
-        inner = (child for child in self._model.children() if hasattr(child, "base_model"))
+        model, head = self._model, self._model.get_output_embeddings()
+        model = next((child for child in model.children() if _is_language_model(child, head)), model)
+        inner = (child for child in model.children() if hasattr(child, "base_model"))
         with ExitStack() as hooks:
-            for module in {self._model.base_model, self._model.get_decoder(), *inner} - {self._model}:
+            for module in {self._model.base_model, self._model.get_decoder(), *inner} - {self._model, model}:
                 hooks.enter_context(module.register_forward_hook(lambda one, _, output: calls.append((one, output))))
             yield calls
 
@@ -256,6 +258,11 @@ def router_weight(config: Any) -> float:
 
 class _HeadReached(Exception):  # noqa: N818 - it ends a forward pass, and reports no error
     pass
+
+
+def _is_language_model(module: Any, head: Any) -> bool:
+    """Return whether a module is a whole language model, as in the multimodal Llama 4."""
+    return hasattr(module, "base_model") and head in module.children()
 
 
 def _stop(*_: object) -> None:
