@@ -66,7 +66,8 @@ class _Run:
 
 def check_restart(folder: Path, settings: Mapping[str, Scalar], device: torch.device) -> Finding:
     """Kill a worker after its first checkpoint, and see that it continues from there."""
-    run, killed_at = _Run(folder / "restart"), []
+    run = _Run(folder / "restart")
+    killed_at: list[int] = []
 
     def kill_once() -> None:
         names = [one["event"] for one in run.events]

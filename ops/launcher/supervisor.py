@@ -150,6 +150,7 @@ class Supervisor:
         self._failed: set[str] = set()
         self._live: frozenset[str] = frozenset()
         self._logs = LogFollower({name: folder.log(name) for name in commands})
+        self._num_choices_shown = 0
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = self._is_refused = False
         self._wall_before, self._restarts_before = state.wall_seconds, dict(state.restarts)
@@ -373,6 +374,9 @@ class Supervisor:
             view.note(self._clock.now(), text)
         for child in list(self._logs.joining):
             view.note(self._clock.now(), f"{child} is {self._logs.joining.pop(child)}")
+        for text in list(self._logs.choices)[self._num_choices_shown :]:
+            view.note(self._clock.now(), text)
+        self._num_choices_shown = len(self._logs.choices)
         view.devices = self._logs.devices
         view.faults = self._faults.shown()
         view.status, view.status_at, view.curve = status, self._poller.status_at, self._poller.curve

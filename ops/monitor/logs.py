@@ -121,6 +121,8 @@ class LogFollower:
         """Process -> the progress of its join, until the reader removes it."""
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
+        self.choices: dict[str, None] = {}
+        """What the workers have said about how they train, each text once and in order."""
         for cursor in self._cursors.values():
             _, cursor.inode, cursor.offset = _state(cursor.path)
 
@@ -133,6 +135,10 @@ class LogFollower:
                     self.devices[child] = _device_text(line)
                 elif line["event"] == "join.progressed":
                     self.joining[child] = str(line.get("text"))
+                elif line["event"] == "model.prepared":
+                    self.choices[str(line.get("text"))] = None
+                elif line["event"] == "memory.planned" and line.get("level") == "info":
+                    self.choices[f"{child}: {line.get('text')}"] = None
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings

@@ -51,7 +51,10 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     model, data, held_out = tiny_model(), chat_file(), chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={model.name}", f"--data={data.name}", f"--eval-data={held_out}", "--lora-rank=4", "--lr=0.01")
     single = "--set=worker.us-1.batch_size=2"
-    summary = small_run.finish(small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k"))
+    process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k")
+    output, _ = process.communicate(timeout=800)
+    assert (output.count("LoRA trains"), output.count("Micro-batches of up to")) == (1, 2)
+    summary = small_run.finish(process)
     assert summary["val_loss_first"] - 0.1 > summary["val_loss_last"]
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(summary["val_loss_last"], abs=1e-4)
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from isles.proto.errors import ConfigError
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype
 from isles.workers.models.causal_loss import IGNORE_INDEX, probe_tokens, probing
 from isles.workers.training.memory import is_out_of_memory
@@ -18,19 +19,31 @@ PREFIX: Final = 5
 
 @torch.no_grad()
 def find_fault(model: Any) -> str:
-    """Return why training `model`, which may have adapters, would give a wrong result; empty if it would not."""
+    """Return why training `model`, which may have adapters, would give a wrong result; empty if it would not.
+
+    Raises:
+        ConfigError: If the model overflows in the fp16 of the current autocast context.
+    """
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
     ids = probe_tokens(model.config, 2 * LENGTH).view(2, LENGTH).to(model.device)
     ids[1, :PREFIX] = ids[0, :PREFIX]
     try:
         with probing(model):
             model.eval()
+            if (
+                compute_dtype(model.device) == torch.float16
+                and not model(input_ids=ids, use_cache=False).logits.isfinite().all()
+            ):
+                raise ConfigError(
+                    "The model's activations overflow in fp16. Pass --precision fp32 on this device, or use a GPU "
+                    "with bf16."
+                )
             if any(_sees_future(model, ids, padding) for padding in (0, 1)):
                 return "its prediction at a position depends on later tokens, so it would learn to copy them"
             if not _shifts_labels(model, ids[:1]):
                 return "its own loss does not compare each position with the next token"
     except Exception as error:
-        if is_out_of_memory(error):
+        if isinstance(error, ConfigError) or is_out_of_memory(error):
             raise
         return f"it does not run on text alone ({type(error).__name__}: {' '.join(str(error).split()):.200})"
     return ""

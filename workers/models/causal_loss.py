@@ -71,7 +71,6 @@ class MicroBatch:
     @classmethod
     def packed(cls, examples: Sequence[tuple[Tensor, Tensor]]) -> MicroBatch:
         """Put (input IDs, labels) pairs into one row, with positions that start again for each."""
-        enable_packed_attention()
         lengths = tuple(len(ids) for ids, _ in examples)
         ids, labels = (torch.cat(parts)[None] for parts in zip(*examples, strict=True))
         labels[0, [0, *accumulate(lengths[:-1])]] = IGNORE_INDEX  # no example predicts the start of the next
@@ -91,6 +90,7 @@ class CausalLoss:
     def __init__(self, model: Any, abilities: Abilities) -> None:
         self._model = model.get_base_model() if hasattr(model, "get_base_model") else model
         self._abilities = abilities
+        enable_packed_attention()
         self._router_weight = router_weight(self._model.config)
 
     def __call__(self, batch: MicroBatch) -> Tensor:

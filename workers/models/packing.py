@@ -9,19 +9,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache, partial
 from itertools import accumulate
+from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 
+from isles.workers.models.casting import HALF_DTYPES, compute_dtype
+
+FLASH_CAPABILITY_MIN: Final = 8
 LENGTHS_ARGUMENT: Final = "example_lengths"
 """A model passes keyword arguments that it does not know on to its attention function."""
 
 
 @cache
 def enable_packed_attention() -> None:
-    """Teach transformers' SDPA attention `LENGTHS_ARGUMENT`. Calls without that argument stay as they are."""
+    """Teach transformers' SDPA attention `LENGTHS_ARGUMENT`. Calls without that argument give the same results."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
@@ -31,6 +35,10 @@ def _attend(
     attend: Any, module: Any, query: Tensor, key: Tensor, value: Tensor, attention_mask: Any, *rest: Any, **options: Any
 ) -> tuple[Tensor, Any]:
     """`query`, `key` and `value` are (rows, heads, positions, features); the result has positions before heads."""
+    if key.shape[1] < query.shape[1] and not has_fused_grouped_attention(query.device):
+        # Without a mask, transformers would ask for grouped attention, and torch would fall back to its unfused kernel.
+        key, value = (one.repeat_interleave(query.shape[1] // key.shape[1], dim=1) for one in (key, value))
+        module = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # so that they are not repeated again
     if (lengths := options.pop(LENGTHS_ARGUMENT, None)) is None:
         result: tuple[Tensor, Any] = attend(module, query, key, value, attention_mask, *rest, **options)
         return result
@@ -38,6 +46,13 @@ def _attend(
     examples = zip(*(torch.split(one, lengths, dim=2) for one in (query, key, value)), masks, strict=True)
     outputs = [attend(module, *example, *rest, **options)[0] for example in examples]
     return torch.cat(outputs, dim=1) if len(outputs) > 1 else outputs[0], None
+
+
+def has_fused_grouped_attention(device: torch.device) -> bool:
+    """Return whether a fused kernel takes fewer key heads than query heads. On CUDA, only flash attention does."""
+    if device.type != "cuda":
+        return True
+    return compute_dtype(device) in HALF_DTYPES and torch.cuda.get_device_capability(device)[0] >= FLASH_CAPABILITY_MIN
 
 
 def _example_masks(mask: Any, lengths: Sequence[int], window: int | None) -> list[Tensor | None]:

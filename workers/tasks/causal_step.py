@@ -14,7 +14,7 @@ from torch._subclasses.fake_tensor import is_fake
 
 from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
 from isles.workers.models.expert_adapters import extend_grouped_products
-from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.models.packing import LENGTHS_ARGUMENT
 from isles.workers.tasks.configured import Batch, TextTask, select_rows
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length, pack
 
@@ -73,7 +73,6 @@ class CausalStep(TextTask):
         if not isinstance(batch, MicroBatch):
             batch = MicroBatch.padded(batch, has_mask=not abilities.unmasked_padding)
         if is_fake(next(model.parameters())):  # transformers cannot see in fake positions that no mask is needed
-            enable_packed_attention()
             extend_grouped_products()
             batch = replace(batch, inputs={LENGTHS_ARGUMENT: (batch.labels.shape[1],), **batch.inputs})
         return CausalLoss(model, abilities)(batch)

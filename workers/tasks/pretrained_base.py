@@ -133,7 +133,8 @@ class PretrainedTask(DataTask):
             built = add_lora(model, settings.lora_rank, self._source, settings, tokens)
         elif self._source.is_whole:
             freeze_other_towers(model)
-        if (settings.dtype != "fp32" or settings.load_in_4bit) and not self._source.is_image_classifier:
+        is_cast = settings.dtype != "fp32" and settings.model_version > 1  # version 1 computes in the stored type
+        if (is_cast or settings.load_in_4bit) and not self._source.is_image_classifier:
             cast_on_use(built)
         return built
 

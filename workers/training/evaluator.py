@@ -40,10 +40,7 @@ from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.memory_estimate import StepShape
 from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision
-from isles.workers.training.saving import save_folder, save_tensors
-
-LOSS_METRIC: Final = "validation_loss"
-"""Name of the validation loss in reports."""
+from isles.workers.training.saving import LOSS_METRIC, save_folder, save_tensors
 
 SAVE_PREFIX: Final = "tokens-"
 """Intermediate models are named after their merged tokens."""

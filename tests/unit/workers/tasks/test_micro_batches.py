@@ -7,6 +7,7 @@ import torch
 import transformers
 from torch.nn import functional
 
+from isles.proto.errors import ConfigError
 from isles.workers.models import causal_loss
 from isles.workers.models.causal_loss import Abilities
 from isles.workers.settings import WorkerSettings
@@ -118,6 +119,36 @@ def test_the_head_sees_only_trained_positions_and_attention_no_mask(tiny_model, 
     assert (sum(rows), max(rows)) == (task.count_targets(batch), 50)
     assert sum(length for length, *_ in calls) == 2 * task.count_tokens(batch)
     assert {(mask, is_causal) for _, mask, is_causal in calls} == {(None, True)}
+
+
+@pytest.mark.parametrize("size", [1, 6])
+def test_a_gpu_without_flash_attention_gets_no_grouped_heads(tiny_model, chat_file, monkeypatch, size):
+    task = task_of(tiny_model(num_attention_heads=4), chat_file())
+    model, batch = task.build_model(1), first_batch(task)
+    expected, calls, attend = own_gradient(model, batch), set(), functional.scaled_dot_product_attention
+    task.abilities(model)
+
+    def record(query, key, value, **options):
+        calls.add((key.shape[1], options.get("enable_gqa", False)))
+        return attend(query, key, value, **options)
+
+    monkeypatch.setattr(functional, "scaled_dot_product_attention", record)
+    monkeypatch.setattr("isles.workers.models.packing.has_fused_grouped_attention", lambda _: False)
+    assert_same_step(step_gradient(task, model, batch, micro_batch_size=size), expected)
+    assert calls == {(4, False)}
+
+
+def test_a_model_that_overflows_in_fp16_is_told_to_use_fp32(tiny_model, chat_file):
+    task = task_of(tiny_model(), chat_file())
+    model, batch = task.build_model(1), first_batch(task)
+    model.model.layers[0].mlp.down_proj.weight.data *= 1e8
+    with pytest.raises(ConfigError, match="--precision fp32"):
+        step_gradient(task, model, batch, precision="fp16")
+
+
+def test_a_stored_bf16_run_still_computes_in_bf16(tiny_model, chat_file):
+    task = task_of(tiny_model(), chat_file(), lora_rank=2, dtype="bf16", model_version=1)
+    assert task.build_model(1)(input_ids=first_batch(task)["input_ids"]).logits.dtype == torch.bfloat16
 
 
 @pytest.mark.parametrize("divide", [group_by_length, pack])
