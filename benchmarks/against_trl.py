@@ -44,7 +44,7 @@ TRAINERS: dict[str, dict[str, Any]] = {
 
 def make_task(options: argparse.Namespace, **more: Any) -> Any:
     names = ("model", "data", "lora_rank", "batch_size")
-    return load_task("hf", {name: getattr(options, name) for name in names} | more)
+    return load_task("hf", {name: vars(options)[name] for name in names} | more)
 
 
 def chosen_examples(task: Any, count: int) -> list[Any]:
