@@ -55,9 +55,13 @@ class ReasoningSyntax:
 
     def adapt(self, reply: Message, warn: Warn) -> Message:
         """Return a reply with its reasoning where the template reads it."""
+        reasoning, answer = self.split(reply)
+        if answer != reply["content"] and _OPEN not in reply["content"]:
+            warn(
+                f"Took the text before {_CLOSE} for reasoning in", f"the reply has no {_OPEN}; add one if that is right"
+            )
         if not self._field and not str(reply.get("reasoning_content") or "").strip():
             return reply
-        reasoning, answer = self.split(reply)
         if not self._field and not self._knows_tags:
             warn("Wrote the reasoning in <think> tags in", "the template has no syntax for it")
         if reasoning and answer.strip() and reply.get("tool_calls") and self._rejects_text_with_call:

@@ -14,7 +14,14 @@ from isles.workers.data.dialects import is_chat, is_parts, report_json, role_of,
 from isles.workers.data.fields import Report, check_no_media
 from isles.workers.data.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
 from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.preferences import CHOSEN, REJECTED, AnswerLabels, split_chat_pair, split_text_pair
+from isles.workers.data.preferences import (
+    CHOSEN,
+    REJECTED,
+    AnswerLabels,
+    repeats_prompt,
+    split_chat_pair,
+    split_text_pair,
+)
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.values import as_flag, as_json, as_list, as_object, as_text, column_key, parsed_cell, take
 
@@ -129,9 +136,13 @@ class Layouts:
         row = {column_key(name): value for name, value in record.items() if value not in (None, "")}
         replaced = {name: value for name, value in record.items() if row.get(column_key(name)) is not value}
         report.ignored("column", replaced, "Another column has the same name, apart from case. Rename one of them.")
-        select = self._select if self._is_version_1 else self._interpret
-        layout, values = select(record, row, report)
+        if self._is_version_1:
+            (layout, values), is_rated = self._select(record, row, report), False
+        else:
+            layout, values, is_rated = self._read(record, row, report)
         converted = self._content(layout, values, row, report)
+        if is_rated and isinstance(converted[1], Chat):
+            _keep_last_answer(converted[1].messages)
         kept = " This run keeps the rules that it started with; `isles data` shows what a new run would read."
         report.ignored("column", row, OTHER_COLUMNS + kept * self._is_version_1)
         return converted
@@ -175,19 +186,22 @@ class Layouts:
         remedy = "Choose with --text-column, or with --prompt-column and --completion-column."
         raise UsageError(f"{place}: {causes[0] if causes else f'{cause} {remedy}'}")
 
-    def _interpret(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]]:
-        """Do what `_select` does, under the rules that version 2 adds: preferences, labels, media and nested values."""
+    def _read(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any], bool]:
+        """Do what `_select` does, under the rules of version 2. Also return whether only the last answer was rated."""
         pair = self._preferred(record, row, report)
         layout, values = pair or self._select(record, row, report)
         if layout == "text" and self.settings.layout == "auto" and is_chat(_nested(values[0])):
             layout = "messages"
-        if layout == "text":
-            return layout, values
-        if not pair:
-            self._labels.check(row, record, report.place)
+        is_rated = bool(pair) and "history" in row
+        if self._labels.is_given or not (pair or layout == "text"):
+            is_rated |= self._labels.check(row, record, report.place)
+        return layout, values if layout == "text" else self._interpret(layout, values, row, report), is_rated
+
+    def _interpret(self, layout: str, values: list[Any], row: Row, report: Report) -> list[Any]:
+        """Refuse media, and parse nested values."""
         check_no_media(row)
         if layout == "tokens":
-            return layout, values
+            return values
         if "system_prompt" in row:
             row["system"] = take(row, "system", "system_prompt")
         row.update({name: parsed_cell(row[name]) for name in ("tools", "functions", "history") if name in row})
@@ -197,16 +211,18 @@ class Layouts:
                     "the chat is not a list of messages in JSON or Python notation; repair it, or train on it as "
                     "plain text with --text-column"
                 )
-            return layout, [chat]
+            return [chat]
         prompt = _unwrapped(_nested(values[0]), row, report)
         reply = _nested(values[1])
-        # An answer that is itself a whole chat is text to generate, unless the prompt is a chat too.
+        if repeats_prompt(prompt, reply):
+            prompt, reply, _ = split_chat_pair(prompt, reply, None)
+        # Any other answer that is a whole chat is text to generate, unless the prompt is a chat too.
         if is_chat(reply) and not is_chat(prompt) and role_of(reply[0]) != "assistant":
             reply = values[1] if isinstance(values[1], str) else reply
         for name in ("input", "context"):
             if isinstance(row.get(name), dict | list) and not is_chat(prompt) and not is_chat(reply):
                 row[name] = _as_json(row[name], report) if row[name] else ""
-        return layout, [_text_or_chat(prompt, "user", report), _text_or_chat(reply, "assistant", report)]
+        return [_text_or_chat(prompt, "user", report), _text_or_chat(reply, "assistant", report)]
 
     def _preferred(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]] | None:
         """If the record is a preference pair, return its layout, its prompt and its chosen answer."""
@@ -283,6 +299,13 @@ class Layouts:
         elif row.get("system") == messages[0]["content"]:
             del row["system"]
         return Chat(messages, to_tools(tools))
+
+
+def _keep_last_answer(messages: list[Message]) -> None:
+    """Make history of the replies before the last question. Other rows may rate those very replies as bad."""
+    asked = max((index for index, message in enumerate(messages) if message["role"] == "user"), default=0)
+    for message in filter(is_trained, messages[:asked]):
+        message["weight"] = 0
 
 
 def _why_no_reply(messages: list[Message], row: Row) -> str:

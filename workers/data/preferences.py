@@ -61,6 +61,15 @@ def split_chat_pair(prompt: Any, chosen: Any, rejected: Any) -> tuple[list[Any],
     return [*history, *chosen[:cut]], chosen[cut:], is_covered
 
 
+def repeats_prompt(prompt: Any, reply: Any) -> bool:
+    """Return whether `reply` is a whole chat that already holds `prompt`, which is text or a list of messages."""
+    if not is_chat(reply) or role_of(reply[0]) == "assistant":
+        return False
+    if isinstance(prompt, str):
+        return any(_said(turn)[:2] == ("user", prompt.strip()) for turn in reply)
+    return is_chat(prompt) and _shared(prompt, reply) == len(prompt) < len(reply)
+
+
 def _turns(value: Any, role: str) -> list[Any]:
     return value if is_chat(value) else [] if value is None else [{"role": role, "content": value}]
 
@@ -90,8 +99,8 @@ class AnswerLabels:
         """Begin another file. `records` reads it again from the start."""
         self._records, self._is_binary = records, {}
 
-    def check(self, row: dict[str, Any], columns: Iterable[str], place: str) -> None:
-        """Remove the label from a row. Other values, such as classes and scores, stay.
+    def check(self, row: dict[str, Any], columns: Iterable[str], place: str) -> bool:
+        """Remove the label from a row, and return whether it rates an answer. Classes and scores stay in the row.
 
         Raises:
             RecordError: If the answer is labelled as bad.
@@ -105,6 +114,7 @@ class AnswerLabels:
                     "true and false, or 1 and 0, that marks good and bad answers. Fix it, or leave out the flag."
                 )
             raise RecordError(f"empty {self._given}")
+        is_rated = False
         for name in self._names:
             if name in row and (flag := as_flag(row[name])) is not None and self._is_label(name, row[name]):
                 del row[name]
@@ -113,6 +123,13 @@ class AnswerLabels:
                         f"{name!r} marks the answer as bad; to learn from bad answers, use TRL's KTOTrainer with "
                         f"IslesCallback; if the column means something else, pass --label-column {NO_LABELS}"
                     )
+                is_rated = is_rated or name != "weight"
+        return is_rated
+
+    @property
+    def is_given(self) -> bool:
+        """Whether --label-column names a column, which then applies to every layout."""
+        return self._given in self._names
 
     def _is_label(self, name: str, value: Any) -> bool:
         """Tell 0 and 1 as labels from 0 and 1 as two of many classes or scores, by the rest of the file."""

@@ -83,7 +83,11 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
     def _trained_tokens(self) -> list[int]:
         if self._metadata or not self._settings.lora_rank or self._settings.model_version == 1:
             return self._recorded_list(TRAINED_TOKENS)
-        return self._source.untrained_tokens([*self.data.special_token_ids, *self._replaced_stops.values()])
+        candidates = [*self.data.special_token_ids, *self._replaced_stops.values()]
+        if self.private_data:  # other sites may use more of the template, such as its tool calls
+            template = str(self._tokenizer.chat_template or "")
+            candidates += [token for text, token in self._tokenizer.get_added_vocab().items() if text in template]
+        return self._source.untrained_tokens(candidates)
 
     @cached_property
     def _replaced_stops(self) -> dict[int, int]:
@@ -107,6 +111,9 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
     @property
     def data_warnings(self) -> Sequence[str]:
         own = _end_tokens(self._source.generation_config())
+        if self._settings.lora_rank and self.data.stop_token_ids and not own:
+            remedy = "Merge it with `isles export --merge`, or pass eos_token_id to generate()."
+            return [*self.data.warnings, f"The base model has no eos_token_id, so its adapter will not stop. {remedy}"]
         known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
         if not (unknown := set(self.data.stop_token_ids) - known):
             return self.data.warnings
@@ -128,6 +135,13 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             remedy = "To train their rows in this architecture, name its output head in --lora-modules-to-save."
             outcome = "Their embedding rows train too." if is_trained else remedy
             sentences.append(f"The base model has not learnt the tokens {self._shown(self._trained_tokens)}. {outcome}")
+        if self.private_data and self._settings.lora_rank and self._settings.model_version > 1:
+            others = set(self.data.special_token_ids) - set(self._trained_tokens)
+            if frozen := self._source.untrained_tokens(sorted(others)):
+                sentences.append(
+                    f"This site's data has the untrained tokens {self._shown(frozen)}, whose rows this run does not "
+                    "train. To train them, start a run from this site, or with --lora-modules-to-save."
+                )
         if replaced := self._replaced_stops:
             sentences.append(
                 f"The base model does not stop at {self._shown(list(replaced))}, and an adapter cannot change that, so "

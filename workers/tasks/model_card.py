@@ -12,6 +12,9 @@ from isles.workers.tasks.sharing import HUB_PREFIXES, implied
 
 CARD_FILE: Final = "README.md"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+LOADING: Final = (
+    " Load it with transformers' `AutoModelForCausalLM`, or `AutoModelForMultimodalLM` for a multimodal base."
+)
 SHOWN: Final = ("context", "batch_size", "optimizer", "learning_rate", "warmup_fraction", "weight_decay")
 SHOWN_IF_SET: Final = ("lora_rank", "lora_alpha", "lora_dropout", "dtype", "load_in_4bit", "private_data")
 
@@ -41,7 +44,7 @@ def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapt
     with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"
     kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]
-    lines += ["# Model card", "", f"{kind}, trained with isles.", "", "| | |", "|---|---|"]
+    lines += ["# Model card", "", f"{kind}, trained with isles.{LOADING * is_text}", "", "| | |", "|---|---|"]
     return "\n".join([*lines, *(f"| {name} | {value} |" for name, value in rows.items()), ""])
 
 

@@ -193,7 +193,8 @@ def test_a_chat_whose_later_examples_exceed_the_context_keeps_the_first(prepare)
 
 def test_a_block_that_the_prompt_opens_is_closed_once(prepare):
     template = loop(HEADER + "{{ m.content.split('</think>')[-1] }}<end>") + PROMPT.replace(":", ":<think>")
-    _, texts = prepare(template, *([user("Q"), reply(text)] for text in ("A", "<think>X</think>A", "X</think>A")))
+    data, texts = prepare(template, *([user("Q"), reply(text)] for text in ("A", "<think>X</think>A", "X</think>A")))
+    assert "Took the text before </think> for reasoning in 1" in causes(data)
     assert [text.partition("assistant:")[2] for text in texts] == [
         "<think>[\n</think>\n\nA<end>]",
         *["<think>[X\n</think>\n\nA<end>]"] * 2,

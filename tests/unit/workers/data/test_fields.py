@@ -90,6 +90,26 @@ def test_a_preference_pair_trains_only_its_chosen_answer(name):
     assert "Ignored" not in warnings
 
 
+@pytest.mark.parametrize(
+    ("record", "settings"),
+    [
+        ({"prompt": "Q", "chosen": HISTORY + GOOD, "rejected": HISTORY + BAD}, {"completion_column": "chosen"}),
+        ({"prompt": HISTORY, "completion": HISTORY + GOOD}, {}),
+        ({"instruction": "Q", "chosen": "good", "rejected": "bad", "history": [["Hi", "Hello"]]}, {}),
+        ({"messages": HISTORY + GOOD, "label": True}, {}),
+    ],
+)
+def test_the_history_of_a_preferred_answer_is_neither_repeated_nor_trained(record, settings):
+    assert marked(convert(record, **settings)[0]) == "Hi|Hello|Q|[good]"
+
+
+@pytest.mark.parametrize("record", [{"text": "bad"}, {"prompt": "Q", "chosen": "good", "rejected": "bad"}])
+def test_a_named_label_column_applies_to_every_layout(record):
+    assert convert(record | {"ok": True}, label_column="ok")[0]
+    with pytest.raises(RecordError, match="'ok' marks the answer as bad"):
+        convert(record | {"ok": False}, label_column="ok")
+
+
 def test_flags_select_the_columns_of_a_pair():
     record = {"ask": "Q", "chosen": "Bay 4", "rejected": "Look"}
     with pytest.raises(RecordError, match=r"without a prompt.*--prompt-column"):

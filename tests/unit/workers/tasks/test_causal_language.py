@@ -101,6 +101,24 @@ def test_a_lora_result_stops_as_an_adapter_and_merged(base, tmp_path, is_tied, i
         assert transformers.GenerationConfig.from_pretrained(folder).eos_token_id == [EOS, OVER]
 
 
+def test_an_adapter_whose_base_never_stops_gets_a_warning(base, tmp_path):
+    own = base() | {"lora_rank": 4}
+    assert not load_task("hf", own).data_warnings
+    (tmp_path / "base" / "generation_config.json").write_text('{"do_sample": true}')
+    assert "its adapter will not stop" in load_task("hf", own).data_warnings[-1]
+
+
+@pytest.mark.parametrize("is_in_template", [True, False])
+def test_a_private_site_s_own_untrained_token_trains_or_is_named(base, tmp_path, is_in_template):
+    own = base()
+    template = TEMPLATE + "{# <call> #}" * is_in_template
+    byte_tokenizer(["<|turn|>", "<|over|>", "<call>"], template).save_pretrained(own["model"])
+    (site := tmp_path / "site.jsonl").write_text((tmp_path / "chats.jsonl").read_text().replace("ok", "<call>"))
+    record = record_of(load_task("hf", own | {"lora_rank": 4, "private_data": True}))
+    _, notes = train(make_task(record, "hf", own | {"data": str(site)}), 1)
+    assert ("<call>. Their embedding rows train" if is_in_template else "<call>, whose rows this run does not") in notes
+
+
 def test_an_untrained_token_that_stops_the_base_model_is_learnt(base, tmp_path):
     own = base(eos_token_id=[EOS, OVER], initializer_range=0.1)
     task = load_task("hf", own | {"lora_rank": 4, "learning_rate": 0.02})
