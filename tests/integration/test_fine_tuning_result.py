@@ -12,7 +12,7 @@ from huggingface_hub import ModelCard
 
 from support.architectures import byte_tokenizer, tiny_architecture
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(600)]
 TEMPLATE = (
     "{% for turn in messages %}{{ turn.role[0] }}:{{ turn.content }}<|over|>{% endfor %}"
     "{% if add_generation_prompt %}a:{% endif %}"

@@ -66,6 +66,7 @@ def test_the_defaults_beat_plain_averaging_in_a_short_run():
 
 
 @pytest.mark.long
+@pytest.mark.timeout(400)
 def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     arguments = ("quality/run.py", "--short", "--only=images", f"--json={tmp_path}/runs.json")
     first, second = run(*arguments), run(*arguments)
