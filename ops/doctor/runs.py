@@ -35,7 +35,7 @@ class _Run:
         self._environment = {**child_environment(1), **dict.fromkeys(THREAD_VARIABLES, "1"), **(variables or {})}
         self.folder = RunFolder(folder)
         self.events: list[dict[str, Any]] = []
-        """What the worker has logged."""
+        """The events in the log of the worker."""
         self._output = folder.with_suffix(".txt")
 
     def complete(self, flags: Sequence[str], on_poll: Callable[[], None] = lambda: None) -> Mapping[str, Any]:

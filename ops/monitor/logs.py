@@ -122,7 +122,7 @@ class LogFollower:
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
         self.choices: dict[str, None] = {}
-        """What the workers have said about how they train, each text once and in order."""
+        """Distinct texts of the `model.prepared` and `memory.planned` events, in order."""
         for cursor in self._cursors.values():
             _, cursor.inode, cursor.offset = _state(cursor.path)
 

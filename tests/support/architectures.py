@@ -57,7 +57,7 @@ CHANGES = {
     "qwen3_vl_text": MROPE,
     "qwen3_vl_moe_text": MROPE,
 }
-"""What some types need besides."""
+"""Additional config values that some model types need."""
 
 
 def tiny_fields(config):

@@ -28,7 +28,7 @@ STANDARD_FIELDS: Final = {
     "assistant": {"weight", "tool_calls", "reasoning_content"},
     "tool": {"weight", "name", "tool_call_id"},
 }
-"""What a message of each role may have besides its role and content."""
+"""Fields that a message of each role may have besides its role and content."""
 
 NOT_TEXT: Final = "a message has a part that is not text, such as an image"
 MOVE_TO_CONTENT: Final = "If the model should see such a value, move it into the message's content."

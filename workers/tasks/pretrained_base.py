@@ -1,4 +1,4 @@
-"""What the tasks behind `--model` share: loading, wrapping and saving a transformers model."""
+"""Base class of the `--model` tasks: load, wrap and save a transformers model."""
 
 from __future__ import annotations
 

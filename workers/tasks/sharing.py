@@ -43,7 +43,7 @@ ALWAYS_RECORDED: Final = frozenset(
 )  # fmt: skip
 """The settings that wire 3.0 workers know. Others are recorded only if they differ from `implied`."""
 FORMER_DEFAULTS: Final[Mapping[str, Scalar]] = {"dtype": "fp32", "data_version": 1, "model_version": 1}
-"""What a record means by leaving out a setting that has another default in new runs."""
+"""Values of settings that a run record omits, where new runs have another default."""
 
 COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 

@@ -19,7 +19,7 @@ from isles.workers.training.device_memory import RESIDENT_FRACTION_MAX, DeviceMe
 from isles.workers.training.memory_estimate import Estimate, MemoryEstimator, StepShape
 
 CPU_TOKENS: Final = 1024
-"""Tokens per forward pass at which a CPU is at full speed; more only take memory."""
+"""Tokens per forward pass on a CPU, where large micro-batches mainly cost memory."""
 COPY_FRACTION: Final = 1 / 4
 """The buffer for background copies holds two fragments, which is at most this fraction of the trained weights."""
 COPY_DEVICE_FRACTION_MAX: Final = 1 / 16
