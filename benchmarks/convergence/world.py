@@ -165,6 +165,7 @@ class World:
             for name, p in model.named_parameters()
             if p.requires_grad
         ]
+        self.sync = sync = sync.model_copy(update={"num_fragments": min(sync.num_fragments, len(specs))})
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
         self.fragments = range(sync.num_fragments)
         self.fleet = Fleet(task, self.manifest, seed=seed, num_members=num_learners)

@@ -11,6 +11,7 @@ from benchmarks.convergence.results import Results
 DATA_PARALLEL: Final = "data parallel"
 ISLES: Final = "isles"
 FIXED: Final = "fixed settings"
+UNWHITENED: Final = "isles without whitening"
 AVERAGING: Final = "federated averaging"
 LONGER: Final = "isles, 4/3 of the steps"
 """AdamW for about as long as Muon takes on a CPU."""
@@ -25,7 +26,7 @@ class Workload:
     """A model, its data and its learners. All methods share its tokens, rates and seeds."""
 
     data: str
-    """`gpt`, `lora`, `full`, `images` or `skewed`."""
+    """One of the names that `run.py` describes."""
     rate: float
     """Centre of the learning-rate sweep."""
     optimizer: str = "adamw"
@@ -49,16 +50,37 @@ class Workload:
         return replace(self, num_steps=12, seeds=self.seeds[:1])
 
 
-WORKLOADS: Final = (
+def problem(data: str, rate: float, optimizer: str = "adamw") -> Workload:
+    return Workload(data, rate, optimizer, num_steps=300, methods=(DATA_PARALLEL, ISLES, FIXED, UNWHITENED), is_swept=False)
+
+
+FOR_CHOOSING: Final = (
     Workload("gpt", 0.004, methods=(DATA_PARALLEL, ISLES, FIXED)),
     Workload("gpt", 0.016, "muon"),
+    Workload("code", 0.008),
+    Workload("code", 0.008, num_learners=16),
+    Workload("wide", 0.002, seeds=(2,)),
     Workload("images", 0.008),
-    Workload("skewed", 0.008, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
-    Workload("lora", 0.002, num_steps=64, seeds=(2,)),
-    Workload("full", 5e-5, num_steps=40, seeds=(2,), is_swept=False),
-    Workload("gpt", 0.004, num_learners=2),
-    Workload("gpt", 0.004, num_learners=8),
+    problem("low-rank", 0.6, "sgd"),
+    problem("sine", 0.02),
+    problem("table", 0.02),
+    problem("converged", 0.002),
 )
+"""The workloads on which the automatic rules may be tuned."""
+HELD_OUT: Final = (
+    Workload("gpt", 0.008, num_learners=2),
+    Workload("code", 0.008, num_learners=32, seeds=(2,)),
+    Workload("skewed", 0.004, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
+    Workload("adapters", 0.008, methods=(DATA_PARALLEL, ISLES, UNWHITENED)),
+    Workload("lora", 0.004, num_steps=64, seeds=(2,)),
+    Workload("full", 5e-5, num_steps=40, seeds=(2,), is_swept=False),
+    problem("full-rank", 0.6, "sgd"),
+    problem("factorisation", 0.03),
+    problem("masked", 0.01),
+    problem("experts", 0.01),
+)
+"""The workloads that run only once the rules are fixed."""
+WORKLOADS: Final = (*FOR_CHOOSING, *HELD_OUT)
 
 
 class Trial(NamedTuple):

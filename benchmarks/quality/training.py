@@ -8,6 +8,7 @@ import statistics
 import tempfile
 import time
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -16,8 +17,10 @@ import torch
 from benchmarks.convergence.cases import EVEN, TASK
 from benchmarks.convergence.results import Run
 from benchmarks.convergence.world import World, shards_of
-from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, FIXED, ISLES, LONGER, Trial
+from benchmarks.quality.adapters import AdapterTask
+from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, FIXED, ISLES, LONGER, UNWHITENED, Trial
 from benchmarks.quality.images import SKEW, ImageTask
+from benchmarks.quality.problems import PROBLEMS, ProblemTask
 from isles.proto.automatic import FIXED_BY, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
@@ -30,6 +33,7 @@ SYNC: Final = {
     ISLES: SyncSettings(),
     LONGER: SyncSettings(),
     FIXED: SyncSettings(preset="decoupled"),
+    UNWHITENED: SyncSettings(merge_rule="rda"),
     # The interval stays automatic, so that averaging gets as many rounds as isles.
     AVERAGING: SyncSettings(
         merge_rule="mean", outer_learning_rate=1.0, outer_momentum=0.0, codec_up="fp32", codec_down="fp32"
@@ -48,19 +52,32 @@ class Sources:
     images: Path
 
 
-def gpt_task(text: Path | None, rate: float, optimizer: str) -> Task:
+@cache
+def gpt_task(text: Path | None, rate: float, optimizer: str, width: int = 64) -> Task:
     """Build the small GPT on a text file, or on Python's standard library."""
     with tempfile.TemporaryDirectory() as folder:
         corpus = {} if text is None else {"corpus": str(Path(shutil.copy(text, folder)).parent)}
-        task = load_task("gpt", {**TASK, **corpus, "learning_rate": rate, "optimizer": optimizer})
+        task = load_task("gpt", {**TASK, **corpus, "width": width, "learning_rate": rate, "optimizer": optimizer})
         _ = task.corpus_digest  # reads the folder
     return task
+
+
+@cache
+def pretrained_gpt() -> torch.nn.Module:
+    task = gpt_task(None, 0.008, "adamw")
+    return data_parallel(task, num_learners=2, num_steps=600, seed=0, shards_each=NUM_SHARDS // 2)
 
 
 def make_task(trial: Trial, sources: Sources) -> Task:
     workload = trial.workload
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer)
+    if workload.data in ("code", "wide"):
+        return gpt_task(None, trial.rate, workload.optimizer, 256 if workload.data == "wide" else 64)
+    if workload.data == "adapters":
+        return cast("Task", AdapterTask(gpt_task(sources.text, trial.rate, workload.optimizer), pretrained_gpt()))
+    if workload.data in PROBLEMS:
+        return cast("Task", ProblemTask(PROBLEMS[workload.data], LearningRateSchedule(trial.rate), workload.optimizer))
     if workload.is_fine_tuning:
         source = {"model": sources.model, "data": str(sources.fine_tuning_text)}
         rank = 8 if workload.data == "lora" else 0
@@ -77,7 +94,8 @@ def train(trial: Trial, sources: Sources) -> Run:
     sizes: dict[str, Any] = {"num_learners": workload.num_learners, "num_steps": workload.num_steps, "seed": trial.seed}
     sizes["shards_each"] = getattr(task.batches({0: 0}, 0), "num_shards", NUM_SHARDS) // workload.num_learners
     if trial.method == DATA_PARALLEL:
-        loss = data_parallel(task, **sizes)
+        loss = task.validation_loss(data_parallel(task, **sizes))
+        loss = loss if math.isfinite(loss) else math.inf
         return Run(trial.key, trial.seed, loss, 32, 32, workload.num_steps, cpu_seconds=time.process_time() - begun)
     sync = SYNC[trial.method]
     features = without_fixed((FIXED_ORDER_SUMS, *FIXED_BY), sync.model_fields_set)
@@ -99,7 +117,7 @@ def train(trial: Trial, sources: Sources) -> Run:
     )
 
 
-def data_parallel(task: Task, *, num_learners: int, num_steps: int, seed: int, shards_each: int) -> float:
+def data_parallel(task: Task, *, num_learners: int, num_steps: int, seed: int, shards_each: int) -> torch.nn.Module:
     """Train one model on all learners' batches together, which equals averaging their gradients at every step."""
     model = task.build_model(seed)
     optimizer = task.make_optimizer(model)
@@ -112,8 +130,8 @@ def data_parallel(task: Task, *, num_learners: int, num_steps: int, seed: int, s
             batches = [tuple(map(torch.cat, zip(*batches, strict=True)))]
         for batch in batches:
             (task.loss(model, batch) / len(batches)).backward()  # type: ignore[no-untyped-call]
-        torch.nn.utils.clip_grad_norm_(model.parameters(), task.gradient_norm_max)
+        if task.gradient_norm_max:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), task.gradient_norm_max)
         optimizer.step()
         optimizer.zero_grad()
-    loss = task.validation_loss(model)
-    return loss if math.isfinite(loss) else math.inf
+    return model
