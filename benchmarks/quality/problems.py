@@ -44,7 +44,7 @@ def vectors(size: int, source: Generator) -> Tensor:
 
 
 def points(size: int, source: Generator) -> Tensor:
-    return 2 * torch.rand(size, 2, generator=source) - 1
+    return torch.pi * (2 * torch.rand(size, 2, generator=source) - 1)
 
 
 def cells(size: int, source: Generator) -> Tensor:
@@ -142,7 +142,7 @@ PROBLEMS: Final = {
     "full-rank": Problem(linear, vectors, lambda x: x @ FULL_RANK.T, noise=0.01),
     "converged": Problem(converged, vectors, lambda x: x @ FULL_RANK.T),
     "masked": Problem(Masked, vectors, lambda x: x @ (FULL_RANK * MASK)),
-    "sine": Problem(perceptron, points, lambda x: (4 * x).sin().prod(1, keepdim=True)),
+    "sine": Problem(perceptron, points, lambda x: x.sin().prod(1, keepdim=True)),
     "factorisation": Problem(Factors, cells, lambda x: RATINGS[x[:, 0], x[:, 1]]),
     "table": Problem(Table, keys, lambda x: ENTRIES[x]),
     "experts": Problem(Experts, vectors, piecewise),
