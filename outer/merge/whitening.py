@@ -5,6 +5,9 @@ back into the others. Each tile X, of at most TILE_ROWS x TILE_COLUMNS values, b
 
     X (X'X + DAMPING * mean eigenvalue * I)^(-1/2),   scaled to the norm of X
 
+`adaptive_whitening` decides from the deltas how far each tile is whitened. Runs without that feature use `whiten`, which
+exempts embeddings and output layers by role and name.
+
 A zero stays zero if its outer momentum is zero too, so that weights which all learners mask or freeze never move.
 
 The bits do not depend on the processor or on the BLAS library. Every factor of a matrix product is rounded to a
@@ -16,7 +19,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -50,22 +53,29 @@ ROUNDER: Final = 1.5 * 2.0**30
 
 def whiten(gradient: Vector, slices: Sequence[TensorSlice], momentum: Vector | None = None) -> None:
     """Whiten the hidden matrices in a fragment's [n] float32 gradient, in place."""
+    past = gradient if momentum is None else momentum
     tasks = [
-        partial(_whiten_tile, *pair)
+        partial(whiten_tile, *pair)
         for one in slices
-        for pair in zip(_tiles(gradient, one), _tiles(gradient if momentum is None else momentum, one), strict=True)
+        if one.role == "parameter" and not OUTPUT_LAYER.search(one.name)
+        for pair in zip(matrix_tiles(gradient, one), matrix_tiles(past, one), strict=True)
     ]
-    if gradient.size > TASK_VALUES:
+    run_tiles(tasks, gradient.size)
+
+
+def run_tiles(tasks: Sequence[Callable[[], None]], num_values: int) -> None:
+    """Run the tasks of a fragment, on all cores if it is large."""
+    if num_values > TASK_VALUES:
         run_all(tasks)
     else:
         for task in tasks:
             task()
 
 
-def _tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
+def matrix_tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
     """Yield views of about equal size, each with at least as many rows as columns."""
     shape = tensor.shape
-    if tensor.role != "parameter" or len(shape) <= 1 or OUTPUT_LAYER.search(tensor.name):
+    if len(shape) <= 1:
         return
     is_stack = len(shape) == 3 and shape[-1] >= STACKED_SIZE_MIN
     for matrix in gradient[tensor.start : tensor.stop].reshape(shape if is_stack else (1, shape[0], -1)):
@@ -75,7 +85,8 @@ def _tiles(gradient: Vector, tensor: TensorSlice) -> Iterator[Vector]:
                 yield from np.array_split(band, math.ceil(band.shape[1] / TILE_COLUMNS), axis=1)
 
 
-def _whiten_tile(tile: Vector, momentum: Vector) -> None:
+def whiten_tile(tile: Vector, momentum: Vector) -> None:
+    """Whiten a tile in place. A value stays zero where the tile and `momentum` both are."""
     rows, columns = tile.shape
     values = np.zeros((rows + -rows % BATCH_ROWS, columns), np.float32)
     values[:rows] = tile
