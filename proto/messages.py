@@ -432,6 +432,10 @@ class StoreInfo(Part):
     disk_free_bytes: Count
     disk_free_bytes_min: Count = 0
     """Uploads pause when free space falls below this."""
+    num_standbys: Count | None = None
+    """Live standby brokers of a shared store. None for an embedded store."""
+    num_deletions_waiting: Count = 0
+    """Objects of a shared store that are due for deletion and still in the bucket."""
 
 
 class RelayFacts(Part):
