@@ -7,10 +7,11 @@ Compatibility: tags never change and are never reused; a new field has a default
 tag needs a higher minor protocol version. Golden byte vectors in `tests/conformance` pin all of this.
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
-                                  CHECKPOINT ASK_HISTORY SHARDS REPORT ASK_STATUS LEAVE PARDON RELAY_BEAT
+                                  CHECKPOINT ASK_HISTORY SHARDS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
+                                  RELAY_BEAT
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED DONE STATUS RELAY_ALIVE ERROR
+                                  SHARDS_LEASED DONE STATUS BUDGET_RAISED RELAY_ALIVE ERROR
     relay -> client, control          RECEIPT, and all broker replies
     both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
     broker -> all clients, events HINT: a lost one costs latency, never correctness
@@ -28,10 +29,10 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Features, NotNegative, RunRecord, Scalar, Share
+from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Budget, Features, NotNegative, RunRecord, Scalar, Share
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 1
+PROTOCOL_MINOR: Final = 2
 
 HEADER_BYTES_MAX: Final = 8 << 20
 """Maximum header size. Fits a run record with a manifest of 50,000 tensors."""
@@ -65,6 +66,8 @@ METRIC_VALUE_MAX: Final = 1e38
 """Larger metric values count as infinite, so that sums and float32 consumers cannot overflow."""
 LOSS_METRIC: Final = "loss"
 LEARNING_RATE_METRIC: Final = "learning_rate"
+UNUSED_REASON: Final = "unused: the run had already finished. Raise its budget to train further"
+"""Reason in REJECTED, and in the contribution status, for work that arrives too late. Stored, so never change it."""
 TELEMETRY_PAGE: Final = 256
 """Maximum samples, and maximum timeline entries, in one STATUS."""
 
@@ -408,6 +411,8 @@ class Totals(Part):
     """Payload bytes sent to workers, evaluators and relays."""
     update_bytes: Count = 0
     """Payload bytes of all published updates, each counted once."""
+    unused: Count = 0
+    """Contributions that arrived after the run had finished. They are not counted in `rejected`."""
 
 
 class WarningInfo(Part):
@@ -482,6 +487,18 @@ class Workload(Part):
     """Other live learners that are not draining."""
     cursor_min: Count = 0
     """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
+
+
+class RunState(Part):
+    """The run's current budget, and whether its model can still change under that budget."""
+
+    budget: Budget
+    is_finished: bool = False
+    """Merged work has spent the budget. Only learners that were live at that moment may still contribute."""
+    num_awaited: Count = 0
+    """In a finished run: the learners that have yet to drain."""
+    final_versions: Annotated[tuple[Version, ...], Field(max_length=4096, fail_fast=True)] = ()
+    """The last version of every fragment, in order, once the model is final. Empty until then."""
 
 
 class LearnerReport(Part):
@@ -670,6 +687,8 @@ class Progress(Message):
     costs: SyncCosts | None = None
     uses_muon: bool = False
     """An inner optimizer has Muon in its class name. Such deltas get another automatic outer step."""
+    is_drained: bool = False
+    """All of the learner's work is settled, and it trains no more unless the budget is raised."""
 
 
 class Alive(Message):
@@ -682,6 +701,8 @@ class Alive(Message):
     """The learner's lease expired and its data shards may have been reassigned. It must request shards again."""
     workload: Workload | None = None
     """Set if PROGRESS had `unmerged`."""
+    run_state: RunState | None = None
+    """Set once the run exists, except by a broker or through a relay older than protocol 3.2."""
 
 
 class Leave(Message):
@@ -738,7 +759,7 @@ class Merged(Message):
 
 
 class Rejected(Message):
-    """Broker -> worker: the contribution failed screening and was not merged."""
+    """Broker -> worker: the contribution was not merged. It failed screening, or came too late (UNUSED_REASON)."""
 
     tag = 15
     id: ContributionId
@@ -851,6 +872,8 @@ class Heads(Message):
     seq: Count
     heads: Annotated[tuple[Head, ...], Field(max_length=4096, fail_fast=True)]
     rows: Annotated[tuple[Row, ...], Field(max_length=4096, fail_fast=True)] = ()
+    run_state: RunState | None = None
+    """As in ALIVE."""
 
 
 class AskHistory(Message):
@@ -912,6 +935,8 @@ class Listing(Message):
     """Latest version with its full state stored, without its merge record. Later versions are recomputed from it."""
     is_cut_off: bool = False
     """No intact update chain reaches the head, so clients that are behind need a checkpoint of it."""
+    budget: Budget | None = None
+    """The run's current budget. None from a broker older than protocol 3.2."""
 
 
 class Rejection(Part):
@@ -1081,6 +1106,8 @@ class Status(Message):
     """Set if requested, except by a 3.0 broker or through a 3.0 relay."""
     sync: SyncInfo | None = None
     """Set once a round has been committed under the present settings."""
+    run_state: RunState | None = None
+    """As in ALIVE."""
 
 
 class Pardon(Message):
@@ -1088,6 +1115,21 @@ class Pardon(Message):
 
     tag = 56
     learner: Name
+
+
+class RaiseBudget(Message):
+    """Operator -> broker, since protocol 3.2: set a larger budget in the same unit. Idempotent."""
+
+    tag = 57
+    budget: Budget
+
+
+class BudgetRaised(Message):
+    """Broker -> operator: the budget is stored."""
+
+    tag = 58
+    outdated: Annotated[tuple[Text, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    """Role and ID of the connected processes that are too old to follow the budget before they restart."""
 
 
 # -------------------------------------------------------------------------------------------------------------- relays
@@ -1185,7 +1227,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Chunk, Credit, Fetch,
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
-        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon,
+        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised,
         Hint, Error,
         Receipt, RelayBeat, RelayAlive,
     )

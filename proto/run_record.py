@@ -7,6 +7,7 @@ and the rest are adopted, so an additional worker needs only the broker's addres
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
@@ -270,6 +271,8 @@ def _digest(sync: SyncSettings) -> str:
 
 BUDGET_MAX: Final = 2**53 - 1
 """Largest count that the wire protocol allows."""
+PAST_BUDGETS_MAX: Final = 100
+"""Earlier budgets in a run record: the first, which start scripts state, and the latest ones."""
 
 
 class Budget(BaseModel):
@@ -300,6 +303,29 @@ class Budget(BaseModel):
         done = tokens_merged / self.tokens if self.tokens else rounds_committed / (self.rounds or 1)
         return min(1.0, done)
 
+    @property
+    def unit(self) -> Literal["tokens", "rounds"]:
+        """What the budget counts."""
+        return "tokens" if self.tokens else "rounds"
+
+    @property
+    def amount(self) -> int:
+        """The budget as a number of its `unit`."""
+        return self.tokens or self.rounds or 0
+
+    def exceeds(self, other: Budget) -> bool:
+        """Return whether this budget is larger than another and has the same unit.
+
+        Args:
+            other: The budget to compare with.
+        """
+        return self.unit == other.unit and self.amount > other.amount
+
+
+def raise_budget_command(budget: Budget, broker: str = "ADDRESS") -> str:
+    """Return the command that raises a run's budget to `budget`."""
+    return f"isles change --broker {shlex.quote(broker)} --{budget.unit} {budget.amount}"
+
 
 class RunRecord(BaseModel):
     """Shared configuration of a run. Clients must match its digests to take part."""
@@ -323,6 +349,15 @@ class RunRecord(BaseModel):
     """Additions to protocol 3.0 that this run was created with. A client that lacks one it needs is refused."""
     bandwidth_mbit: Positive | None = None
     """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
+    past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
+    """Budgets that the run had before, oldest first. A process that still states one of them may join."""
+
+    def with_budget(self, budget: Budget) -> Self:
+        """Return a copy with this budget if it is larger, or else this record. Budgets may arrive out of order."""
+        if not budget.exceeds(self.budget):
+            return self
+        first, *later = (*self.past_budgets, self.budget)
+        return self.model_copy(update={"budget": budget, "past_budgets": (first, *later[1 - PAST_BUDGETS_MAX :])})
 
     def with_sync(self, sync: SyncSettings) -> Self:
         """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
@@ -353,11 +388,13 @@ class RunRecord(BaseModel):
         """Describe the first explicit setting that differs from the run's, or return None if all match.
 
         `stated` has dotted keys such as `sync.interval_steps`. An unknown key counts as a difference. A setting of an
-        automatic part matches its stored value, so that a process which spells out the defaults can join.
+        automatic part matches its stored value, so that a process which spells out the defaults can join. A budget
+        matches if the run has ever had it, so that raising the budget locks no process out.
         """
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
-        for key in sorted(stated):
+        past = [(f"budget.{one.unit}", one.amount) for one in self.past_budgets]
+        for key in sorted(key for key in stated if (key, stated[key]) not in past):
             node: Any = mine
             for part in key.split("."):
                 if not isinstance(node, dict) or part not in node:
@@ -366,5 +403,15 @@ class RunRecord(BaseModel):
             if node != stated[key] and key in automatic_keys(self.features):
                 return f"{key} = {stated[key]!r} would fix values that are automatic in this run: omit it"
             if node != stated[key]:
-                return f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
+                text = f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
+                return text + self._raising_remedy(key, stated[key])
         return None
+
+    def _raising_remedy(self, key: str, amount: Any) -> str:
+        if (
+            key != f"budget.{self.budget.unit}"
+            or type(amount) is not int
+            or not self.budget.amount < amount <= BUDGET_MAX
+        ):
+            return ""
+        return f". To extend the run, use `{raise_budget_command(Budget(**{self.budget.unit: amount}))}`"
