@@ -13,6 +13,7 @@ from typing import Any, Final
 from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.replies import log
+from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.ids import ContributionId
 from isles.proto.messages import WarningInfo
@@ -36,6 +37,8 @@ SHOWN_SECONDS: Final = 600.0
 """Lifetime of alerts that have no resolving event, such as a join attempt from another run."""
 OTHER_STORE_ALERTS_MAX: Final = 16
 """Maximum alerts about clients of other runs. Clients choose their names, so they could crowd out other alerts."""
+STANDBY_GRACE_SECONDS: Final = 10.0
+"""Absence of a standby before its alert fires. After an outage of the database, standbys return within this time."""
 WARNINGS_MAX: Final = 256
 """Maximum alerts in a status message."""
 
@@ -45,6 +48,8 @@ class Alerts:
     """The active alerts and the counters that trigger them."""
 
     settings: RoutingSettings
+    shared: SharedCondition | None = None
+    """The last condition of a shared store, or None for an embedded one."""
     _active: dict[tuple[str, str], WarningInfo] = field(default_factory=dict)
     """Keyed by event name and subject."""
     _until: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -62,6 +67,7 @@ class Alerts:
 
     _unsaved: set[int] = field(default_factory=set)
     """Fragments whose last checkpoint could not be stored."""
+    _standby_missing_since: float | None = None
 
     def infos(self) -> tuple[WarningInfo, ...]:
         """Return the active alerts, oldest first."""
@@ -244,7 +250,51 @@ class Alerts:
         self._until[key] = unix + SHOWN_SECONDS
         return begun
 
+    def record_damage(self, digests: Collection[str], unix: float) -> list[Log]:
+        """Record which indexed blobs are known to be missing or corrupt."""
+        if not digests:
+            return self._end("store.damaged", "", "store.repaired")
+        text = (
+            f"Stored blobs are missing or corrupt ({len(digests)} in all: {_few([one[:12] for one in digests])}). "
+            "Check the disk, or remove the bucket's expiry rule, and run `isles check`. The alert ends when they have "
+            "been pruned or uploaded again; restart the broker if you restore them yourself."
+        )
+        return self._show("store.damaged", text, unix, num_blobs=len(digests))
+
+    # ---------------------------------------------------------------------------------------------------- shared store
+
+    def record_shared(self, shared: SharedCondition, unix: float) -> list[Log]:
+        """Record the condition of a shared store. Call periodically."""
+        self.shared, logs = shared, []
+        for name, ending, text in (
+            ("store.unavailable", "store.available", shared.bucket.outage),
+            ("store.deletes_refused", "store.deletes_resumed", shared.bucket.deletes_refused),
+        ):
+            logs += self._show(name, text, unix) if text else self._end(name, "", ending)
+        return logs + self._check_standbys(shared.standbys, unix)
+
+    def _check_standbys(self, standbys: Standbys, unix: float) -> list[Log]:
+        if standbys.num_live >= standbys.num_expected:
+            self._standby_missing_since = None
+            return self._end("standby.lost", "", "standby.restored", num_standbys=standbys.num_live)
+        if self._standby_missing_since is None:
+            self._standby_missing_since = unix
+        if unix - self._standby_missing_since < STANDBY_GRACE_SECONDS:
+            return []
+        text = (
+            f"Only {standbys.num_live} of {standbys.num_expected} standby brokers are running. Start another broker "
+            "with the same --index and --blobs. If you want fewer, the alert ends after a day, or when all brokers "
+            "are stopped and started again."
+        )
+        return self._show("standby.lost", text, unix, num_standbys=standbys.num_live)
+
     # ------------------------------------------------------------------------------------------------------ alert state
+
+    def _show(self, event: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
+        """Begin an alert about the whole run, or bring its text up to date."""
+        if (active := self._active.get((event, ""))) is not None and active.text != text:
+            self._active[event, ""] = active.changed(text=text)
+        return self._begin(event, "", text, unix, **fields)
 
     def _begin(self, event: str, subject: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
         if (event, subject) in self._active:

@@ -7,6 +7,7 @@ from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
 from isles.proto.automatic import FIXED_BY
 from isles.proto.messages import (
@@ -112,12 +113,16 @@ def measure_progress(
     return totals, record.budget.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
 
 
-def make_store_info(index: Index, settings: RoutingSettings, disk_free_bytes: int) -> StoreInfo:
+def make_store_info(
+    index: Index, settings: RoutingSettings, disk_free_bytes: int, shared: SharedCondition | None = None
+) -> StoreInfo:
     return StoreInfo(
         stored_bytes=index.stored_bytes(),
         stored_bytes_max=settings.stored_bytes_max,
         disk_free_bytes=min(COUNT_MAX, disk_free_bytes),
         disk_free_bytes_min=min(COUNT_MAX, settings.disk_free_bytes_min),
+        num_standbys=None if shared is None else shared.standbys.num_live,
+        num_deletions_waiting=0 if shared is None else shared.bucket.num_deletions_waiting,
     )
 
 

@@ -1,0 +1,43 @@
+"""The state of a shared store, as the active broker reports it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class BucketCondition(NamedTuple):
+    """How requests to S3 fare. Each text is a failure with its remedy, or empty."""
+
+    outage: str = ""
+    """Why reads or writes fail."""
+    deletes_refused: str = ""
+    """Why deletions fail while writes succeed."""
+    num_deletions_waiting: int = 0
+    has_worked: bool = False
+    """Whether a write has succeeded since the store was opened."""
+
+
+class Standbys(NamedTuple):
+    """The standby brokers of a run."""
+
+    num_live: int
+    num_expected: int
+    """The most that stood by at once recently."""
+
+
+class SharedCondition(NamedTuple):
+    bucket: BucketCondition
+    standbys: Standbys
+
+
+class Survey(NamedTuple):
+    """What one comparison of the bucket's listing with the index found and did."""
+
+    missing: frozenset[str]
+    """Digests of indexed blobs without an object."""
+    num_kept: int
+    """Objects that the index does not hold, and whose delay has not passed."""
+    kept_bytes: int
+    num_swept: int
+    """Such objects that are now being deleted."""
+    swept_bytes: int
