@@ -204,7 +204,7 @@ class Outer:
                 f"the broker at {self._settings.broker} now serves another run ({record.run}), but this outer was "
                 f"merging {self._record.run}. Restart the outer if the change is intended"
             )
-        if record != self._record:
+        if self._record is None or record != self._record.with_budget(record.budget):  # rounds follow the budget
             settings = times_of("outer", self._settings) | times_of("sync", record.sync)
             check_times(settings | broker_timeouts(welcome.limits), self._logger)
             if warning := grace_window_warning(record.sync):

@@ -359,6 +359,15 @@ class RunRecord(BaseModel):
         first, *later = (*self.past_budgets, self.budget)
         return self.model_copy(update={"budget": budget, "past_budgets": (first, *later[1 - PAST_BUDGETS_MAX :])})
 
+    def budget_fault(self, budget: Budget) -> str | None:
+        """Return why the run cannot have this budget, or None if it is the present one or a larger one."""
+        mine = f"the run {self.run} has a budget of {self.budget.amount} {self.budget.unit}"
+        if budget.unit != self.budget.unit:
+            return f"{mine}, and its unit cannot change. Raise it with --{self.budget.unit}."
+        if self.budget.exceeds(budget):
+            return f"{mine}, which can be raised but not lowered to {budget.amount}. Start another run."
+        return None
+
     def with_sync(self, sync: SyncSettings) -> Self:
         """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
         if sync.bandwidth_mbit and AUTO_INTERVAL not in self.features:

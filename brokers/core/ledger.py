@@ -27,6 +27,7 @@ from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
     LEARNERS_MAX,
+    UNUSED_REASON,
     Accepted,
     Commit,
     Committed,
@@ -61,6 +62,7 @@ INITIALISER = "initialiser"
 NUM_PARAMETERS = "num_parameters"
 EXPIRED_COUNTER = "contributions_expired"
 REJECTED_COUNTER = "contributions_rejected"
+UNUSED_COUNTER = "contributions_unused"
 BYTES_UP_COUNTER = "bytes_up"
 
 
@@ -96,6 +98,11 @@ def run_record(index: Index) -> RunRecord | None:
     return None if found is None else RunRecord.model_validate_json(found)
 
 
+def put_run_record(index: Index, record: RunRecord) -> None:
+    """Store the run record."""
+    index.put_value(RUN_RECORD, record.model_dump_json().encode())
+
+
 def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Message:
     """Create the run atomically. The first writer wins; later ones are told that it exists."""
     if index.value(RUN_RECORD) is not None:
@@ -107,7 +114,7 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
         return Error(code="manifest", text=str(error)[:TEXT_MAX])
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
-    index.put_value(RUN_RECORD, record.model_dump_json().encode())
+    put_run_record(index, record)
     if record.features:
         index.require_features()
     index.put_value(INITIALISER, initialiser.encode())
@@ -164,7 +171,9 @@ def is_expired(head: int, base_version: int, horizon_versions: int) -> bool:
     return head - base_version > horizon_versions
 
 
-def check_offer(index: Index, contribution: Contribution, *, horizon_versions: int) -> Message | None:
+def check_offer(
+    index: Index, contribution: Contribution, *, horizon_versions: int, is_late: bool = False
+) -> Message | None:
     """Return the reply to an OFFER that has no open upload, or None if its payload should be uploaded."""
     if (answer := _check_contribution(index, contribution)) is not None:
         return answer
@@ -177,6 +186,8 @@ def check_offer(index: Index, contribution: Contribution, *, horizon_versions: i
             text=f"Contribution {contribution.id} has base version {contribution.base_version}, but the newest "
             f"version is {head}. Check whether the store was replaced by an older one.",
         )
+    if is_late:
+        return _leave_unused(index, contribution)
     if is_expired(head, contribution.base_version, horizon_versions):
         _put_answered(index, contribution.id)
         index.add_to_counter(EXPIRED_COUNTER, 1)
@@ -184,10 +195,12 @@ def check_offer(index: Index, contribution: Contribution, *, horizon_versions: i
     return None
 
 
-def accept(index: Index, contribution: Contribution, *, unix: float) -> Message:
+def accept(index: Index, contribution: Contribution, *, unix: float, is_late: bool = False) -> Message:
     """Record a contribution with a durable payload as pending. Return ACCEPTED or a refusal."""
     if (answer := _check_contribution(index, contribution)) is not None:
         return answer
+    if is_late:
+        return _leave_unused(index, contribution)
     learner, fragment = contribution.id.learner, contribution.id.fragment
     index.put_blob(contribution.blob, unix)
     index.drop_references(_row_owner(learner, fragment))
@@ -197,6 +210,14 @@ def accept(index: Index, contribution: Contribution, *, unix: float) -> Message:
     index.add_to_counter(BYTES_UP_COUNTER, contribution.blob.size_bytes)
     index.add_accepted(learner, fragment, contribution.tokens)
     return Accepted(id=contribution.id)
+
+
+def _leave_unused(index: Index, contribution: Contribution) -> Rejected:
+    """Settle a late contribution without storing its payload. Learners of all releases understand a rejection."""
+    index.put_row(StoredRow(contribution, "rejected", None, UNUSED_REASON))
+    _put_answered(index, contribution.id)
+    index.add_to_counter(UNUSED_COUNTER, 1)
+    return Rejected(id=contribution.id, reason=UNUSED_REASON)
 
 
 def _check_contribution(index: Index, contribution: Contribution) -> Message | None:

@@ -63,6 +63,9 @@ class _Learner:
     rejoin_digest: str = ""
     has_rejoin: bool = False
     is_draining: bool = False
+    is_drained: bool = False
+    is_heard: bool = True
+    """False while everything about the learner comes from the index."""
     stepped_at: float | None = None
     """Time of the last PROGRESS that showed a new step or a drain, or else of the first one in this lease."""
     stepless_seconds: float = 0.0
@@ -85,6 +88,18 @@ class Expiry:
     silent_seconds: float
     is_starting: bool = False
     """Whether the silence is expected, because heartbeats begin only once the model is loaded."""
+
+
+class Presence(NamedTuple):
+    """What the end of a run needs to know about a learner."""
+
+    heard_at: float | None
+    """None if this broker process has not heard from it."""
+    last_seen_unix: float
+    has_begun: bool
+    """It has reported a step or a drain."""
+    may_contribute: bool
+    """It is live, and neither stalled nor drained."""
 
 
 class Holder(NamedTuple):
@@ -143,13 +158,14 @@ class Membership:
         known.has_rejoin = has_rejoin
         known.region, known.is_live, known.heard_at, known.last_seen_unix = region, True, now, unix
         known.has_lost_shards = False  # WELCOME lists its shards
+        known.is_heard = True
         self._put({learner: known})
 
     def hear(self, learner: str, now: float, unix: float) -> bool:
         """Renew a learner's lease and return whether it had expired."""
         known = self._wake(learner)
         was_live, known.is_live = known.is_live, True
-        known.heard_at, known.last_seen_unix, known.is_changed = now, unix, True
+        known.heard_at, known.last_seen_unix, known.is_changed, known.is_heard = now, unix, True, True
         return not was_live
 
     def progress(self, learner: str, message: Progress, now: float) -> None:
@@ -159,6 +175,7 @@ class Membership:
         if known.stepped_at is None or message.steps > known.steps or message.is_draining:
             known.stepped_at, known.is_stalled = now, False
         known.stepless_seconds = now - known.stepped_at
+        known.is_drained = message.is_drained and message.steps >= known.steps  # unless a later report overtook it
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
         known.costs, known.uses_muon = message.costs, message.uses_muon
@@ -238,6 +255,28 @@ class Membership:
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
         ).difference(self.stalled)
+
+    def incarnations(self, learners: Collection[str]) -> dict[str, str]:
+        """Return the newest incarnation of each of these learners that is active."""
+        return {name: self._learners[name].incarnation for name in sorted(learners) if name in self._learners}
+
+    def presence(self, incarnations: Mapping[str, str]) -> dict[str, Presence]:
+        """Describe the active learners whose newest incarnation is the given one."""
+        return {
+            name: Presence(
+                one.heard_at if one.is_heard else None,
+                one.last_seen_unix,
+                has_begun=one.steps > 0 or one.is_draining,
+                may_contribute=one.is_live and not one.is_stalled and not one.is_drained,
+            )
+            for name, incarnation in incarnations.items()
+            if (one := self._learners.get(name)) is not None and one.incarnation == incarnation
+        }
+
+    def forget_drained(self) -> None:
+        """Expect more work from the learners that reported a complete drain."""
+        for known in self._learners.values():
+            known.is_drained = False
 
     def holder(self, learner: str) -> Holder | None:
         """Return the owner of a learner ID, or None if the ID is unused."""
@@ -494,4 +533,5 @@ def _restore(stored: StoredLearner, work: tuple[int, int], now: float) -> _Learn
         rejoin_digest=stored.rejoin_digest,
         has_rejoin=stored.has_rejoin,
         is_changed=False,
+        is_heard=False,
     )

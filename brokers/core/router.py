@@ -5,7 +5,7 @@ instructions only once that is durable, so a crash cannot undo anything that was
 
     authentication         auth.access, auth.quarantine
     permitted messages     HANDLERS, below
-    durable state          core.ledger, core.retention
+    durable state          core.ledger, core.retention, core.ending
     message handling       handlers
     leases and transfers   core.membership, core.leases, transfer
 """
@@ -46,6 +46,7 @@ from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, rep
 from isles.brokers.core.retention import prune
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
+from isles.brokers.handlers.budget import handle_raise_budget
 from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.handlers.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
 from isles.brokers.handlers.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
@@ -66,7 +67,7 @@ from isles.brokers.handlers.upload import (
     upload_failed,
 )
 from isles.brokers.monitoring.status import BYTES_DOWN_COUNTER
-from isles.brokers.store.index import Index
+from isles.brokers.store.index import DamagedEntryError, Index
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (
     AskHeads,
@@ -91,6 +92,7 @@ from isles.proto.messages import (
     Pardon,
     Progress,
     Proof,
+    RaiseBudget,
     RelayBeat,
     Report,
     Role,
@@ -140,6 +142,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     Commit: Handler(_OUTER, handle_commit),
     Checkpoint: Handler(_OUTER, handle_checkpoint),
     Pardon: Handler(_OPERATOR, handle_unquarantine, needs_run=False),
+    RaiseBudget: Handler(_OPERATOR, handle_raise_budget),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
 """Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""
@@ -174,11 +177,20 @@ class Router:
     def handle(self, event: Event, now: float, unix: float) -> list[Instruction]:
         """Handle one event. Call inside an index transaction."""
         self.state.now, self.state.unix = now, unix
-        instructions = self._dispatch(event)
+        instructions = [*self._first_review(), *self._dispatch(event)]
         self.state.recorder.observe(instructions, unix)
         if type(event) is Tick:
             self.state.recorder.tick(now, unix)
         return instructions
+
+    def _first_review(self) -> list[Log]:
+        """Find out whether the stored run has ended, before a client can join it or contribute."""
+        if self.state.ending.is_loaded:
+            return []
+        try:
+            return self.state.review_ending()
+        except DamagedEntryError:  # clients are told when they need the entry
+            return []
 
     def _dispatch(self, event: Event) -> list[Instruction]:
         match event:
@@ -258,6 +270,7 @@ class Router:
             else:
                 instructions.append(log("warning", "learner.expired", learner=learner, silent_seconds=seconds))
         instructions += self._check_stalls()
+        instructions += state.review_ending() if state.ending.is_waiting else []
         state.sessions.forget_idle(now - settings.session_idle_seconds)
         state.downloads.drop_idle(now - settings.upload_idle_seconds)
         instructions += state.downloads.serve()

@@ -8,7 +8,8 @@ from typing import Final, Literal
 
 from isles.brokers.auth.access import AccessControl
 from isles.brokers.core import ledger
-from isles.brokers.core.events import Bytes, Instruction, Publish, Send
+from isles.brokers.core.ending import Ending
+from isles.brokers.core.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.core.leases import Leases
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership
@@ -22,8 +23,8 @@ from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, 
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Channel, Hint, Message
-from isles.proto.run_record import RunRecord
+from isles.proto.messages import Channel, Hint, Message, RunState
+from isles.proto.run_record import Budget, RunRecord
 
 BYTES_PER_VALUE_MAX: Final = 8
 """Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""
@@ -70,6 +71,7 @@ class State:
     uploads: Uploads = field(init=False)
     downloads: Downloads = field(init=False)
     membership: Membership = field(init=False)
+    ending: Ending = field(init=False)
     leases: Leases = field(init=False)
     offers: OfferRates = field(init=False)
     relays: RelayRegistry = field(init=False)
@@ -100,6 +102,7 @@ class State:
                 self.index, lease_seconds=settings.learner_lease_seconds, num_shards=settings.num_shards, now=now
             )
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
+        self.ending = Ending(self.index, self.membership, settings, now)
         self.recorder.start(self.incarnation, self.unix)
 
     def share_memory(self, allowed: AllowList | None) -> None:
@@ -109,7 +112,7 @@ class State:
 
     @property
     def record(self) -> RunRecord | None:
-        """The immutable run record, or None before INIT."""
+        """The run record, or None before INIT. Only its budget changes while the broker runs."""
         if self._record is None:
             try:
                 self._record = ledger.run_record(self.index)
@@ -119,6 +122,26 @@ class State:
                     "from a copy"
                 ) from error
         return self._record
+
+    def raise_budget(self, budget: Budget) -> None:
+        """Store a larger budget and reopen the run."""
+        assert self.record is not None
+        record = self.record.with_budget(budget)
+        ledger.put_run_record(self.index, record)
+        self.ending.reopen()
+        self._record = record
+
+    def review_ending(self) -> list[Log]:
+        """Finish the run or make its model final, if that is due."""
+        if self.record is None:
+            return []
+        recently = self.now - self.settings.learner_lease_seconds
+        return self.ending.review(self.record, self.uploads.contributors(recently), self.now)
+
+    @property
+    def run_state(self) -> RunState | None:
+        """The budget and the phase of the run, or None before INIT."""
+        return None if self.record is None else self.ending.run_state(self.record.budget)
 
     @property
     def fragment_sizes(self) -> list[int]:

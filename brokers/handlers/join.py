@@ -217,7 +217,11 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
             num_shards = session.last_shards.num_shards if session.last_shards else 0
             workload = membership.workload(session.id, len(message.unmerged), num_shards)
     typical = membership.typical_step_seconds
-    return reply(arrival, Alive(typical_step_seconds=typical, has_lost_shards=has_lost_shards, workload=workload))
+    ended = state.review_ending() if message.is_drained else []
+    alive = Alive(
+        typical_step_seconds=typical, has_lost_shards=has_lost_shards, workload=workload, run_state=state.run_state
+    )
+    return [*reply(arrival, alive), *ended]
 
 
 def handle_leave(state: State, session: Session, arrival: MessageArrived, _: Leave) -> list[Instruction]:
@@ -231,7 +235,8 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, _: Lea
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
         state.relays.leave(session.id)
-    return [*reply(arrival, Done()), log("info", "client.left", role=session.role, id=session.id)]
+    logged = log("info", "client.left", role=session.role, id=session.id)
+    return [*reply(arrival, Done()), logged, *state.review_ending()]
 
 
 def handle_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:

@@ -54,7 +54,14 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
         text = f"there is no fragment {message.fragment} in this run"
         return respond(arrival, Error(code="not-found", text=text))
     contributors = {contribution.id.learner for contribution in listing.pending}
-    return reply(arrival, listing.changed(learners=state.membership.infos_for_round(contributors)))
+    assert state.record is not None
+    learners = state.membership.infos_for_round(contributors)
+    if state.ending.is_waiting:  # no quorum may wait for a learner whose work would not be accepted
+        is_late = state.ending.is_late
+        learners = tuple(
+            one.changed(is_draining=True) if is_late(one.learner, one.incarnation) else one for one in learners
+        )
+    return reply(arrival, listing.changed(learners=learners, budget=state.record.budget))
 
 
 def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:
@@ -68,7 +75,7 @@ def handle_settle(state: State, session: Session, arrival: MessageArrived, messa
     hints = [state.hint("settled", fragment=message.fragment, learner=row.id.learner) for row in rejected]
     logs = [log("warning", "contribution.rejected", **named(row.id), reason=row.reason) for row in rejected]
     quarantines = record_rejections(state, rejected, message)
-    return [*reply(arrival, Settled(fragment=message.fragment)), *hints, *logs, *quarantines]
+    return [*reply(arrival, Settled(fragment=message.fragment)), *hints, *logs, *quarantines, *state.review_ending()]
 
 
 def handle_commit(state: State, session: Session, arrival: MessageArrived, message: Commit) -> list[Instruction]:
@@ -102,6 +109,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     )
     if head is not None:
         state.membership.work.commit(head, message.recipe.ingredients)
+        state.ending.commit(head)
     learners = {ingredient.id.learner for ingredient in message.recipe.ingredients}
     where = {"fragment": answer.fragment, "version": answer.version}
     assert state.record is not None
@@ -109,7 +117,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
         learners, state.membership.training, where, state.record.sync, state.unix, state.record.features
     )
     hint = state.hint("version", fragment=answer.fragment, version=answer.version)
-    return [*reply(arrival, answer), hint, logged, *warned]
+    return [*reply(arrival, answer), hint, logged, *warned, *state.review_ending()]
 
 
 def handle_checkpoint(

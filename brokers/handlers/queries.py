@@ -49,7 +49,10 @@ def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, _:
     """Handle ASK_HEADS: return all heads and the requester's contribution statuses."""
     rows = ledger.rows_of(state.index, session.id) if session.role == "worker" else ()
     heads = retention.heads(state.index)
-    return reply(arrival, Heads(broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows))
+    answer = Heads(
+        broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows, run_state=state.run_state
+    )
+    return reply(arrival, answer)
 
 
 def handle_ask_history(state: State, _: Session, arrival: MessageArrived, message: AskHistory) -> list[Instruction]:
@@ -102,10 +105,12 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         unix=state.unix,
         version=state.version,
         limits=state.settings.limits,
-        store=make_store_info(state.index, state.settings, state.uploads.disk_free_bytes),
+        store=make_store_info(state.index, state.settings, state.uploads.disk_free_bytes, state.alerts.shared),
         num_required=state.num_required,
         relays=state.relays.infos(state.now),
     )
+    totals = status.totals.changed(unused=state.index.counter(ledger.UNUSED_COUNTER))
+    status = status.changed(totals=totals, run_state=state.run_state)
     if message.telemetry_after is not None:
         status = status.changed(
             telemetry=state.recorder.page(state.store, *message.telemetry_after),

@@ -15,13 +15,16 @@ from isles.brokers.core.sessions import Owner, Session
 from isles.brokers.core.state import State
 from isles.brokers.handlers.relay import for_offerer, offer_error
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
+from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     Channel,
     Chunk,
+    Contribution,
     Error,
     Expired,
     Offer,
+    Rejected,
     RetryAfter,
     Stored,
     Upload,
@@ -52,7 +55,10 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
     if contribution.blob.size_bytes > (bytes_max := state.contribution_bytes_max(name.fragment)):
         text = f"Contribution {name} has {contribution.blob.size_bytes} bytes; the limit is {bytes_max}."
         return refuse(arrival, Error(code="too-large", text=text))
-    answer = ledger.check_offer(state.index, contribution, horizon_versions=horizon)
+    is_late = _is_late(state, name)
+    answer = ledger.check_offer(state.index, contribution, horizon_versions=horizon, is_late=is_late)
+    if is_late and isinstance(answer, Rejected):
+        return [*reply(arrival, answer), _unused_log(contribution)]
     if isinstance(answer, Expired):
         fields = {"base_version": contribution.base_version, "head": answer.head}
         warned = state.alerts.record_expiry(
@@ -65,6 +71,15 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
         upload.contribution, upload.signer = contribution, _signer(session, message)
         return reply(arrival, state.uploads.grant(upload, session, message.request, state.now))
     return _open_upload(state, session, arrival, message)
+
+
+def _is_late(state: State, name: ContributionId) -> bool:
+    """Return whether a contribution is new and the run no longer takes it."""
+    return state.ending.is_late(name.learner, name.incarnation) and not ledger.is_answered(state.index, name)
+
+
+def _unused_log(contribution: Contribution) -> Instruction:
+    return log("warning", "contribution.unused", **named(contribution.id), tokens=contribution.tokens)
 
 
 def _ownership_error(state: State, session: Session, offer: Offer) -> Error | None:
@@ -196,16 +211,16 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
         return state.send(upload.session, Channel.CONTROL, Stored(request=upload.request, digest=blob.digest))
     name = contribution.id
     is_repeated = ledger.is_answered(state.index, name)  # it arrived by two routes at once
-    answer = ledger.accept(state.index, contribution, unix=state.unix)
+    is_late = _is_late(state, name)
+    answer = ledger.accept(state.index, contribution, unix=state.unix, is_late=is_late)
     answer = for_offerer(upload.owner.role, name, answer)
     sent = state.send(upload.session, Channel.CONTROL, answer.addressed(request=upload.request))
     if not isinstance(answer, Accepted):
         if state.index.blob(blob.digest) is None:
             state.index.put_blob(blob, 0.0)  # unreferenced, so the next sweep deletes it
-        return [
-            *sent,
-            refusal_log(type(answer).__name__.lower(), f"contribution {name}"),
-        ]
+        if is_late and isinstance(answer, Rejected):
+            return [*sent, _unused_log(contribution)]
+        return [*sent, refusal_log(type(answer).__name__.lower(), f"contribution {name}")]
     state.membership.keep(name.learner)
     state.membership.advance_shards(name.learner, dict(contribution.cursor))
     head = state.index.head_version(name.fragment) or 0

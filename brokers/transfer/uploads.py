@@ -119,6 +119,10 @@ class Uploads:
         """Return whether this blob is being uploaded."""
         return any(upload.blob.digest == digest for upload in self._open.values())
 
+    def contributors(self, touched_after: float) -> set[str]:
+        """Return the learners with a contribution whose upload has moved since the given time."""
+        return {one.learner for one in self._open.values() if one.contribution and one.touched_at >= touched_after}
+
     def open_bytes(self, *, is_contribution: bool) -> int:
         """Sum the announced sizes of open contribution uploads, or of all other uploads."""
         sizes = (

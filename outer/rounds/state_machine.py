@@ -315,7 +315,7 @@ class RoundStateMachine:
         out: list[Instruction] = self._list(now) if self._should_list_again else []
         if listing.head.version < self._version_min:
             return out or self._list(now)
-        self._learners = listing.learners
+        self._learners, self.budget = listing.learners, listing.budget or self.budget
         out += self._check_required_learners()
         self._pending = {contribution.id: contribution for contribution in listing.pending}
         out += self._forget_settled()

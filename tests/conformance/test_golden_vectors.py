@@ -10,11 +10,13 @@ import pytest
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     MESSAGES,
+    UNUSED_REASON,
     Accepted,
     Alive,
     AskStatus,
     AskVersion,
     BlobRef,
+    BudgetRaised,
     Checkpoint,
     Chunk,
     Commit,
@@ -35,19 +37,23 @@ from isles.proto.messages import (
     Pardon,
     Progress,
     Proof,
+    RaiseBudget,
     Receipt,
     Recipe,
+    Rejected,
     Rejection,
     RelayAlive,
     RelayBeat,
     RelayFacts,
     Row,
+    RunState,
     Settle,
     VersionInfo,
     VersionReply,
     pack,
     unpack,
 )
+from isles.proto.run_record import Budget
 
 ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)
@@ -108,6 +114,13 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "hint": Hint(broker_incarnation="cc" * 8, seq=812, kind="version", fragment=3, version=17),
     "error": Error(request=6, code="conflict", text="no"),
     "alive": Alive(request=2, typical_step_seconds=0.25, has_lost_shards=True),
+    "alive_final": Alive(
+        request=2, run_state=RunState(budget=Budget(tokens=4096), is_finished=True, final_versions=(17, 16))
+    ),
+    "progress_drained": Progress(request=2, session="aa" * 8, steps=24, is_draining=True, is_drained=True),
+    "rejected_unused": Rejected(request=3, id=ID, reason=UNUSED_REASON),
+    "raise_budget": RaiseBudget(request=8, session="aa" * 8, budget=Budget(rounds=200)),
+    "budget_raised": BudgetRaised(request=8, outdated=("worker us-0",)),
     "settle": Settle(
         request=8,
         session="bb" * 8,
@@ -150,7 +163,7 @@ TAGS = {
     40: "Lease", 41: "Leased", 42: "List", 43: "Listing", 44: "Settle", 45: "Settled",
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
-    60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
+    57: "RaiseBudget", 58: "BudgetRaised", 60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
 
 

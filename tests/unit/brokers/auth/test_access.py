@@ -39,6 +39,7 @@ from isles.proto.messages import (
     Offer,
     Pardon,
     Progress,
+    RaiseBudget,
     Recipe,
     RelayBeat,
     Report,
@@ -50,6 +51,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.run_record import Budget
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Come = Callable[..., FakeClient]
@@ -96,6 +98,7 @@ def messages(record_init: Init) -> dict[type[Message], Message]:
         ),
         Checkpoint(fragment=0, epoch=1, version=0, parameters=BLOB),
         Pardon(learner="us-1"),
+        RaiseBudget(budget=Budget(tokens=2000)),
         RelayBeat(),
     ]
     return {type(message): message for message in made}

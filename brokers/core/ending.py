@@ -1,0 +1,160 @@
+"""The end of a run: who may still contribute once the budget is spent, and when the model becomes final. Pure.
+
+    training -> finished -> final
+
+A run is finished when merged work has spent its budget. From then on, only the incarnations that were live at that
+moment may contribute. The model is final once none of them is awaited and nothing is pending. Each step is stored
+together with the budget, so that it survives a restart and lapses when the budget is raised.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from pydantic import BaseModel, ValidationError
+
+from isles.brokers.core.events import Log
+from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.membership import Membership, Presence
+from isles.brokers.store.index import Index
+from isles.proto.messages import RunState, VersionInfo
+from isles.proto.run_record import Budget, RunRecord
+
+RUN_END: Final = "run_end"
+"""Key of the index value that holds a `StoredEnd`."""
+RESTART_LEASES: Final = 2
+"""Lease periods for which a restarted broker awaits a learner that was live, which may have to find a new address."""
+ABSENT_HEARTBEATS: Final = 3
+ABSENT_VERSIONS: Final = 3
+"""A learner that has missed this many heartbeats and also this many of the last versions is not awaited, although its
+lease still runs. Its work is stale, and would harm a model whose learning rate has decayed.
+"""
+
+
+class StoredEnd(BaseModel):
+    """The durable state of a finished run."""
+
+    budget: Budget
+    learners: dict[str, str] = {}
+    """Learner -> the incarnation that may still contribute."""
+    is_final: bool = False
+
+
+class Ending:
+    """Follows a run to its end. Call `review` after anything that may finish the run or end a wait."""
+
+    def __init__(self, index: Index, membership: Membership, settings: RoutingSettings, now: float) -> None:
+        self.is_loaded = False
+        """Whether the run has been reviewed since the broker started."""
+        self._index = index
+        self._membership = membership
+        self._settings = settings
+        self._started_at = self._finished_at = now
+        self._live_at_start = membership.live
+        self._heads: dict[int, VersionInfo] = {}
+        self._end: StoredEnd | None = None
+        self._num_awaited = 0
+        self._absent_before_unix = 0.0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the run is finished and its model is not final yet."""
+        return self._end is not None and not self._end.is_final
+
+    def is_late(self, learner: str, incarnation: str) -> bool:
+        """Return whether new work of this incarnation comes too late to be merged."""
+        return self._end is not None and self._end.learners.get(learner) != incarnation
+
+    def run_state(self, budget: Budget) -> RunState:
+        """Return the state as of the last review."""
+        if self._end is None:
+            return RunState(budget=budget)
+        versions = self._versions if self._end.is_final else ()
+        return RunState(budget=budget, is_finished=True, num_awaited=self._num_awaited, final_versions=versions)
+
+    def commit(self, head: VersionInfo) -> None:
+        """Record a new version."""
+        self._heads[head.fragment] = head
+
+    def reopen(self) -> None:
+        """Return to training. Call in the transaction that raises the budget."""
+        self._index.delete_value(RUN_END)
+        self._membership.forget_drained()
+        self._end, self._num_awaited = None, 0
+
+    def review(self, record: RunRecord, uploading: Collection[str], now: float) -> list[Log]:
+        """Advance as far as possible. `uploading` are the learners with a contribution on its way."""
+        if not self.is_loaded:
+            self._load(record)
+        logs = self._finish(record, now) if self._end is None and self._is_spent(record) else []
+        if self._end is None or self._end.is_final:
+            return logs
+        present = self._membership.presence(self._end.learners)
+        self._num_awaited = sum(name in uploading or self._is_awaited(name, one, now) for name, one in present.items())
+        if self._num_awaited or any(self._index.num_pending().values()):
+            return logs
+        self._put(StoredEnd(budget=record.budget, is_final=True))
+        return [*logs, Log("info", "model.final", {"versions": list(self._versions)})]
+
+    @property
+    def _versions(self) -> tuple[int, ...]:
+        return tuple(head.version for head in self._heads.values())
+
+    def _load(self, record: RunRecord) -> None:
+        """Read the stored state. Without one, as in a run that an earlier release finished, `review` derives it."""
+        self._heads = {head.fragment: head for head in self._index.heads()}
+        try:
+            stored = StoredEnd.model_validate_json(self._index.value(RUN_END) or b"")
+        except ValidationError:
+            stored = None
+        self._end = stored if stored is not None and stored.budget == record.budget else None
+        if self.is_waiting:
+            self._find_absence()
+        self.is_loaded = True
+
+    def _is_spent(self, record: RunRecord) -> bool:
+        trained = [head for fragment, head in self._heads.items() if fragment < record.sync.num_fragments]
+        tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
+        return record.budget.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained)) >= 1
+
+    def _finish(self, record: RunRecord, now: float) -> list[Log]:
+        self._find_absence()
+        self._membership.flush()
+        learners = self._membership.incarnations(self._membership.live | self._reconnecting(now))
+        self._put(StoredEnd(budget=record.budget, learners=learners))
+        self._finished_at = now
+        return [Log("info", "budget.reached", {"num_learners": len(learners)})]
+
+    def _find_absence(self) -> None:
+        missed = self._heads[0].version - ABSENT_VERSIONS + 1
+        first = self._index.version(0, missed) if missed > 0 else None
+        self._absent_before_unix = 0.0 if first is None else first.committed_unix
+
+    def _reconnecting(self, now: float) -> set[str]:
+        """Return the learners that were live before the broker restarted, and still have time to come back."""
+        if now - self._started_at > RESTART_LEASES * self._settings.learner_lease_seconds:
+            return set()
+        present = self._membership.presence(self._membership.incarnations(self._live_at_start))
+        return {name for name, one in present.items() if one.heard_at is None}
+
+    def _is_awaited(self, name: str, learner: Presence, now: float) -> bool:
+        settings = self._settings
+        silent_seconds_max = ABSENT_HEARTBEATS * settings.heartbeat_seconds
+        has_missed_versions = learner.last_seen_unix < self._absent_before_unix
+        if learner.heard_at is None:
+            # Only silence while the earlier broker was running counts, and that broker stored the time with a delay.
+            silent_seconds = max(head.committed_unix for head in self._heads.values()) - learner.last_seen_unix
+            if has_missed_versions and silent_seconds > silent_seconds_max + settings.flush_seconds:
+                return False
+            is_in_time = now - self._started_at <= RESTART_LEASES * settings.learner_lease_seconds
+            return is_in_time and name in self._live_at_start
+        if has_missed_versions and now - learner.heard_at > silent_seconds_max:
+            return False
+        if not learner.has_begun and now - self._finished_at > settings.learner_lease_seconds:
+            return False  # it may load its model for many minutes, and has no work
+        return learner.may_contribute
+
+    def _put(self, end: StoredEnd) -> None:
+        self._index.put_value(RUN_END, end.model_dump_json().encode())
+        self._end = end

@@ -1,0 +1,339 @@
+"""The end of a run at the broker: who may still contribute, when the model is final, and a raised budget."""
+
+import itertools
+
+import pytest
+
+from isles.brokers.core import ledger
+from isles.brokers.core.ending import RUN_END
+from isles.proto.messages import (
+    UNUSED_REASON,
+    Accepted,
+    AskHeads,
+    AskStatus,
+    AskVersion,
+    BudgetRaised,
+    Committed,
+    Lease,
+    Leave,
+    List,
+    Offer,
+    Progress,
+    RaiseBudget,
+    Rejected,
+    Rejection,
+    RunState,
+    Settle,
+    Upload,
+    Welcome,
+)
+from isles.proto.run_record import Budget
+from support.broker_harness import blob_of
+
+LEASE_SECONDS = 10.0
+
+
+class Run:
+    """A run with a budget of 1000 tokens and two fragments, and an outer that merges on request."""
+
+    def __init__(self, stage, outer, contribute, payload, commit_of):
+        self.stage, self.outer = stage, outer
+        self._contribute, self._payload, self._commit_of = contribute, payload, commit_of
+        self._numbers = itertools.count(1)
+        founder = stage.member("worker", "founder")
+        founder.join()
+        founder.ask(Leave())
+
+    def learner(self, name, incarnation="a1" * 8):
+        member = self.stage.member("worker", name, incarnation)
+        member.join()
+        member.ask(Progress(steps=1, step_seconds=0.1))
+        return member
+
+    def offer(self, member, fragment=0, tokens=10):
+        number, base = next(self._numbers), self.versions[fragment]
+        self.last = self._contribute(member, number, fragment=fragment, base=base, tokens=tokens)
+        return member.send(Offer(contribution=self.last), self._payload(member, number))
+
+    def merge(self, fragment=0):
+        listing, update = self.outer.ask(List(fragment=fragment)), f"update {next(self._numbers)}".encode()
+        self.outer.send(Upload(blob=blob_of(update)), update)
+        fields = {"base": listing.head.version, "fragment": fragment, "commit_id": f"{next(self._numbers):016x}"}
+        assert isinstance(self.outer.ask(self._commit_of(listing.pending, update=update, **fields)), Committed)
+
+    def train(self, member, tokens=1000):
+        for fragment in (0, 1):
+            assert isinstance(self.offer(member, fragment, tokens), Accepted)
+            self.merge(fragment)
+
+    def wait(self, seconds, *beating, steps=1):
+        for _ in range(int(seconds)):
+            self.stage.advance(1.0)
+            for member in beating:
+                member.ask(Progress(steps=steps, step_seconds=0.1))
+
+    def restart(self):
+        self.stage.restart()
+        self.outer.join()
+        self.outer.ask(Lease(fragments=(0, 1)))
+
+    def raise_budget(self, **budget):
+        operator = self.stage.member("operator", "change")
+        operator.join()
+        return operator.ask(RaiseBudget(budget=Budget(**budget)))
+
+    @property
+    def versions(self):
+        return tuple(head.version for head in self.stage.index.heads())
+
+    @property
+    def status(self):
+        return self.outer.ask(AskStatus())
+
+    @property
+    def state(self):
+        return self.status.run_state
+
+
+@pytest.fixture
+def run(stage, outer, contribute, payload, commit_of):
+    return Run(stage, outer, contribute, payload, commit_of)
+
+
+@pytest.fixture
+def final(run):
+    """A run that one learner has finished and left."""
+    anna = run.learner("anna")
+    run.train(anna)
+    anna.ask(Leave())
+    assert run.state.final_versions == (1, 1)
+    return run
+
+
+def is_unused(answer):
+    return isinstance(answer, Rejected) and answer.reason == UNUSED_REASON
+
+
+def drained(member):
+    return member.ask(Progress(steps=1, is_draining=True, is_drained=True)).run_state
+
+
+def test_the_model_is_final_once_all_live_learners_have_drained(run):
+    anna, boris = run.learner("anna"), run.learner("boris")
+    run.train(anna, 999)
+    assert drained(anna) == RunState(budget=Budget(tokens=1000))
+    anna.ask(Progress(steps=1))
+    run.train(anna, 1)
+    assert drained(anna) == RunState(budget=Budget(tokens=1000), is_finished=True, num_awaited=1)
+    assert isinstance(run.offer(boris), Accepted)
+    run.merge()
+    assert drained(boris).final_versions == (3, 2)
+    assert anna.ask(AskHeads()).run_state.final_versions == (3, 2)
+    assert [one for one in run.stage.events() if one in ("budget.reached", "model.final")] == [
+        "budget.reached",
+        "model.final",
+    ]
+    assert is_unused(run.offer(boris))
+
+
+def test_late_work_is_settled_as_unused_without_an_upload(final):
+    late, stored_bytes = final.learner("late"), final.stage.index.stored_bytes()
+    for _ in range(2 * final.stage.settings.quarantine_rejections):
+        assert is_unused(final.offer(late))
+    assert is_unused(late.ask(Offer(contribution=final.last)))
+    row = late.ask(AskVersion(fragment=0)).row
+    assert (row.id, row.state, row.reason) == (final.last.id, "rejected", UNUSED_REASON)
+    status = final.status
+    assert status.totals.unused == 2 * final.stage.settings.quarantine_rejections
+    assert status.totals.unused == final.stage.events().count("contribution.unused")
+    assert (status.totals.rejected, status.warnings, sum(status.num_pending.values())) == (0, (), 0)
+    assert final.stage.index.stored_bytes() == stored_bytes
+
+
+def test_a_repeated_offer_of_merged_work_is_not_called_unused(run):
+    anna = run.learner("anna")
+    run.train(anna)
+    assert drained(anna).final_versions
+    assert anna.ask(Offer(contribution=run.last)).version == 1
+
+
+@pytest.mark.parametrize("name", ["carla", "boris"], ids=["newcomer", "restarted"])
+def test_a_process_that_starts_after_the_finish_is_neither_merged_nor_awaited(run, name):
+    anna, _ = run.learner("anna"), run.learner("boris")
+    run.train(anna)
+    late = run.learner(name, "b2" * 8)
+    assert is_unused(run.offer(late))
+    listed = {one.learner: one.is_draining for one in run.outer.ask(List(fragment=0)).learners}
+    assert (listed["anna"], listed[name]) == (False, True)
+    assert drained(anna).num_awaited == (name != "boris")
+
+
+def test_a_dead_learner_is_awaited_for_its_lease(run):
+    anna, dead = run.learner("anna"), run.learner("dead")
+    run.train(anna)
+    anna.ask(Leave())
+    run.wait(LEASE_SECONDS)
+    assert (run.state.num_awaited, run.state.final_versions) == (1, ())
+    run.wait(1)
+    assert run.state.final_versions == (1, 1)
+    assert is_unused(run.offer(dead))
+
+
+def test_a_learner_that_slept_through_the_last_rounds_is_not_awaited_for_its_lease(run):
+    anna, sleeper = run.learner("anna"), run.learner("sleeper")
+    for _ in range(4):
+        run.wait(1, anna)
+        run.train(anna, 250)
+    assert drained(anna).final_versions == (4, 4)
+    assert is_unused(run.offer(sleeper))
+
+
+def test_a_hung_learner_is_not_awaited(run):
+    anna, hung = run.learner("anna"), run.learner("hung")
+    run.train(anna)
+    anna.ask(Leave())
+    run.wait(LEASE_SECONDS + 2, hung)
+    assert run.state.final_versions == (1, 1)
+
+
+def test_a_learner_that_is_still_loading_is_awaited_for_one_lease(run):
+    anna, loading = run.learner("anna"), run.stage.member("worker", "loading")
+    loading.join()
+    run.train(anna)
+    anna.ask(Leave())
+    run.wait(LEASE_SECONDS, loading, steps=0)
+    assert not run.state.final_versions
+    run.wait(1, loading, steps=0)
+    assert run.state.final_versions
+
+
+def test_a_learner_with_a_long_step_is_awaited(run):
+    anna, slow = run.learner("anna"), run.learner("slow")
+    run.train(anna)
+    anna.ask(Leave())
+    for _ in range(60):
+        slow.ask(Progress(steps=1, step_seconds=60.0))
+        run.wait(1)
+    assert isinstance(run.offer(slow), Accepted)
+
+
+@pytest.mark.parametrize("is_merged", [True, False])
+def test_the_model_is_not_final_while_accepted_work_is_pending(run, is_merged):
+    anna = run.learner("anna")
+    run.train(anna)
+    run.offer(anna)
+    pending = run.last.id
+    anna.ask(Leave())
+    run.wait(60)
+    assert run.state == RunState(budget=Budget(tokens=1000), is_finished=True)
+    assert is_unused(run.offer(run.learner("late")))
+    if is_merged:
+        run.merge()
+    else:
+        run.outer.ask(Settle(fragment=0, epoch=1, rejections=(Rejection(id=pending, reason="too far"),)))
+    assert run.state.final_versions == (1 + is_merged, 1)
+
+
+def test_an_upload_that_began_before_the_model_was_final_is_unused(run, contribute, payload):
+    anna, sleeper = run.learner("anna"), run.learner("sleeper")
+    run.stage.is_disk_slow = True
+    offer = Offer(contribution=contribute(sleeper, 1, data=b"small"))
+    sleeper.send(offer, b"small")
+    held, run.stage.waiting, run.stage.is_disk_slow = run.stage.waiting, [], False
+    run.wait(LEASE_SECONDS + 1)
+    run.train(anna)
+    assert drained(anna).final_versions
+    run.stage.waiting = held
+    run.stage.work()
+    assert is_unused(run.stage.sent[-1].message)
+    assert not run.stage.index.pending(0)
+
+
+def test_a_final_model_stays_final_after_a_restart(run):
+    anna = run.learner("anna")
+    run.train(anna)
+    assert drained(anna).final_versions
+    run.restart()
+    anna.join()
+    assert is_unused(run.offer(anna))
+    assert run.state.final_versions == (1, 1)
+
+
+@pytest.mark.parametrize("is_stored", [True, False], ids=["restart", "upgrade"])
+def test_a_restart_during_the_drain_keeps_the_work_of_live_learners(run, is_stored):
+    anna, boris, _ = run.learner("anna"), run.learner("boris"), run.learner("dead")
+    run.train(anna)
+    anna.ask(Leave())
+    if not is_stored:
+        run.stage.index.delete_value(RUN_END)
+    run.stage.now += 3600
+    run.restart()
+    run.wait(LEASE_SECONDS + 5)
+    assert run.state.num_awaited == 2
+    boris.join()
+    assert isinstance(run.offer(boris), Accepted)
+    run.merge()
+    assert not drained(boris).final_versions
+    run.wait(6)
+    assert run.state.final_versions == (2, 1)
+
+
+def test_a_run_that_a_release_finished_is_final_before_anyone_joins(run):
+    anna, sleeper = run.learner("anna"), run.learner("sleeper")
+    for _ in range(4):
+        run.wait(2, anna)
+        run.train(anna, 250)
+    anna.ask(Leave())
+    run.stage.index.delete_value(RUN_END)
+    run.stage.restart()
+    sleeper.join()
+    assert is_unused(run.offer(sleeper))
+
+
+def test_a_raised_budget_is_stored_and_reopens_the_run(final):
+    assert final.raise_budget(tokens=1500) == BudgetRaised(request=2, outdated=("outer outer-1",))
+    final.restart()
+    assert (final.state, final.status.progress) == (RunState(budget=Budget(tokens=1500)), pytest.approx(2 / 3))
+    assert final.outer.ask(List(fragment=0)).budget == Budget(tokens=1500)
+    anna = final.learner("anna", "b2" * 8)
+    final.train(anna, 500)
+    assert drained(anna).final_versions == (2, 2)
+
+
+def test_a_learner_that_had_drained_is_awaited_again_under_a_raised_budget(run):
+    anna, boris = run.learner("anna"), run.learner("boris")
+    run.train(anna)
+    drained(boris)
+    run.raise_budget(tokens=1001)
+    run.train(anna, 1)
+    assert drained(anna).num_awaited == 1
+
+
+def test_a_budget_raised_in_the_stopped_store_reopens_the_run(final, record):
+    ledger.put_run_record(final.stage.index, record.model_copy(update={"budget": Budget(tokens=2000)}))
+    final.restart()
+    assert isinstance(final.offer(final.learner("late")), Accepted)
+
+
+def test_a_repeated_request_does_not_reopen_the_run(final):
+    assert isinstance(final.raise_budget(tokens=1000), BudgetRaised)
+    assert final.state.final_versions
+    assert "run.changed" not in final.stage.events()
+
+
+@pytest.mark.parametrize(("budget", "text"), [({"tokens": 999}, "not lowered"), ({"rounds": 5000}, "unit")])
+def test_a_smaller_budget_or_another_unit_is_refused(final, budget, text):
+    assert text in final.raise_budget(**budget).text
+    assert final.state.budget == Budget(tokens=1000)
+
+
+def test_a_process_may_state_any_budget_that_the_run_has_had(final):
+    final.raise_budget(tokens=2000)
+    final.raise_budget(tokens=3000)
+    member = final.stage.member("worker", "anna", "b2" * 8)
+    for tokens in (1000, 2000, 3000):
+        welcome = member.join(stated={"budget.tokens": tokens})
+        assert isinstance(welcome, Welcome)
+        assert welcome.run_record.budget == Budget(tokens=3000)
+    assert "isles change" not in member.join(stated={"budget.tokens": 1500}).text
+    assert "isles change --broker ADDRESS --tokens 4000" in member.join(stated={"budget.tokens": 4000}).text
