@@ -40,9 +40,43 @@ groups:
         annotations:
           summary: "Run {{ $labels.run }} has {{ $value }} {{ $labels.state }} learner(s) in {{ $labels.region }}. Check their logs."
 
-      # All other warnings of the dashboard, such as a loss that is not finite or a relay without a link.
+      # The cause is not a label of these two alerts, because a change of its wording would restart `for`.
+      - alert: IslesStoreUnavailable
+        expr: isles_finding{name="store.unavailable"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: &store_fault >-
+            Run {{ $labels.run }} reports {{ $labels.name }}.
+            {{ with printf "isles_store_fault_info{run=%q, name=%q}" $labels.run $labels.name | query }}{{ . | first | label "cause" }}{{ end }}
+            `isles status` gives the remedy.
+
+      - alert: IslesStoreFault
+        expr: isles_finding{name=~"store.(deletes_refused|damaged)"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: *store_fault
+
+      - alert: IslesStandbyLost
+        expr: isles_finding{name="standby.lost"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Run {{ $labels.run }} has lost a standby broker. Start another one on the same store."
+
+      - alert: IslesValidationDiverged
+        expr: isles_finding{name=~"validation.(not_finite|rising)"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The validation loss of run {{ $labels.run }} is not finite or far above its best. See `isles status`."
+
+      # All other warnings of the dashboard, such as a training loss that is not finite or a relay without a link.
       - alert: IslesRunNeedsAttention
-        expr: isles_finding{level="warning", name!~"learner.(silent|stalled|quarantined)"} == 1
+        expr: >-
+          isles_finding{level="warning",
+          name!~"learner.(silent|stalled|quarantined)|store.(deletes_refused|damaged)|standby.lost|validation..*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

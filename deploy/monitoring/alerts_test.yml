@@ -91,6 +91,44 @@ tests:
             exp_annotations:
               summary: Run bad reports relay.silent. `isles status` gives the remedy.
 
+  - name: the store fails, a standby is lost, and validation diverges
+    interval: 1m
+    input_series:
+      - {series: 'isles_finding{run="bad", level="critical", name="store.unavailable"}', values: 1x10}
+      - {series: 'isles_store_fault_info{run="bad", name="store.unavailable", cause="ExpiredToken."}', values: 1x10}
+      - {series: 'isles_finding{run="bad", level="warning", name="store.deletes_refused"}', values: 1x10}
+      - {series: 'isles_store_fault_info{run="bad", name="store.deletes_refused", cause="AccessDenied."}', values: 1x10}
+      - {series: 'isles_finding{run="bad", level="warning", name="standby.lost"}', values: 1x10}
+      - {series: 'isles_finding{run="bad", level="warning", name="validation.rising"}', values: 1x10}
+    alert_rule_test:
+      - alertname: IslesStoreUnavailable
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, run: bad, level: critical, name: store.unavailable}
+            exp_annotations:
+              summary: Run bad reports store.unavailable. ExpiredToken. `isles status` gives the remedy.
+      - alertname: IslesStoreFault
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, run: bad, level: warning, name: store.deletes_refused}
+            exp_annotations:
+              summary: Run bad reports store.deletes_refused. AccessDenied. `isles status` gives the remedy.
+      - alertname: IslesStandbyLost
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, run: bad, level: warning, name: standby.lost}
+            exp_annotations:
+              summary: Run bad has lost a standby broker. Start another one on the same store.
+      - alertname: IslesValidationDiverged
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, run: bad, level: warning, name: validation.rising}
+            exp_annotations:
+              summary: The validation loss of run bad is not finite or far above its best. See `isles status`.
+      - alertname: IslesRunNeedsAttention
+        eval_time: 10m
+        exp_alerts: []
+
   - name: many contributions are not merged
     interval: 1m
     input_series:

@@ -49,7 +49,7 @@ SHORT_HELP: Final = {
     ),
     "evaluate": ShortHelp(
         "isles evaluate --broker broker.example.com:7700 --key keys/operator.key",
-        "--broker --key --device --every-cycles --save-every --save-dir --eval-data --config --set",
+        "--broker --key --device --every-cycles --save-every --save-best --save-dir --eval-data --config --set",
     ),
     "invite": ShortHelp("isles invite runs/demo --region eu --host 203.0.113.7"),
     "keys": ShortHelp("isles keys new us-0 --role worker"),

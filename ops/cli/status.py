@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -37,13 +37,22 @@ def build(name: str) -> click.Command:
         "--timeout", default=5.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object; with --watch, one per line.")
+    @click.option("--check", "is_checking", is_flag=True, help="Exit with 1 if the verdict is critical.")
     def status(
-        *, run: Path | None, broker: str | None, key: Path | None, is_watching: bool, timeout: float, is_json: bool
+        *,
+        run: Path | None,
+        broker: str | None,
+        key: Path | None,
+        is_watching: bool,
+        timeout: float,
+        is_json: bool,
+        is_checking: bool,
     ) -> int:
         """Show the progress, learners and alerts of a run.
 
         RUN is a run folder or store, running or finished. Also lists relays, fragments, metrics and recent events.
         Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
+        With --check, a critical verdict gives 1, and also ends --watch.
         """
         from isles.ops.terminal.status import render
 
@@ -51,17 +60,20 @@ def build(name: str) -> click.Command:
             view = source.first(timeout)
             if is_watching:
                 with suppress(KeyboardInterrupt):
-                    _watch(source, is_json=is_json)
+                    view = _watch(source, ("finished", "critical") if is_checking else ("finished",), is_json=is_json)
             elif is_json:
                 click.echo(json.dumps(view_as_json(view), indent=2))
             else:
                 show(render(view))
+        if is_checking and view.health.verdict == "critical":
+            return 1
         return 2 if view.health.verdict == "stopped" and not is_watching else 0
 
     return status
 
 
-def _watch(source: RunSource, *, is_json: bool) -> None:
+def _watch(source: RunSource, until: Collection[str], *, is_json: bool) -> RunView:
+    """Show views until the verdict is one of `until`, and return the last one."""
     from rich.console import Group
     from rich.live import Live
 
@@ -70,21 +82,22 @@ def _watch(source: RunSource, *, is_json: bool) -> None:
     console = make_console()
     if console.is_interactive and not is_json:
         with Live(console=console, auto_refresh=False) as live:
-            for view in _views(source):
+            for view in _views(source, until):
                 live.update(Group(*render_screen(view, console)), refresh=True)
-        return
+        return view
     shown, shown_at = None, -math.inf
-    for view in _views(source):
+    for view in _views(source, until):
         health = view.health.verdict, [(one.name, one.subjects) for one in view.health.findings]
         if health != shown or time.monotonic() - shown_at >= LINE_SECONDS:
             shown, shown_at = health, time.monotonic()
             click.echo(json.dumps(view_as_json(view)) if is_json else render_line(view).plain)
+    return view
 
 
-def _views(source: RunSource) -> Iterator[RunView]:
-    """Yield views through outages and restarts, until the run is finished or the key is refused."""
+def _views(source: RunSource, until: Collection[str]) -> Iterator[RunView]:
+    """Yield views through outages and restarts, until the verdict is one of `until` or the key is refused."""
     yield (view := source.view)
-    while view.health.verdict != "finished":
+    while view.health.verdict not in until:
         view = source.wait(view.revision, REDRAW_SECONDS)
         if isinstance(error := source.error, RefusedError):
             raise error

@@ -27,6 +27,7 @@ METRICS: Final = {
     "broker_up": "1 if the broker answers.",
     "health": "1 for the run's current health state, 0 for the others.",
     "finding": "1 for each problem shown at the top of the dashboard.",
+    "store_fault_info": "1 for each problem of the store, with its cause as a label.",
     "progress_ratio": "Share of the budget that is done.",
     "remaining_seconds": "Estimated time until the run finishes.",
     "parameters": "Synchronised model parameters.",
@@ -68,6 +69,8 @@ METRICS: Final = {
     "store_bytes": "Size of all stored payloads.",
     "store_limit_bytes": "Payload quota of the store, if it has one.",
     "store_free_bytes": "Free space on the broker's disk.",
+    "store_deletions_waiting": "Objects of a shared store that are due for deletion and still in the bucket.",
+    "standby_brokers": "Live standby brokers of a shared store.",
 }
 """Name without `isles_` -> help. Names that end in `_total` are counters, the others gauges."""
 
@@ -97,6 +100,8 @@ def render(view: RunView) -> bytes:
         samples.add("health", verdict == view.health.verdict, state=verdict)
     for name, level in sorted({(one.name, one.level) for one in view.health.findings}):
         samples.add("finding", 1, name=name, level=level)
+    for name, cause in {one.name: one.text for one in view.health.findings if one.name.startswith("store.")}.items():
+        samples.add("store_fault_info", 1, name=name, cause=cause)
     if view.run:
         _add_totals(samples, view)
     if view.run and view.is_live:
@@ -192,3 +197,6 @@ def _add_broker(samples: _Samples, status: Status) -> None:
         samples.add("store_bytes", status.store.stored_bytes)
         samples.add("store_limit_bytes", status.store.stored_bytes_max)
         samples.add("store_free_bytes", status.store.disk_free_bytes)
+        if status.store.num_standbys is not None:
+            samples.add("standby_brokers", status.store.num_standbys)
+            samples.add("store_deletions_waiting", status.store.num_deletions_waiting)

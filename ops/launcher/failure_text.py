@@ -17,14 +17,14 @@ EVALUATOR_MEMORY_REMEDY: Final = (
 def failure_text(child: Child, message: str, log: PurePath, *, saves_models: bool) -> str:
     """Describe a child that was given up: the cause, the consequence and the remedy.
 
-    `message` is the last line of its output. `saves_models` means that the run has `--save-every`.
+    `message` is the last line of its output. `saves_models` means that the run has `--save-every` or `--save-best`.
     """
     if child.role == "worker":
         consequence = "It stays stopped until the run is resumed, and other workers take over its share."
         remedy = ""
     else:
         consequence = "Training is not affected, but there is no further validation"
-        consequence += ", and --save-every writes no more models." if saves_models else "."
+        consequence += ", and --save-every and --save-best write no more models." if saves_models else "."
         remedy = "Fix the error and resume the run, or add --no-evaluator."
         if child.last_code == OutOfMemoryError.exit_code:
             message, remedy = message.replace(OutOfMemoryError.remedy, ""), EVALUATOR_MEMORY_REMEDY

@@ -103,9 +103,10 @@ def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> lis
     longer = f"--tokens {2 * budget.tokens}" if budget.tokens else f"--rounds {2 * (budget.rounds or 1)}"
     if script:
         return [("parameters", str(folder.model)), ("train longer", f"{isles} up --run-dir {run_dir} {longer}{script}")]
-    another = quote(f"{folder.path}-2")
+    another, best = quote(f"{folder.path}-2"), folder.intermediate_models / "best"
     return [
         ("model", str(folder.model_dir)) if task == PRETRAINED else ("parameters", str(folder.model)),
+        *([("best model", str(best))] if best.exists() else []),
         ("sample", f"{isles} sample --run-dir {run_dir} {_prompt(task)}"),
         ("train longer", f"{isles} up --run-dir {run_dir} {longer}"),
         (

@@ -6,6 +6,7 @@ store/              broker store                 model.safetensors      final gl
 workers/<id>/       learner checkpoints          summary.json           run summary
 keys/               one key per process          relays/                relay stores and settings
 model/              result of --model            models/tokens-<N>/     models kept by --save-every
+models/best/        kept by --save-best
 """
 
 from __future__ import annotations

@@ -32,6 +32,13 @@ TEMPLATES: Final = {
     "relay.silent": "Relay {relay} stopped sending heartbeats.",
     "relay.returned": "Relay {relay} is back.",
     "store.full": "The store is full, so uploads pause.",
+    "store.available": "The bucket answers again.",
+    "store.deletes_resumed": "The bucket accepts deletions again.",
+    "store.repaired": "No stored blob is known to be damaged any more.",
+    "standby.restored": "All standby brokers are running again.",
+    "budget.reached": "The budget is reached. The live learners submit their remaining work.",
+    "model.final": "The model is final.",
+    "contribution.unused": "A contribution of {learner} to fragment {fragment} came after the run's end and is unused.",
     "store.relieved": "The store has enough space again.",
 }
 """Other events are described by their `text` field, or else by all their fields."""

@@ -11,6 +11,7 @@ from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.ops.terminal.format import counted, percent, seconds_text
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.observability.validation import LossTrend
 
 START_SECONDS: Final = 60.0
 """Time that the other processes get to join after a broker or run has started."""
@@ -24,30 +25,36 @@ FIRST_ROUND_SECONDS: Final = 900.0
 REJECTION_SECONDS: Final = 600.0
 """How long a rejection is listed."""
 LEVELS: Final = ("critical", "warning", "info")
+BLOCKING_ALERTS: Final = frozenset({"store.unavailable"})
+"""Broker alerts during which no round can be committed."""
 
 
-def assess(view: RunView, status: Status, trends: Trends) -> Health:
+def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> Health:
     """Judge a view whose own `health` is not set yet."""
+    validation = [Finding(one.name, "warning", one.text, one.remedy) for one in [losses.problem] if one]
+    alerts = list(_alerts(view, status)) if view.is_live else []
     if view.progress >= 1:
-        return Health("finished", "The run has reached its budget.")
+        about_store = [one for one in alerts if one.name.startswith("store.")]
+        return Health("finished", "The run has reached its budget.", (*about_store, *validation))
     if not view.is_live:
         text = f"The run is stopped at {percent(view.progress)}."
         remedy = "Start it again with the same folder to resume. `isles tail` shows how it ended."
-        return Health("stopped", text, (Finding("run.stopped", "info", text, remedy),))
+        return Health("stopped", text, (Finding("run.stopped", "info", text, remedy), *validation))
+    outages = [one for one in alerts if one.level == "critical"]
     if not view.run:
         text = f"The broker at {view.place} has no run yet: the first worker starts one."
-        return Health("waiting", text, tuple(_alerts(view, status)))
+        return Health("critical" if outages else "waiting", outages[0].text if outages else text, tuple(alerts))
     blockers = list(_missing_processes(view, status))
-    problems = [*_learner_problems(view), *_alerts(view, status)]
+    problems = [*validation, *_learner_problems(view), *(one for one in alerts if one not in outages)]
     if trends.cycle_seconds is None and trends.roundless_seconds > FIRST_ROUND_SECONDS:
         text = f"Nothing was merged for {seconds_text(trends.roundless_seconds)}."
         remedy = "Unless a cycle takes that long, check the outer's log and run `isles doctor` on a worker's machine."
         problems.append(Finding("rounds.overdue", "warning", text, remedy))
     age = min(status.uptime_seconds, view.unix - (view.started_unix or 0.0))
     has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
-    if blockers and not problems and not has_merged and age < START_SECONDS:
+    if blockers and not problems and not outages and not has_merged and age < START_SECONDS:
         return Health("waiting", f"The run is starting. {blockers[0].text}")
-    blockers = [*blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
+    blockers = [*outages, *blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
     findings = tuple(sorted([*blockers, *problems], key=lambda one: LEVELS.index(one.level)))
     if findings and findings[0].level != "info":
         return Health("critical" if blockers else "warning", findings[0].text, findings)
@@ -137,9 +144,8 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         text, stop, remedy = alert.text.partition(". ")
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) == 1
         subjects = (alert.subject,) if alert.subject else ()
-        yield Finding(
-            alert.name, "info" if is_expected else "warning", text + stop.strip(), remedy, subjects, alert.since_unix
-        )
+        level = "critical" if alert.name in BLOCKING_ALERTS else "info" if is_expected else "warning"
+        yield Finding(alert.name, level, text + stop.strip(), remedy, subjects, alert.since_unix)
 
 
 def _few(names: Sequence[str]) -> str:

@@ -121,8 +121,8 @@ class LogFollower:
         """Process -> the progress of its join, until the reader removes it."""
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
-        self.choices: dict[str, None] = {}
-        """Distinct texts of the `model.prepared` and `memory.planned` events, in order."""
+        self.choices: dict[str, str] = {}
+        """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
         for cursor in self._cursors.values():
             _, cursor.inode, cursor.offset = _state(cursor.path)
 
@@ -136,9 +136,10 @@ class LogFollower:
                 elif line["event"] == "join.progressed":
                     self.joining[child] = str(line.get("text"))
                 elif line["event"] == "model.prepared":
-                    self.choices[str(line.get("text"))] = None
+                    self.choices[str(line.get("text"))] = str(line.get("text"))
                 elif line["event"] == "memory.planned" and line.get("level") == "info":
-                    self.choices[f"{child}: {line.get('text')}"] = None
+                    # A worker that loses the race to start the run plans again, with the free memory of that moment.
+                    self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings

@@ -10,9 +10,8 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 from isles.proto.messages import ReportInfo
+from isles.proto.observability.validation import LOSS_NAME
 
-LOSS_NAME: Final = "validation_loss"
-"""Metric name that the evaluator reports."""
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
 """More than twice the points of a summary, so that enough remain after halving."""

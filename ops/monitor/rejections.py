@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.ops.monitor.logs import parse
+from isles.proto.messages import UNUSED_REASON
 
 if TYPE_CHECKING:
     from isles.ops.monitor.history_reader import HistoryReader
@@ -21,7 +22,7 @@ def find_rejections(reader: HistoryReader, run: Path | None) -> list[dict[str, A
     unless a later contribution was accepted. A running broker reports only a count.
     """
     logged = _from_log(run / "logs" / "broker.jsonl") if run is not None else []
-    rows = reader.rejected_rows()
+    rows = [row for row in reader.rejected_rows() if row.reason != UNUSED_REASON]
     if len(logged) >= len(rows):
         return logged
     return [

@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from isles.ops.monitor.loss_curve import LOSS_NAME
 from isles.ops.monitor.view import History, Point, Series
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
+from isles.proto.observability.validation import LOSS_NAME
 
 POINTS_MAX: Final = 1000
 RATE_SECONDS_MIN: Final = 10.0

@@ -11,7 +11,7 @@ from isles.brokers.monitoring.status import REPORTS_MAX
 from isles.brokers.monitoring.timeline import add_entries
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.health import assess
-from isles.ops.monitor.loss_curve import LOSS_NAME, LossCurve
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.series import ThinnedSeries, Trends
 from isles.ops.monitor.view import (
     Health,
@@ -38,6 +38,7 @@ from isles.proto.messages import (
     Telemetry,
     TimelineEntry,
 )
+from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
 
 GONE_SECONDS: Final = 900.0
 """Silence after which a learner counts as gone for good, like a reclaimed spot instance, and stops being a fault."""
@@ -56,6 +57,7 @@ class ViewBuilder:
         self._reports: tuple[ReportInfo, ...] = ()
         self._evaluations = {LOSS_NAME: ThinnedSeries()}
         self._losses = LossCurve()
+        self._trend = LossTrend()
         self._history: History | None = None
 
     def request(self) -> AskStatus:
@@ -83,7 +85,8 @@ class ViewBuilder:
     def add_reports(self, reports: Sequence[ReportInfo]) -> None:
         self._reports = (*self._reports, *reports)[-REPORTS_MAX:]
         self._losses.take(reports)
-        for report in reports:
+        self._trend.take(reports)
+        for report in (one for one in reports if one.name != NOT_FINITE_NAME):
             if report.name in self._evaluations or len(self._evaluations) < METRICS_MAX:
                 series = self._evaluations.setdefault(report.name, ThinnedSeries())
                 series.add(Point(report.unix, report.tokens, report.value))
@@ -121,7 +124,7 @@ class ViewBuilder:
             events=self._events,
             status=status.changed(reports=self._reports),
         )
-        health = assess(view, status, trends)
+        health = assess(view, status, trends, self._trend)
         is_advancing = health.verdict in ("healthy", "warning")
         return replace(view, health=health, eta_seconds=trends.seconds_left(view.progress) if is_advancing else None)
 

@@ -26,6 +26,7 @@ from isles.ops.terminal.format import (
     sparkline,
 )
 from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.observability.validation import NOT_FINITE_NAME
 
 METRICS_SHOWN: Final = 5
 EVENTS_SHOWN: Final = 5
@@ -77,7 +78,7 @@ def render(view: RunView) -> list[RenderableType]:
     if status.relays:
         parts.append(_relay_table(status, view.unix))
     parts.append(_fragment_table(status, view.unix))
-    for report in status.reports[-METRICS_SHOWN:]:
+    for report in [one for one in status.reports if one.name != NOT_FINITE_NAME][-METRICS_SHOWN:]:
         age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
         where = f"at {amount(report.tokens)} tokens, by {report.reporter}"
         parts.append(_plain(f"{report.name} {report.value:.4f} {where}{age}"))
@@ -141,11 +142,14 @@ def _totals(status: Status, *, is_live: bool) -> Text:
     if is_live:
         learners = f"{sum(learner.is_live for learner in status.learners)} of {learners} live"
     uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if is_live else ""
+    if status.store is not None and status.store.num_standbys is not None:
+        uptime += f", {counted(status.store.num_standbys, 'standby broker')}"
+    unused = f", {totals.unused} unused" if totals.unused else ""
     return Text(
         f"{learners}, {amount(status.num_parameters)} parameters{uptime}\n"
         f"{_settings_line(status.settings_epoch)}"
         f"{counted(totals.merged, 'contribution')} merged, {sum(status.num_pending.values())} pending, "
-        f"{totals.rejected} rejected, {totals.expired} expired\n"
+        f"{totals.rejected} rejected, {totals.expired} expired{unused}\n"
         f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down"
     )
 

@@ -51,7 +51,7 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     model, data, held_out = tiny_model(), chat_file(), chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={model.name}", f"--data={data.name}", f"--eval-data={held_out}", "--lora-rank=4", "--lr=0.01")
     single = "--set=worker.us-1.batch_size=2"
-    process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k")
+    process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k", "--save-best")
     output, _ = process.communicate(timeout=800)
     assert (output.count("LoRA trains"), output.count("Micro-batches of up to")) == (1, 2)
     summary = small_run.finish(process)
@@ -63,7 +63,11 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     tokenizer = AutoTokenizer.from_pretrained(small_run.run_dir / "model")
     chats = [json.loads(line)["messages"] for line in data.read_text().splitlines()]
     assert summary["tokens_merged"] == 2 * sum(map(len, tokenizer.apply_chat_template(chats)["input_ids"]))
-    saved = sorted((small_run.run_dir / "models").iterdir())
+    best = small_run.run_dir / "models" / "best"
+    lowest = min(one["value"] for one in small_run.events("evaluator") if one["event"] == "loss.evaluated")
+    assert chat_loss(best, held_out) == pytest.approx(lowest, abs=1e-4)
+    assert str(best) in output
+    saved = sorted((small_run.run_dir / "models").glob("tokens-*"))
     assert chat_loss(saved[0], held_out) < summary["val_loss_first"]
     assert not [path for path in small_run.run_dir.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]
 

@@ -25,6 +25,7 @@ from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
@@ -36,14 +37,11 @@ from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, log_device
 from isles.workers.tensors.inspection import check_frozen
 from isles.workers.training.device_memory import measure_device, release_cache
+from isles.workers.training.kept_models import KeptModels
 from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.memory_estimate import StepShape
 from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision
-from isles.workers.training.saving import LOSS_METRIC, save_folder, save_tensors
-
-SAVE_PREFIX: Final = "tokens-"
-"""Intermediate models are named after their merged tokens."""
 
 POLL_SECONDS: Final = 1.0
 """Interval between polls of the heads. A poll is one small message, and a cycle takes much longer."""
@@ -150,7 +148,9 @@ class Evaluator:
         self._has_first = False
         self._unreported: list[Report] = []
         self._tokens_merged = 0.0
-        self._tokens_saved = 0
+        self._kept = KeptModels(record, task, model, settings, logger)
+        self._trend = LossTrend()
+        self._alert = ""
         self._lost_at: float | None = None
         model.eval()
 
@@ -197,18 +197,21 @@ class Evaluator:
         progress = self._see_heads(ASK_SECONDS)
         if self._schedule.is_due(self._clock.now(), is_finished=progress >= 1.0):
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
-        elif self._is_save_due(self._tokens_merged):
+        elif self._kept.is_due(self._tokens_merged):
             fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
             self._load(fetcher.update(self._parameters))
 
     def _begin(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
         """Resume from the reported metrics, or evaluate version 0 if it has none."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
-        earlier = [report for report in status.reports if report.name == LOSS_METRIC and report.versions]
+        earlier = [report for report in status.reports if report.name == LOSS_NAME and report.versions]
+        self._trend.take(earlier)
+        if earlier:
+            self._kept.recall_best()
         if not any(_is_first(report) for report in earlier):
             self._evaluate(self._fetcher(timeout_seconds, should_stop).first(self._parameters), self._clock.now())
         elif earlier:
-            self._tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
+            self._kept.tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
             self._schedule.note_evaluated(earlier[-1].versions, -math.inf)
         self._has_first = True
 
@@ -216,6 +219,8 @@ class Evaluator:
         """Record the newest versions and return the run's merged progress."""
         reply = ask(self._connection, AskHeads(), Heads, timeout_seconds, address=self._settings.address)
         self._schedule.see({head.fragment: head.version for head in reply.heads}, self._clock.now())
+        if reply.run_state is not None:
+            self._record = self._parameters.record = self._record.with_budget(reply.run_state.budget)
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
         self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))
         return self._record.budget.progress(
@@ -245,6 +250,7 @@ class Evaluator:
         if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
             self._precision = "fp32"
             metrics = self._validate()
+        self._kept.keep_if_best(parameters, metrics.get("loss", math.nan))
         release_cache(self._device)
         self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
         if (loss := metrics.pop("loss", None)) is None:
@@ -258,10 +264,12 @@ class Evaluator:
             seconds=round(self._clock.now() - begun_at, 3),
             **({"metrics": metrics} if metrics else {}),
         )
+        self._watch_trend(loss, parameters.tokens)
+        values = {f"validation_{name}": value for name, value in metrics.items()} | {LOSS_NAME: loss}
         self._unreported = [
-            Report(name=f"validation_{name}", value=value, versions=parameters.versions, tokens=parameters.tokens)
-            for name, value in (*metrics.items(), ("loss", loss))
-            if math.isfinite(value) and math.isfinite(loss)
+            Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens)
+            for name, value in (values if math.isfinite(loss) else {NOT_FINITE_NAME: 1.0}).items()
+            if math.isfinite(value)
         ]
         self._report()
 
@@ -277,26 +285,20 @@ class Evaluator:
             ask(self._connection, self._unreported[0], Done, ASK_SECONDS, address=self._settings.address)
             del self._unreported[0]
 
-    def _is_save_due(self, tokens: float) -> bool:
-        every = self._settings.save_every
-        return every > 0 and tokens // every > self._tokens_saved // every
-
     def _load(self, parameters: GlobalParameters) -> None:
         """Copy the parameters into the model, and keep them as an intermediate model if one is due."""
         parameters.load_into(self._model)
-        if not self._is_save_due(parameters.tokens):
-            return
-        self._tokens_saved = tokens = int(parameters.tokens)
-        folder = self._settings.save_dir / f"{SAVE_PREFIX}{tokens}"
-        try:
-            if self._record.task == PRETRAINED:
-                save_folder(self._task, self._model, parameters, folder)
-            else:
-                save_tensors(parameters, folder / "model.safetensors")
-        except UsageError as error:  # a full disk here is no reason to end the run
-            self._logger.warning("model.unsaved", text=str(error))
-        else:
-            self._logger.info("model.saved", path=str(folder), tokens=tokens)
+        self._kept.keep_if_due(parameters)
+
+    def _watch_trend(self, loss: float, tokens: float) -> None:
+        """Log when an alert about the validation loss begins or ends."""
+        self._trend.add(loss if math.isfinite(loss) else None, tokens)
+        problem, before = self._trend.problem, self._alert
+        self._alert = problem.name if problem else ""
+        if problem and problem.name != before:
+            self._logger.warning("validation.diverged", alert=problem.name, text=f"{problem.text} {problem.remedy}")
+        elif before and not problem:
+            self._logger.info("validation.recovered")
 
     def _fetcher(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> ParameterFetcher:
         return ParameterFetcher(

@@ -17,6 +17,7 @@ from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.messages import ReportInfo
+from isles.proto.observability.validation import LOSS_NAME
 from isles.proto.runtime.atomic_files import replacing
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.sizing import bytes_text
@@ -29,8 +30,6 @@ LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""
 FOLDER_DESCRIPTION: Final = "isles.json"
 """In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
-LOSS_METRIC: Final = "validation_loss"
-"""Name of the validation loss in reports."""
 SHARD_INDEX: Final = "model.safetensors.index.json"
 NUMBER_CHARACTERS_MAX: Final = 24
 """Room in a header for each version and for the token count, which are known only after the last tensor."""
@@ -107,7 +106,7 @@ def save_pretrained(
 
 
 def _write_card(parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo]) -> None:
-    losses = [one.value for one in reports if one.name == LOSS_METRIC and one.versions == parameters.versions]
+    losses = [one.value for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
     is_adapter = (folder / "adapter_config.json").exists()
     card = model_card(parameters.record, parameters.tokens, losses[-1] if losses else None, is_adapter=is_adapter)
     (folder / CARD_FILE).write_text(card, encoding="utf-8")

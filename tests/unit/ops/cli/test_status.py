@@ -12,6 +12,7 @@ from rich.console import Console
 
 from isles.ops.cli import main
 from isles.ops.cli.status import as_json
+from isles.ops.dashboard.exporter import render as render_metrics
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.monitor.client import running_broker
 from isles.ops.monitor.view_builder import ViewBuilder
@@ -28,10 +29,12 @@ from isles.proto.messages import (
     ReportInfo,
     Sample,
     Status,
+    StoreInfo,
     Telemetry,
     TimelineEntry,
     Totals,
     VersionInfo,
+    WarningInfo,
 )
 
 
@@ -239,3 +242,66 @@ def test_tail_prints_the_timeline_and_progress_of_a_broker(status, answer, capsy
     us, eu = (f"WARN broker learner.silent learner={one}-0 region={one}" for one in ("us", "eu"))
     assert tail() == [us, eu, "progress 50.0 % done, validation loss 2.5, 7 rounds so far"]
     assert tail("--region", "eu", "--event", "learner.silent") == [eu]
+
+
+@pytest.fixture
+def healthy(status):
+    return status.changed(unix=1000.0, leases=status.leases[:1], learners=status.learners[:1])
+
+
+def with_alert(status, name):
+    alert = WarningInfo(name=name, text="S3 says ExpiredToken. Renew the key.", since_unix=990.0)
+    store = StoreInfo(stored_bytes=1, disk_free_bytes=9, num_standbys=1, num_deletions_waiting=88)
+    return status.changed(warnings=(alert,), store=store)
+
+
+@pytest.mark.parametrize(
+    ("alert", "flags", "code"),
+    [
+        ("store.unavailable", [], 0),
+        ("store.unavailable", ["--check"], 1),
+        ("store.unavailable", ["--check", "--watch"], 1),
+        ("standby.lost", ["--check"], 0),
+    ],
+)
+def test_only_check_fails_on_a_critical_verdict(healthy, answer, alert, flags, code):
+    answer(with_alert(healthy, alert))
+    assert main.run(["status", "--broker", "mock", *flags]) == code
+
+
+@pytest.mark.parametrize(("name", "verdict"), [("store.unavailable", "critical"), ("store.deletes_refused", "warning")])
+def test_a_fault_of_the_store_is_shown_and_exported_with_its_cause(healthy, name, verdict):
+    status = with_alert(healthy, name)
+    assert view_of(healthy).health.verdict == "healthy"
+    for words in (f"{verdict}: S3 says ExpiredToken.", "Renew the key.", "1 standby broker"):
+        assert words in text_of(status, 120)
+    metrics = render_metrics(view_of(status)).decode()
+    assert f'isles_store_fault_info{{cause="S3 says ExpiredToken.",name="{name}",run="demo"}} 1.0' in metrics
+    assert 'isles_standby_brokers{run="demo"} 1.0' in metrics
+    assert 'isles_store_deletions_waiting{run="demo"} 88.0' in metrics
+
+
+@pytest.mark.parametrize("progress", [0.5, 1.0])
+@pytest.mark.parametrize(
+    ("losses", "findings"),
+    [
+        ([5.5, 1.7, 2.0], []),
+        ([5.5, 1.7, 2.2], ["validation.rising"]),
+        ([5.5, 1.7, 2.2, 1.8], []),
+        ([1.0, 1.3], ["validation.rising"]),
+        ([1.0, 0.001, 0.004], []),
+        ([-1.0, -2.0, -1.9], []),
+        ([-1.0, -2.0, -1.2], ["validation.rising"]),
+        ([None], ["validation.not_finite"]),
+        ([2.0, None], ["validation.not_finite"]),
+        ([2.0, None, 1.9], []),
+    ],
+)
+def test_a_diverged_validation_loss_is_a_finding(healthy, progress, losses, findings):
+    reports = tuple(
+        healthy.reports[0].changed(seq=seq, **{"value": loss} if loss else {"name": "validation_not_finite"})
+        for seq, loss in enumerate(losses, 1)
+    )
+    view = view_of(healthy.changed(reports=reports, progress=progress))
+    assert [one.name for one in view.health.findings] == findings
+    assert not view.history.evaluations

@@ -100,3 +100,11 @@ def test_devices_are_collected_and_data_warnings_are_not_repeated(log):
     say(log, level="warning", event="data.warning", text="skipped 2 rows")
     assert watch.poll() == []
     assert watch.devices == {"us-0": "cuda:1 (A100)"}
+
+
+def test_a_repeated_memory_plan_is_shown_once_although_the_free_memory_changed(log):
+    watch = LogFollower({"us-0": log})
+    for peak, free in ((3, 11), (3, 10), (2, 3)):
+        say(log, level="info", event="memory.planned", text=f"{peak} of {free}", peak_bytes=peak, budget_bytes=free)
+    watch.poll()
+    assert list(watch.choices.values()) == ["us-0: 3 of 11", "us-0: 2 of 3"]

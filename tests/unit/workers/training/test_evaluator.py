@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, RefusedError
@@ -171,12 +173,63 @@ def test_a_figure_that_the_broker_did_not_hear_is_reported_again(broker: Any) ->
     assert len(task.losses) == 1
 
 
-def test_a_loss_that_is_not_finite_is_logged_and_not_reported(broker: Any) -> None:
+def test_a_loss_that_is_not_finite_is_logged_and_reported_under_its_own_name(broker: Any) -> None:
     class NanTask(SumTask):
         def validation_loss(self, model: nn.Module) -> float:
             return math.nan
 
     logger = ListLogger()
     start(broker, NanTask(), logger).poll()
-    assert broker.reports == []
+    assert [(one.name, one.value) for one in broker.reports] == [("validation_not_finite", 1.0)]
+    assert "validation.diverged" in logger.events()
     assert ("error", "loss.evaluated") in [(level, event) for level, event, _ in logger.records]
+
+
+class ScriptedTask(SumTask):
+    def __init__(self, *script):
+        super().__init__()
+        self.script = list(script)
+
+    def validation_loss(self, model):
+        super().validation_loss(model)
+        return self.script.pop(0)
+
+
+def evaluate_script(broker, *losses, logger=None, **settings):
+    """Evaluate one new cycle for each loss. Return the parameter sums of the validated models."""
+    task = ScriptedTask(*losses)
+    evaluator = start(broker, task, logger, time_fraction_max=1.0, **settings)
+    while task.script:
+        evaluator.poll()
+        broker.publish(0, torch.ones(15), tokens=10)
+        broker.publish(1, torch.ones(12), tokens=10)
+    return task.losses
+
+
+def test_a_rising_loss_is_logged_when_it_begins_and_ends(broker):
+    logger = ListLogger()
+    evaluate_script(broker, 3.0, 1.0, 2.0, 2.1, 1.1, logger=logger)
+    assert [one for one in logger.events() if one.startswith("validation.")] == [
+        "validation.diverged",
+        "validation.recovered",
+    ]
+
+
+def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
+    def kept():
+        model = broker.new_model().eval()
+        model.load_state_dict(load_file(tmp_path / "best" / "model.safetensors"))
+        total = SumTask().validation_loss(model)
+        return json.loads((tmp_path / "best" / "validation.json").read_text())["validation_loss"], total
+
+    options = {"save_best": True, "save_dir": tmp_path}
+    sums = evaluate_script(broker, 3.0, 1.0, math.nan, 2.0, **options)
+    assert len(set(sums)) == 4
+    assert kept() == (1.0, pytest.approx(sums[1]))
+    evaluate_script(broker, 1.5, **options)
+    assert kept() == (1.0, pytest.approx(sums[1]))
+    later = evaluate_script(broker, 0.5, **options)
+    assert kept() == (0.5, pytest.approx(later[0]))
+    broker.reports.clear()  # a new run of the same name
+    first = evaluate_script(broker, 4.0, **options)
+    assert kept() == (4.0, pytest.approx(first[0]))

@@ -1,0 +1,69 @@
+"""Decide whether a run's validation loss shows a problem. Shared by the evaluator and the monitor. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from isles.proto.messages import ReportInfo
+
+LOSS_NAME: Final = "validation_loss"
+"""Name of the validation loss in reports."""
+NOT_FINITE_NAME: Final = "validation_not_finite"
+"""Reported with the value 1 instead of a loss that is NaN or infinite, which a message cannot carry."""
+RISE_FRACTION: Final = 0.25
+"""A loss is far above the best one if it exceeds it by this fraction."""
+GAIN_FRACTION: Final = 0.05
+"""It must also give back this fraction of the gain since the first loss, because a loss near 0 varies widely."""
+
+
+class Problem(NamedTuple):
+    """An alert about the newest validation loss."""
+
+    name: str
+    text: str
+    remedy: str
+
+
+@dataclass
+class LossTrend:
+    """The first, best and newest validation losses of a run."""
+
+    first: float | None = None
+    best: float | None = None
+    best_tokens: float = 0.0
+    newest: float | None = None
+    """None if there is none yet, or if it is not finite."""
+    is_not_finite: bool = False
+
+    def take(self, reports: Iterable[ReportInfo]) -> None:
+        """Add reports in their order, ignoring other metrics."""
+        for report in reports:
+            if report.name in (LOSS_NAME, NOT_FINITE_NAME):
+                self.add(report.value if report.name == LOSS_NAME else None, report.tokens)
+
+    def add(self, loss: float | None, tokens: float) -> None:
+        """Add the newest loss. None stands for one that is not finite."""
+        self.newest, self.is_not_finite = loss, loss is None
+        if self.first is None:
+            self.first = loss
+        if loss is not None and (self.best is None or loss < self.best):
+            self.best, self.best_tokens = loss, tokens
+
+    @property
+    def problem(self) -> Problem | None:
+        """The alert that the newest loss raises, if any."""
+        if self.is_not_finite:
+            remedy = "Lower the learning rate, or check the validation data and the precision."
+            return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
+        if self.first is None or self.best is None or self.newest is None:
+            return None
+        if self.newest - self.best <= max(RISE_FRACTION * abs(self.best), GAIN_FRACTION * (self.first - self.best)):
+            return None
+        text = (
+            f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
+            f"{self.best_tokens:,.0f} tokens."
+        )
+        remedy = "If the training loss rose too, lower the learning rate. If not, the model overfits: use --save-best."
+        return Problem("validation.rising", text, remedy)

@@ -1,0 +1,84 @@
+"""The models that the evaluator keeps during a run: one every so many tokens, and the best validated one."""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from torch import nn
+
+from isles.proto.errors import UsageError
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import RunRecord
+from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.comm.global_parameters import GlobalParameters
+from isles.workers.settings import EvaluatorSettings
+from isles.workers.tasks.base import PRETRAINED, Task
+from isles.workers.training.saving import save_folder, save_tensors
+
+SAVE_PREFIX: Final = "tokens-"
+"""Intermediate models are named after their merged tokens."""
+BEST_FOLDER: Final = "best"
+BEST_FILE: Final = "validation.json"
+"""In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
+
+
+class KeptModels:
+    """Writes into `settings.save_dir`. A failure is logged, because a full disk here is no reason to end the run."""
+
+    def __init__(
+        self, record: RunRecord, task: Task, model: nn.Module, settings: EvaluatorSettings, logger: Logger
+    ) -> None:
+        self._record = record
+        self._task = task
+        self._model = model
+        self._settings = settings
+        self._logger = logger
+        self.tokens_saved = 0
+        """The merged tokens of the last intermediate model."""
+        self._best_loss = math.inf
+
+    def is_due(self, tokens: float) -> bool:
+        """Whether an intermediate model is due at this many merged tokens."""
+        every = self._settings.save_every
+        return every > 0 and tokens // every > self.tokens_saved // every
+
+    def keep_if_due(self, parameters: GlobalParameters) -> None:
+        """Write an intermediate model if one is due. The model must hold `parameters`."""
+        if self.is_due(parameters.tokens):
+            self.tokens_saved = int(parameters.tokens)
+            self._write(parameters, self._settings.save_dir / f"{SAVE_PREFIX}{self.tokens_saved}")
+
+    def keep_if_best(self, parameters: GlobalParameters, loss: float) -> None:
+        """Replace the best model if `loss` is lower than its loss. The model must hold `parameters`."""
+        folder = self._settings.save_dir / BEST_FOLDER
+        is_best = self._settings.save_best and math.isfinite(loss) and loss < self._best_loss
+        if is_best and self._write(parameters, folder):
+            self._best_loss = loss
+            values = {"run": self._record.run, "validation_loss": loss, "tokens": int(parameters.tokens)}
+            try:
+                atomic_write(folder / BEST_FILE, json.dumps(values, indent=2) + "\n")
+            except OSError as error:
+                self._logger.warning("model.unsaved", text=f"{folder / BEST_FILE} cannot be written: {error.strerror}")
+
+    def recall_best(self) -> None:
+        """Adopt the best model that an earlier evaluator of this run has kept, if there is one."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            values = json.loads((self._settings.save_dir / BEST_FOLDER / BEST_FILE).read_bytes())
+            if values["run"] == self._record.run:
+                self._best_loss = float(values["validation_loss"])
+
+    def _write(self, parameters: GlobalParameters, folder: Path) -> bool:
+        try:
+            if self._record.task == PRETRAINED:
+                save_folder(self._task, self._model, parameters, folder)
+            else:
+                save_tensors(parameters, folder / "model.safetensors")
+        except UsageError as error:
+            self._logger.warning("model.unsaved", text=str(error))
+            return False
+        self._logger.info("model.saved", path=str(folder), tokens=int(parameters.tokens))
+        return True
