@@ -15,6 +15,7 @@
     |-- StoreError                  disk failure or corrupt store
     |   `-- StoreFullError
     |-- UnreachableError
+    |   `-- BrokerLostError
     |-- OutOfMemoryError
     |-- RestartError
     |-- NonFiniteError
@@ -116,6 +117,15 @@ class UnreachableError(IslesError):
     """A peer did not respond before the timeout."""
 
     exit_code = 5
+
+
+class BrokerLostError(UnreachableError, SystemExit):
+    """A worker had no broker for `worker.broker_timeout_seconds`, so it wrote its checkpoint and stopped.
+
+    It is also a `SystemExit`, so a script that does not catch it ends with the same exit code as `isles worker`.
+    """
+
+    exit_code = code = 12
 
 
 def unanswered(address: object, timeout_seconds: float) -> UnreachableError:

@@ -5,6 +5,7 @@ A variable is read only if its argument was omitted, so an unrelated or overridd
 
 from __future__ import annotations
 
+import math
 import os
 from enum import Enum
 from pathlib import Path
@@ -77,6 +78,15 @@ def default_checkpoint_dir() -> Path | None:
     """Return the environment's checkpoint folder. Unlike a worker, a `Learner` writes no files unless asked to."""
     settings = worker_settings("checkpoint_dir")
     return settings.checkpoint_dir if settings.model_fields_set else None
+
+
+def resolve_broker_timeout(seconds: float | FromEnv) -> float:
+    """Return the limit on training without a broker, which is infinite for 0. Raises ConfigError if it is invalid."""
+    if isinstance(seconds, FromEnv):
+        seconds = worker_settings("broker_timeout_seconds").broker_timeout_seconds
+    if seconds < 0 or math.isnan(seconds):
+        raise ConfigError(f"broker_timeout_seconds = {seconds:g} is invalid. Use seconds, or 0 for no limit.")
+    return seconds or math.inf
 
 
 def default_budget() -> Budget | None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, SupportsFloat, SupportsInt
+from typing import Any, Final, NoReturn, Self, SupportsFloat, SupportsInt
 
 import msgpack
 from torch import nn
@@ -27,7 +27,7 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.route import Route
 from isles.proto.config.loader import DEFAULT_RUN
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import BrokerLostError, ConfigError, UsageError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.manifest import summarize_roles
 from isles.proto.messages import Hello, Progress, Workload
@@ -39,8 +39,11 @@ from isles.workers.checkpoint import CheckpointWriter, check_folder, origin_of, 
 from isles.workers.comm.join import Joined, Joiner, NewRun, check_learner_times, with_origin
 from isles.workers.comm.join_progress import await_heads, drain_timer
 from isles.workers.comm.queues import ReportProgress, RequestShards
+from isles.workers.comm.run_end import RunEnd
+from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.comm.run_record import SLICE_SECONDS, requesting_id
 from isles.workers.comm.thread import CommThread
+from isles.workers.data import loader_signals  # noqa: F401 - protects the DataLoader workers that are forked later
 from isles.workers.distributed.group import GroupExecutor, RankGroup
 from isles.workers.distributed.shard_files import for_this_rank
 from isles.workers.distributed.topology import find_topology
@@ -53,13 +56,13 @@ from isles.workers.environment import (
     default_run,
     default_seed,
     default_sync,
+    resolve_broker_timeout,
     resolve_connection,
     worker_settings,
 )
 from isles.workers.sync.counters import Counters, parse_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import SyncExecutor
-from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
 from isles.workers.sync.saved_state import SavedState, parse_state
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import MetricWindow, Reading, Reporter
@@ -85,7 +88,7 @@ CHECKPOINT_TIME_FRACTION_MAX: Final = 0.01
 class _Started:
     """The components that exist after `start`."""
 
-    record: RunRecord
+    run: RunProgress
     store: str
     session: SyncStateMachine
     executor: SyncExecutor
@@ -103,11 +106,11 @@ class Learner:
     even if it is None, and an empty variable counts as unset.
 
     If the broker has no run yet, a learner with a budget starts one, with its own weights as version 0. Otherwise
-    the existing run's weights and settings apply.
+    the existing run's weights, settings and budget apply, with a warning if this learner's budget is larger.
 
     The ranks of a DDP or DTensor model form one learner. Create it on each of them, and call `start`, `step`, `flush`,
-    `drain`, `poll` and `broadcast` on all in the same order. Properties are then equal on all ranks, except
-    `data_rank`, and change only in those calls. The first rank leads: it talks to the broker and logs.
+    `drain`, `load_final_weights`, `poll` and `broadcast` on all in the same order. Properties are then equal on all
+    ranks, except `data_rank`, and change only in those calls. The first rank leads: it talks to the broker and logs.
 
     Example:
         With `ISLES_WORKER__BROKER=tcp://host:7700` and `ISLES_RUN__TOKENS=10M`:
@@ -119,6 +122,7 @@ class Learner:
                     optimizer.step()
                     optimizer.zero_grad()
                     learner.step(tokens=batch.numel())
+                learner.load_final_weights()
 
     Args:
         model: The model to train, already on its device.
@@ -156,8 +160,10 @@ class Learner:
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
         join_timeout_seconds: Longest wait without progress while joining the run, and for the other ranks.
         drain_timeout_seconds: Longest wait without progress for the remaining work to be merged when leaving.
-        should_stop: Polled while waiting to join, or for a version in a deterministic run. True ends the wait
-            and sets `stop_requested`.
+        broker_timeout_seconds: Longest time to train without a broker. `step` or `flush` then writes a checkpoint and
+            raises `BrokerLostError`. Defaults to `ISLES_WORKER__BROKER_TIMEOUT_SECONDS`, or else 0: no limit.
+        should_stop: Polled while waiting to join, for the final weights, or for a version in a deterministic run.
+            True ends the wait and sets `stop_requested`.
         log: Receives log events. By default, warnings, errors and the progress of a long join go to standard error.
         connect: Creates a transport to use instead of ZeroMQ, for example in tests.
         clock: Source of time. Defaults to the system clock.
@@ -196,6 +202,7 @@ class Learner:
         connect: Callable[[], ClientTransport] | None = None,
         clock: Clock | None = None,
         device_copies: str | FromEnv = FROM_ENV,
+        broker_timeout_seconds: float | FromEnv = FROM_ENV,
     ) -> None:
         self._owns_folder = isinstance(learner, str) and not isinstance(checkpoint_dir, FromEnv)
         if isinstance(learner, FromEnv):
@@ -249,6 +256,7 @@ class Learner:
         self._checkpoint_seconds = checkpoint_seconds
         self._join_timeout_seconds = join_timeout_seconds
         self._drain_timeout_seconds = drain_timeout_seconds
+        self._broker_timeout_seconds = resolve_broker_timeout(broker_timeout_seconds)
         self._should_stop = should_stop
         self._writer: CheckpointWriter | None = None
         self._started: _Started | None = None
@@ -257,9 +265,14 @@ class Learner:
         self._view: View | None = None
         """What all ranks know. None for a single process, and on the leader while it executes a call."""
         self._record: RunRecord | None = None
+        """The run record that belongs to `_view`."""
         self._loaded: SavedState | None = None
         self._drain_result: bool | None = None
-        self._is_left = self._stop_requested = False
+        self._holds_final: bool | None = None
+        """The result of `load_final_weights`."""
+        self._is_left = self._stop_requested = self._is_broker_lost = False
+        self._is_drained = False
+        """Whether all work is settled and no step is expected under the present budget. The broker is told."""
         self.tokens = 0
         """Tokens that this learner trained on, including those restored from a checkpoint."""
         self._counters = Counters()
@@ -271,7 +284,6 @@ class Learner:
         self._counts_peers = True
         self._shard_request: RequestShards | None = None
         self._report_at_tokens = 0.0
-        self._progress_max = self._unmerged_max = 0.0
 
     # ------------------------------------------------------------------------------------------------------- public API
 
@@ -339,6 +351,8 @@ class Learner:
             RefusedError: If the broker refuses this learner permanently.
             ManifestError: If the model's structure or frozen values have changed.
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
+            BrokerLostError: If the broker has not answered for `broker_timeout_seconds`. The learner has then written
+                its checkpoint and left the run.
             UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, or the
                 model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
@@ -356,6 +370,8 @@ class Learner:
                 ),
                 lambda: (*parse_step(tokens, cursor), reading),
             )
+        if self._has_lost_broker():
+            self._abandon_run()
 
     def _step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
         started = self._joined
@@ -365,7 +381,7 @@ class Learner:
         if started.watch is not None and started.watch.suspects:
             started.executor.check_model()
         if self._is_flushing:
-            self._is_flushing, self._report_at_tokens = False, 0.0
+            self._is_flushing, self._is_drained, self._report_at_tokens = False, False, 0.0
             self._running.session.resume()
         self.tokens += tokens
         self._counters.count(tokens, seconds)
@@ -390,8 +406,12 @@ class Learner:
             Whether none of this learner's work is left unmerged.
         """
         if self._group is None:
-            return self._flush(timeout_seconds)
-        return bool(self._touch_model("flush", lambda _: self._flush(timeout_seconds), seconds=timeout_seconds))
+            is_merged = self._flush(timeout_seconds)
+        else:
+            is_merged = self._touch_model("flush", lambda _: self._flush(timeout_seconds), seconds=timeout_seconds)
+        if self._has_lost_broker():
+            self._abandon_run()
+        return is_merged
 
     def _flush(self, timeout_seconds: float) -> bool:
         started = self._joined
@@ -403,6 +423,9 @@ class Learner:
         if not self._is_flushing:
             self._is_flushing = True
             self._reporter.update([self._metrics.finish()], self.seconds_blocked, self._clock.now())
+            self._report_now()
+        if self._is_drained != (started.session.is_drained and self.is_finished):
+            self._is_drained = not self._is_drained
             self._report_now()
         if self._checkpointed_steps != self._counters.steps:
             self._checkpoint_if_due()
@@ -442,7 +465,7 @@ class Learner:
             return self._loaded.model_dump(mode="json")
         started = self._running
         return SavedState(
-            run=started.record.run,
+            run=self.record.run,
             store=started.store,
             num_steps=self.num_steps,
             tokens=self.tokens,
@@ -469,6 +492,8 @@ class Learner:
     def ignore_peers(self) -> None:
         """Stop counting the other learners' unmerged work, for example because one hangs and never submits it."""
         self._counts_peers = False
+        if self._started is not None:
+            self._started.run.counts_peers = False
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
         """Write a checkpoint, submit all work, wait until it is merged, and leave the run. No step may follow.
@@ -480,18 +505,42 @@ class Learner:
                 `drain_timeout_seconds` without progress.
 
         Returns:
-            Whether all work was merged in time. Unmerged work stays in the checkpoint.
+            Whether all work was settled in time: merged, or discarded with a warning. Other work stays in the
+            checkpoint.
         """
-        limit = self._drain_timeout_seconds if timeout_seconds is None else timeout_seconds
         if self._group is None:
             return self._drain(timeout_seconds)
         if not self._is_left:
-            self._drain_result = self._touch_model("drain", lambda _: self._lead_drain(timeout_seconds), seconds=limit)
-            self._is_left = True
-            self._group.rank.close()
+            self._leave_together("drain", timeout_seconds, is_final_wanted=False)
         return bool(self._drain_result)
 
-    def _drain(self, total_seconds: float | None) -> bool:
+    def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
+        """Drain, wait for the other learners' last work, and load the run's final weights. Call it instead of `drain`.
+
+        The model then equals the result of `isles export` bit for bit. The wait ends early on a stop request, and with
+        a warning if the budget was never reached, no learner is left to finish the run, or `drain_timeout_seconds` pass
+        without progress. The learner leaves the run in all cases. Raises the same errors as `drain`.
+
+        Args:
+            timeout_seconds: Longest total wait.
+
+        Returns:
+            Whether the model holds the final weights. If not, it holds the newest global weights received, or its own
+            if some of its work is still unmerged.
+        """
+        if self._holds_final is None:
+            if self._is_left:
+                raise UsageError(
+                    f"Learner {self._name} has already left the run. Call load_final_weights inside the `with` block, "
+                    "instead of drain."
+                )
+            if self._group is None:
+                self._drain(timeout_seconds, is_final_wanted=True)
+            else:
+                self._leave_together("load_final_weights", timeout_seconds, is_final_wanted=True)
+        return bool(self._holds_final)
+
+    def _drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
         limit = self._drain_timeout_seconds if total_seconds is None else total_seconds
         started = self._running
         session, executor = started.session, started.executor
@@ -503,9 +552,10 @@ class Learner:
         executor.close()  # no more optimizer steps follow
         self._reporter.update([self._metrics.finish()], self.seconds_blocked, self._clock.now())
         started.loads.close()
+        is_final, may_wait = False, is_final_wanted or not session.is_drained
         try:
             # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
-            if limit > 0 and not session.is_drained and started.comm_thread.mailbox.failure is None:
+            if limit > 0 and may_wait and started.comm_thread.mailbox.failure is None:
                 self._checkpoint_now()
             deadline = self._clock.now() + (math.inf if total_seconds is None else total_seconds)
             executor.process_pending(DrainRequested())
@@ -513,15 +563,46 @@ class Learner:
             while not session.is_drained and (left := min(timer.left(), deadline - self._clock.now())) > 0:
                 started.comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
                 executor.process_pending()
+            if is_final_wanted:
+                self._is_drained = session.is_drained
+                end = RunEnd(session, started.comm_thread, started.run, self._clock, self._log)
+                is_final = end.wait(executor.process_pending, self._poll_stop, limit, deadline)
         finally:  # write the checkpoint even after an interrupt
             unstorable = self._checkpoint_now()
         fields = {"steps": self.num_steps, "tokens": self.tokens, "is_complete": session.is_drained}
         self._log.info("learner.drained", learner=self._name, **fields)
         self._is_left = True
         started.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+        if is_final_wanted:
+            if session.is_drained:
+                executor.load_anchors()
+            self._holds_final = is_final
         if unstorable is not None:
             raise unstorable
         return session.is_drained
+
+    def _has_lost_broker(self) -> bool:
+        """Return whether `broker_timeout_seconds` has expired. It stays true, since it may have cut a wait short."""
+        if self._view:
+            return self._view.has_lost_broker
+        self._is_broker_lost |= self._running.comm_thread.watch.silent_seconds >= self._broker_timeout_seconds
+        return self._is_broker_lost
+
+    def _abandon_run(self) -> NoReturn:
+        """Write a checkpoint, leave without waiting for the broker, and raise BrokerLostError."""
+        self.drain(timeout_seconds=0.0)
+        self.close()
+        kept = (
+            "its checkpoint keeps its work" if self._checkpoint_root else "without a checkpoint, unmerged work is lost"
+        )
+        text = (
+            f"Learner {self._name} stopped because the broker at {self._address} has not answered for "
+            f"broker_timeout_seconds = {self._broker_timeout_seconds:g}; {kept}. Start it again once the broker is "
+            "reachable."
+        )
+        if self._started is not None:  # an uncaught SystemExit prints nothing
+            self._log.error("broker.timed_out", learner=self._name, address=self._address, text=text)
+        raise BrokerLostError(text)
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
@@ -612,26 +693,21 @@ class Learner:
 
     @property
     def progress(self) -> float:
-        """The fraction of the budget that all learners have trained on, merged or not, in [0, 1]. It never decreases.
+        """The fraction of the budget that all learners have trained on, merged or not, in [0, 1].
 
-        Equal to `merged_progress` in deterministic runs and with a budget in rounds.
+        It decreases only when the budget is raised. Equal to `merged_progress` in deterministic runs and with a budget
+        in rounds.
         """
         if self._view:
             return self._view.progress
-        if self.record.sync.is_deterministic:
-            return self.merged_progress
-        self._progress_max = max(self._progress_max, self._estimate_progress())
-        return self._progress_max
+        return self._running.run.progress
 
     @property
     def merged_progress(self) -> float:
         """The fraction of the budget that is in the versions held, in [0, 1]."""
         if self._view:
             return self._view.merged_progress
-        session = self._running.session
-        return self.record.budget.progress(
-            tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
-        )
+        return self._running.run.merged_progress
 
     @property
     def is_finished(self) -> bool:
@@ -642,11 +718,12 @@ class Learner:
     def budget_reached(self) -> bool:
         """Whether the budget is spent once all learners' work is merged, so that more steps would overshoot it.
 
-        It becomes false again if some of that work is lost. A deterministic run counts no unmerged work of others.
+        It becomes false again if some of that work is lost, or the budget is raised. A deterministic run counts no
+        unmerged work of others.
         """
         if self._view:
             return self._view.budget_reached
-        return self._estimate_progress() >= 1.0
+        return self._running.run.budget_reached
 
     @property
     def workload(self) -> Workload | None:
@@ -695,8 +772,8 @@ class Learner:
 
     @property
     def record(self) -> RunRecord:
-        """The run record: the settings, budget and model manifest that all processes share."""
-        return self._record or self._running.record
+        """The run record: the settings, present budget and model manifest that all processes share."""
+        return self._record if self._view and self._record else self._running.run.record
 
     @property
     def has_enough(self) -> bool:
@@ -773,6 +850,8 @@ class Learner:
         if view is not None:
             self._view = View(*view)
             self._name, self.tokens = self._view.name, self._view.tokens
+            if self._record is not None and self._view.budget[self._record.budget.unit] != self._record.budget.amount:
+                self._record = self._record.with_budget(Budget(**self._view.budget))
         return result
 
     def _touch_model(
@@ -794,6 +873,7 @@ class Learner:
             is_awaiting_shards=self._running.comm_thread.answered_request is not self._shard_request,
             shards=self.shards,  # read second, so that they include an answer that has just come
             name=self.name,
+            budget=self.record.budget.model_dump(),
             tokens=self.tokens,
             num_steps=self.num_steps,
             progress=self.progress,
@@ -803,6 +883,7 @@ class Learner:
             versions=self.versions,
             workload=None if (workload := self.workload) is None else workload.model_dump(),
             seconds_blocked=self.seconds_blocked,
+            has_lost_broker=self._has_lost_broker(),
             state=self.state_dict(),
         )
 
@@ -812,12 +893,19 @@ class Learner:
         self._group.flat.initial.clear()
         return self.record.model_dump_json()
 
-    def _lead_drain(self, limit: float | None) -> bool:
-        try:
-            return self._drain(limit)
-        finally:  # once another rank exits, the launcher may kill this one
-            if self._writer is not None:
-                self._writer.wait()
+    def _leave_together(self, name: str, total_seconds: float | None, *, is_final_wanted: bool) -> None:
+        def lead(_: list[Any]) -> tuple[bool, bool | None]:
+            try:
+                return self._drain(total_seconds, is_final_wanted=is_final_wanted), self._holds_final
+            finally:  # once another rank exits, the launcher may kill this one
+                if self._writer is not None:
+                    self._writer.wait()
+
+        assert self._group is not None
+        limit = self._drain_timeout_seconds if total_seconds is None else total_seconds
+        self._drain_result, self._holds_final = self._touch_model(name, lead, seconds=limit)
+        self._is_left = True
+        self._group.rank.close()
 
     def _poll_stop(self) -> bool:
         """Return whether a wait should end."""
@@ -882,6 +970,8 @@ class Learner:
             ).join()
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
+            if self._new_run is not None:
+                warn_if_ignored(self._new_run.budget, joined.record, self._route.broker, self._log)
             self._reporter = Reporter(self._model, self._name, self._log, self._clock.now())
             self._started = started = self._begin(connection, joined)
         except BaseException:
@@ -969,14 +1059,17 @@ class Learner:
         )
         executor.execute(instructions)
         loads = LoadWatch(tensors, self._optimizers, executor.snapshots.finish)
-        return _Started(record, joined.welcome.store, session, executor, executor.comm_thread, loads, watch)
+        run = RunProgress(record, session, executor.comm_thread, self._counters, self._log)
+        run.counts_peers = self._counts_peers
+        return _Started(run, joined.welcome.store, session, executor, executor.comm_thread, loads, watch)
 
     def _bind_model(
         self, session: SyncStateMachine, joined: Joined
     ) -> tuple[FlatModel, SyncExecutor, ModelWatch | None]:
         """Return the flat model, its executor, and the watch of a single process."""
         tensors, optimizers = joined.tensors, self._optimizers
-        common: dict[str, Any] = {"should_stop": self._poll_stop, "clock": self._clock, "log": self._log}
+        common: dict[str, Any] = {"clock": self._clock, "log": self._log}
+        common["should_stop"] = lambda: self._poll_stop() or self._has_lost_broker()
         if (group := self._group) is not None:
             group.flatten(tensors, joined.manifest)
             return group.flat, GroupExecutor(group, session, optimizers, **common), None
@@ -1006,27 +1099,13 @@ class Learner:
             return self._counters.progress(is_draining=False)
         session = self._started.session
         progress = self._counters.progress(is_draining=session.is_draining, unmerged=session.unmerged)
-        return progress.changed(telemetry=self._reporter.report, uses_muon=uses_muon(self._optimizers))
+        return progress.changed(
+            telemetry=self._reporter.report, uses_muon=uses_muon(self._optimizers), is_drained=self._is_drained
+        )
 
     def _report_now(self) -> None:
-        """Report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""
-        workload = self.workload
-        num_reports = REPORTS_PER_BUDGET * (1 + (workload.num_peers if workload else 0))
-        self._report_at_tokens = self.tokens + (self.record.budget.tokens or math.inf) / num_reports
+        self._report_at_tokens = self.tokens + self._running.run.tokens_between_reports
         self._running.comm_thread.submit(ReportProgress())
-
-    def _estimate_progress(self) -> float:
-        started, counters = self._running, self._counters
-        session, estimate, sync = started.session, started.comm_thread.estimate, started.record.sync
-        tokens = session.tokens_known
-        discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
-        if estimate is not None and self._counts_peers and not sync.is_deterministic and not discards_work:
-            self._unmerged_max = max(self._unmerged_max, session.tokens_unmerged)
-            interval_tokens = (
-                max(sync.interval_steps, session.interval_steps) * counters.tokens / max(1, counters.steps)
-            )
-            tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
-        return started.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
@@ -1045,7 +1124,7 @@ class Learner:
         return None
 
     def _checkpoint(self, *, is_last: bool = False) -> None:
-        begun, record = self._clock.now(), self._running.record
+        begun, record = self._clock.now(), self._running.run.record
         checkpoint = self._running.executor.capture_checkpoint(
             self._name, self._hello.incarnation, record.run, record.manifest_digest, self.tokens, is_last=is_last
         )

@@ -179,6 +179,11 @@ class WorkerSettings(_ClientSettings):
     drain_timeout_seconds: Positive = Field(
         default=30.0, description="seconds without progress before giving up on merging the remaining work"
     )
+    broker_timeout_seconds: NotNegative = Field(
+        default=0.0,
+        description="seconds of training without a broker before writing a checkpoint and exiting with code 12; "
+        "0 = no limit",
+    )
     log_every_seconds: Positive = Field(default=5.0, description="seconds between progress log lines")
 
     @model_validator(mode="before")
@@ -224,7 +229,8 @@ class EvaluatorSettings(_ClientSettings):
     save_every: Annotated[int, Field(ge=0, le=BUDGET_MAX)] = Field(
         default=0, description="keep an intermediate model every this many merged tokens; 0 = none"
     )
-    save_dir: Path = Field(default=Path("models"), description="folder for intermediate models")
+    save_best: bool = Field(default=False, description="keep the model with the lowest validation loss in models/best")
+    save_dir: Path = Field(default=Path("models"), description="folder for intermediate models and the best one")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(
         default=5, description="nice increment, to yield CPU to learners on the same machine; 0 = none"
     )

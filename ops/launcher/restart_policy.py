@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from isles.ops.launcher.repeated_errors import REPEATS_MAX, RepeatedErrors
-from isles.proto.errors import OutOfMemoryError, QuarantinedError, RestartError, StoreFullError
+from isles.proto.errors import BrokerLostError, OutOfMemoryError, QuarantinedError, RestartError, StoreFullError
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""
@@ -37,8 +37,8 @@ STARTUP_FRACTION: Final = 1 / 3
 """Fraction of the stall timeout that applies until the run has been created."""
 STALL_CYCLES: Final = 3
 """Automatic cycles that the stall timeout covers at least. A bandwidth cap can make one longer than the timeout."""
-WAIT_CODES: Final = frozenset({StoreFullError.exit_code, QuarantinedError.exit_code})
-"""Exit codes of transient conditions (full disk, quarantined learner), which do not fail the run."""
+WAIT_CODES: Final = frozenset({StoreFullError.exit_code, QuarantinedError.exit_code, BrokerLostError.exit_code})
+"""Exit codes of transient conditions (full disk, quarantined learner, silent broker), which do not fail the run."""
 REFUSAL_MEMORY_SECONDS: Final = 60.0
 """Uptime after which the count of consecutive refusals resets."""
 FAILED_DRAIN_SECONDS: Final = 10.0

@@ -137,8 +137,13 @@ class ReportProgress:
 
 
 @dataclass(frozen=True, slots=True)
+class PollRun:
+    """Send the counters now, and ask for the newest versions and the run's state."""
+
+
+@dataclass(frozen=True, slots=True)
 class LeaveRun:
     """Send the final counters and LEAVE, then stop."""
 
 
-Command = Encode | DropPayload | FetchVersion | RequestShards | ReportProgress | LeaveRun
+Command = Encode | DropPayload | FetchVersion | RequestShards | ReportProgress | PollRun | LeaveRun

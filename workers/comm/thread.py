@@ -56,9 +56,11 @@ from isles.workers.comm.queues import (
     FetchVersion,
     LeaveRun,
     Mailbox,
+    PollRun,
     ReportProgress,
     RequestShards,
 )
+from isles.workers.comm.run_watch import RunWatch
 from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.delta_buffers import DeltaBuffers
@@ -125,6 +127,7 @@ class CommThread:
         """The last request whose answer is in `shards`."""
         self.is_connected = True
         """Whether the home broker answers. A relay that has lost it does not count."""
+        self.watch = RunWatch()
         self.costs = CostMeter(sync.num_fragments, shares_cpu=shares_cpu)
         self._features = features
         self._timed_report: tuple[Progress, float] | None = None
@@ -203,6 +206,7 @@ class CommThread:
                 if not self._arrived:  # otherwise the reply may still be queued
                     since = self._unanswered_since
                     self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
+                    self.watch.count_silence(since, self._clock.now())
         except IslesError as error:
             self.mailbox.fail(error)
         except BaseException:
@@ -259,6 +263,9 @@ class CommThread:
                     self._ask_shards()
                 case ReportProgress():
                     self._report()
+                case PollRun():
+                    self._report()
+                    self._ask_heads()
                 case LeaveRun():
                     self._report()
                     self._connection.ask(Leave())
@@ -372,6 +379,7 @@ class CommThread:
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
+                self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
                 self._returning = {
@@ -392,6 +400,7 @@ class CommThread:
         if self._timed_report is not None and self._timed_report[0] is report:
             self.costs.add("round_trip", self._clock.now() - self._timed_report[1])
         self._unanswered_since, self.is_connected = None, True
+        self.watch.see_state(alive.run_state)
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))
@@ -424,9 +433,14 @@ class CommThread:
                 "worker; it resumes from its checkpoint."
             )
         self.costs.cancel_all()
+        self.watch.see_budget(welcome.run_record.budget)
         self._last_seq = welcome.seq
         self._set_shards(welcome.shards)
         self._compare(welcome.heads, welcome.rows)
+
+    def _ask_heads(self) -> None:
+        if not self._connection.client.is_asking(AskHeads):
+            self._connection.ask(AskHeads())
 
     def _ask_shards(self) -> None:
         """Replace any pending shard request with a cumulative one, so that none pile up during an outage."""
@@ -480,8 +494,7 @@ class CommThread:
         if now >= self._next_refresh:
             self._next_refresh = now + REFRESH_SECONDS
             self._log_dropped()
-            if not self._connection.client.is_asking(AskHeads):
-                self._connection.ask(AskHeads())
+            self._ask_heads()
             if len(self.shards) < self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
                 self._ask_shards()
         for named, (at, offer) in list(self._offer_again.items()):

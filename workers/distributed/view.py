@@ -20,5 +20,9 @@ class View(NamedTuple):
     versions: dict[int, int]
     workload: dict[str, Any] | None
     seconds_blocked: float
+    budget: dict[str, int | None]
+    """That of `record`."""
+    has_lost_broker: bool
+    """Whether `broker_timeout_seconds` has expired."""
     state: dict[str, Any]
     """The result of `state_dict`."""

@@ -205,6 +205,15 @@ def log_reset(learner: str, fragment: int, tokens: int, reason: str) -> Log:
     )
 
 
+def log_unused(learner: str) -> Log:
+    """Build the warning for work that the broker settled as unused."""
+    text = (
+        f"The run had already finished when the work of learner {learner} arrived, so that work is not used and the "
+        "run's model is unchanged. To train further, raise the budget with `isles change`."
+    )
+    return Log("warning", "work.unused", {"learner": learner, "text": text})
+
+
 def log_merged(merged: ContributionId, version: int) -> Log:
     fields = {"learner": merged.learner, "fragment": merged.fragment, "number": merged.number, "version": version}
     return Log("debug", "contribution.merged", fields)

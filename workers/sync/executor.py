@@ -278,6 +278,16 @@ class SyncExecutor:
         if is_non_finite:
             self._forget(instruction.fragment)
 
+    def load_anchors(self) -> None:
+        """Set the model to the newest versions received, bit for bit. Call it only after the last checkpoint.
+
+        Even a drained model differs from them, by its quantisation error, which a resumed learner still submits.
+        """
+        self.check_model()
+        for fragment in self.deltas:
+            with self._optimizers.following(self._flat.parameters(fragment)):
+                self.deltas.reset(fragment)
+
     def _forget(self, fragment: int) -> None:
         self._optimizers.forget(self._flat.parameters(fragment))
 

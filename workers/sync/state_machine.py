@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Final
 
 from isles.proto.ids import ContributionId
-from isles.proto.messages import Expired, Fenced, Merged, Rejected, Row
+from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
 from isles.workers.sync.dynamic_interval import SyncInterval
 from isles.workers.sync.events import (
@@ -42,6 +42,7 @@ from isles.workers.sync.events import (
     log_applied,
     log_merged,
     log_reset,
+    log_unused,
     stop_before_newer_incarnation,
     stop_before_older_store,
 )
@@ -99,6 +100,8 @@ class SyncStateMachine:
         """Fragment -> the checkpoint's anchor version. Newer than the base if it was not applied yet."""
         self._is_joined = False
         self._is_exact_drain = False
+        self._is_too_late = False
+        """Whether work was settled as unused, and none was merged since. All fragments share one warning."""
         self._num_contributions = 0
         count = sync.num_fragments + has_buffers
         self._is_staggered = is_staggered
@@ -387,6 +390,7 @@ class SyncStateMachine:
         instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
             state.subtract(closed)
+            self._is_too_late = False
             instructions += self._close(state)
             instructions.append(log_merged(closed.id, arrival.version))
         if self.sync.apply_rule == "overwrite" and self.sync.books == "published":
@@ -423,7 +427,9 @@ class SyncStateMachine:
         """
         pending = self._pending[state.fragment]
         pending.non_finite = None
-        log = log_reset(self.learner, state.fragment, state.tokens, reason)
+        logs = [log_reset(self.learner, state.fragment, state.tokens, reason)]
+        if reason == UNUSED_REASON:
+            logs, self._is_too_late = [] if self._is_too_late else [log_unused(self.learner)], True
         if state.open is not None:
             state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False)
         state.forget_work()
@@ -431,7 +437,7 @@ class SyncStateMachine:
         if arrival is not None and (state.base is None or arrival.version > state.base):
             version = arrival.version
             self._hold(state, arrival)
-        return [Reset(state.fragment, version, is_not_finite), log]
+        return [Reset(state.fragment, version, is_not_finite), *logs]
 
     def _hold(self, state: FragmentSyncState, arrival: VersionArrived) -> None:
         """Make the arrived version the base."""

@@ -7,6 +7,7 @@ import zlib
 from typing import Final
 
 from isles.proto.messages import COUNT_MAX
+from isles.proto.run_record import Budget
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
@@ -32,6 +33,7 @@ class ShardLeases:
         epochs: float | None,
         is_deterministic: bool,
         num_ranks: int,
+        budget: Budget | None = None,
     ) -> None:
         self._learner = learner
         self._sampler = sampler
@@ -40,9 +42,8 @@ class ShardLeases:
         self._step_examples = sampler.batch_size * self._step_batches
         self._unleased_offset = zlib.crc32(name.encode())
         """Gives each learner its own order when it reads without leases."""
-        self._cursor_end = COUNT_MAX
-        if epochs is not None:
-            self._cursor_end = min(COUNT_MAX, max(1, math.ceil(round(epochs, 9))) * sampler.slots_per_pass)
+        self._budget = budget or learner.record.budget
+        self._epochs_per_unit = None if epochs is None else epochs / self._budget.amount
         shard_size = sampler.num_examples // sampler.num_shards
         partly_read = int(shard_size > 1)
         needed = math.ceil(STEPS_AHEAD * self._step_examples / shard_size) + partly_read
@@ -56,6 +57,8 @@ class ShardLeases:
 
     def prepare_step(self, now: float) -> bool:
         """Exchange shards, and return whether the sampler has data for the next step."""
+        if (budget := self._learner.record.budget).exceeds(self._budget):
+            self._budget, self._is_repeating = budget, False  # there is unread data again
         self._exchange(now)
         num_unread = self._sampler.num_unread
         if self.is_asking and self._is_deterministic and not self._is_repeating:
@@ -74,6 +77,14 @@ class ShardLeases:
         """From now on, repeat examples instead of waiting when there is no unread shard."""
         self._is_repeating = True
 
+    @property
+    def _cursor_end(self) -> int:
+        """The cursor of a shard that was read in all epochs of the budget."""
+        if self._epochs_per_unit is None:
+            return COUNT_MAX
+        epochs = math.ceil(round(self._epochs_per_unit * self._budget.amount, 9))
+        return min(COUNT_MAX, max(1, epochs) * self._sampler.slots_per_pass)
+
     def _is_out_of_data(self) -> bool:
         """Whether all epochs are read and merged. If the run is not finished by then, some work was lost."""
         workload, record = self._learner.workload, self._learner.record
@@ -91,7 +102,8 @@ class ShardLeases:
             self.is_asking = self._has_waited = False
             self._ask_at = now + ASK_SHARDS_SECONDS
         finished = sampler.finished_shards()
-        spent = {shard: cursor for shard, cursor in leased.items() if cursor >= self._cursor_end}
+        end = self._cursor_end
+        spent = {shard: cursor for shard, cursor in leased.items() if cursor >= end}
         sampler.replace({shard: cursor for shard, cursor in leased.items() if shard not in spent})
         finished |= sampler.finished_shards()
         kept = {shard: cursor for shard, cursor in sampler.cursors.items() if shard not in finished}

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import NonFiniteError, UnreachableError
 from isles.proto.observability.logs import Logger
+from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS, ShardReader
@@ -65,6 +66,7 @@ class Trainer:
         is_deterministic: bool = False,
         rate_fractions: Sequence[float],
         epochs: float | None = None,
+        budget: Budget | None = None,
         is_private: bool = False,
         inner_step: InnerStep | None = None,
     ) -> None:
@@ -86,6 +88,7 @@ class Trainer:
             rate_fractions: Each parameter group's fraction of the scheduled learning rate.
             epochs: The token budget divided by the training set's tokens. An `ExampleSampler` reads further passes
                 only to replace lost work. None sets no limit.
+            budget: The budget that `epochs` refers to; by default the present one. If it is raised, they grow with it.
             is_private: Read all of this worker's own data, without leases or cursors at the broker.
             inner_step: Takes the optimizer steps. By default, one without a memory plan.
         """
@@ -113,6 +116,7 @@ class Trainer:
                 settings,
                 name=name,
                 epochs=epochs,
+                budget=budget,
                 is_deterministic=is_deterministic,
                 num_ranks=self._ranks.size,
             )
@@ -146,7 +150,7 @@ class Trainer:
             except Exception:
                 if self._ranks.size > 1 or not self._should_stop():
                     raise
-                break  # a job-wide SIGTERM also kills the processes of a DataLoader
+                break  # a job-wide SIGTERM may also have killed processes that load the data
             result = self._take_inner_step(batches, num_own)
             self._learner.step(
                 tokens=result.tokens if result.is_applied else 0,

@@ -67,7 +67,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     Raises:
         UsageError: If the input or a setting (ConfigError) is invalid.
         RefusedError: If the broker refuses or fences (FencedError) this worker.
-        UnreachableError: If the broker does not answer in time.
+        UnreachableError: If the broker does not answer in time, or is lost for too long (BrokerLostError).
         NonFiniteError: If training diverges.
     """
     settings = config.section("worker", WorkerSettings)
@@ -213,6 +213,7 @@ class _Worker:
                 is_deterministic=sync.is_deterministic,
                 rate_fractions=shares,
                 epochs=None if is_private else _epochs(task, batches, found.budget),
+                budget=found.budget,
                 is_private=is_private,
                 inner_step=inner_step,
             )
@@ -295,6 +296,7 @@ class _Worker:
             checkpoint_seconds=self.settings.checkpoint_seconds,
             join_timeout_seconds=self.settings.join_timeout_seconds,
             drain_timeout_seconds=self.settings.drain_timeout_seconds,
+            broker_timeout_seconds=self.settings.broker_timeout_seconds,
             should_stop=self.should_stop.is_set,
             log=self.logger,
         )

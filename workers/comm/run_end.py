@@ -1,0 +1,126 @@
+"""Wait, after a learner's own work is settled, until it has received the run's final versions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from isles.proto.client.progress import StallTimer
+from isles.proto.messages import Workload
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.clock import Clock
+from isles.proto.sizing import blob_bytes_bound
+from isles.workers.comm.queues import PollRun
+from isles.workers.comm.run_progress import RunProgress
+from isles.workers.comm.thread import CommThread
+from isles.workers.sync.state_machine import SyncStateMachine
+
+POLL_SECONDS: Final = 0.2
+"""Interval between questions to the broker, which does not announce that the model is final."""
+QUIET_SECONDS: Final = 2.0
+"""Time without peers' work or a new version after which none is expected; enough to merge a submitted contribution."""
+
+OLD_BROKER: Final = (
+    "The broker, or a relay, is too old to say when the model is final. This learner takes the newest weights, which a "
+    "learner that wakes up later could still change. Upgrade the broker and relays."
+)
+
+
+class RunEnd:
+    """One such wait. Use it only on the training thread."""
+
+    def __init__(
+        self, session: SyncStateMachine, comm_thread: CommThread, progress: RunProgress, clock: Clock, log: Logger
+    ) -> None:
+        self._session = session
+        self._comm_thread = comm_thread
+        self._progress = progress
+        self._clock = clock
+        self._log = log
+        self._quiet_since = clock.now()
+        self._quiet_versions = session.versions
+
+    def wait(
+        self, apply: Callable[[], object], should_stop: Callable[[], bool], stall_seconds: float, deadline: float
+    ) -> bool:
+        """Call `apply` until the final versions are held (True), or cannot be expected. Warns unless it was stopped.
+
+        It gives up after `stall_seconds` without progress, or when the clock reaches `deadline`.
+        """
+        if not self._session.is_drained:
+            return not should_stop() and self._give_up(is_timeout=True)
+        comm_thread, clock = self._comm_thread, self._clock
+        moved = comm_thread.traffic.meter(2 * blob_bytes_bound(comm_thread.num_values))
+        timer = StallTimer(stall_seconds, clock.now, lambda: (self._activity(), moved()))
+        poll_at = clock.now()
+        # A fragment whose delta was all zeros is encoded again after each new version, and is not drained meanwhile.
+        while not (self._session.is_drained and self._holds_final()):
+            is_quiet = self._is_quiet() and self._session.is_drained
+            if is_quiet and self._progress.merged_progress >= 1.0:
+                self._log.warning("weights.unconfirmed", learner=self._session.learner, text=OLD_BROKER)
+                return True
+            if should_stop():
+                return False
+            left = min(timer.left(), deadline - clock.now())
+            if is_quiet or left <= 0 or not (self._progress.budget_reached or self._progress.has_reached_budget):
+                return self._give_up(is_timeout=left <= 0)
+            if clock.now() >= poll_at:
+                poll_at = clock.now() + POLL_SECONDS
+                comm_thread.submit(PollRun())
+            comm_thread.mailbox.wait(min(left, poll_at - clock.now()))
+            apply()
+        return True
+
+    @property
+    def _workload(self) -> Workload:
+        estimate = self._comm_thread.estimate
+        return Workload() if estimate is None else estimate.workload
+
+    def _activity(self) -> object:
+        """Return a value that changes whenever a peer trains, drains or has work merged."""
+        state = self._comm_thread.watch.state
+        return self._session.versions, self._workload.tokens_peers, state and state.num_awaited
+
+    def _holds_final(self) -> bool:
+        state = self._comm_thread.watch.state
+        if state is None or not state.final_versions or state.budget != self._progress.record.budget:
+            return False
+        return self._session.versions == dict(enumerate(state.final_versions))
+
+    def _is_quiet(self) -> bool:
+        """Return whether the versions held are the last ones to expect, in the cases that the broker does not decide.
+
+        These are an unfinished run without other learners, and a finished one at an old broker.
+        """
+        watch, workload, versions = self._comm_thread.watch, self._workload, self._session.versions
+        if self._progress.merged_progress < 1.0:
+            is_idle = not workload.num_peers
+        else:
+            is_idle = watch.state is None and not workload.num_training and not workload.tokens_peers
+        if not is_idle or versions != self._quiet_versions:
+            self._quiet_since, self._quiet_versions = self._clock.now(), versions
+        heads = watch.heads
+        return heads is not None and heads.versions == versions and heads.at >= self._quiet_since + QUIET_SECONDS
+
+    def _give_up(self, *, is_timeout: bool) -> bool:
+        progress, budget = self._progress, self._progress.record.budget
+        if not self._comm_thread.is_connected:
+            cause = "the broker does not answer"
+        elif not self._session.is_drained:
+            cause = "its own work was not merged in time. Check that the outer is running"
+        elif progress.merged_progress < 1.0 and not (is_timeout and progress.budget_reached):
+            cause = (
+                f"only {progress.merged_progress:.1%} of the budget of {budget.amount} {budget.unit} is merged. Other "
+                "learners, or another start of this one, can finish the run"
+            )
+        else:
+            cause = (
+                "the last work of the other learners was not merged in time. Check that the outer is running, and "
+                "raise drain_timeout_seconds if their steps are long"
+            )
+        text = (
+            f"Learner {self._session.learner} leaves without the final weights: {cause}. Use `isles export` once the "
+            "run has finished."
+        )
+        self._log.warning("weights.not_final", learner=self._session.learner, text=text)
+        return False

@@ -1,0 +1,97 @@
+"""A learner's view of the run's budget, which an operator may raise at any time, and of how much of it is spent."""
+
+from __future__ import annotations
+
+import math
+
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import Budget, RunRecord, raise_budget_command
+from isles.workers.comm.thread import CommThread
+from isles.workers.sync.counters import Counters
+from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.sync.state_machine import SyncStateMachine
+
+
+class RunProgress:
+    """Computes the `Learner` properties of the same names. Use it only on the training thread."""
+
+    def __init__(
+        self, record: RunRecord, session: SyncStateMachine, comm_thread: CommThread, counters: Counters, log: Logger
+    ) -> None:
+        self.counts_peers = True
+        self.has_reached_budget = False
+        """Whether `budget_reached` has ever been true under the present budget."""
+        self._record = record
+        self._session = session
+        self._comm_thread = comm_thread
+        self._counters = counters
+        self._log = log
+        self._seen_budget: Budget | None = None
+        self._progress_max = self._unmerged_max = 0.0
+
+    @property
+    def record(self) -> RunRecord:
+        if (budget := self._comm_thread.watch.budget) is not self._seen_budget and budget is not None:
+            self._seen_budget = budget
+            if budget.exceeds(self._record.budget):
+                self._record = self._record.with_budget(budget)
+                self._progress_max, self.has_reached_budget = 0.0, False
+                self._log.info("budget.adopted", learner=self._session.learner, budget=budget.amount, unit=budget.unit)
+        return self._record
+
+    @property
+    def progress(self) -> float:
+        if self._record.sync.is_deterministic:
+            return self.merged_progress
+        estimate = self._estimate()  # first, since a raised budget resets the maximum
+        self._progress_max = max(self._progress_max, estimate)
+        return self._progress_max
+
+    @property
+    def merged_progress(self) -> float:
+        session = self._session
+        return self.record.budget.progress(
+            tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
+        )
+
+    @property
+    def budget_reached(self) -> bool:
+        is_reached = self._estimate() >= 1.0
+        self.has_reached_budget |= is_reached
+        return is_reached
+
+    @property
+    def tokens_between_reports(self) -> float:
+        """How often to report between heartbeats: in a short run, one heartbeat is a large fraction of the budget."""
+        estimate = self._comm_thread.estimate
+        num_reports = REPORTS_PER_BUDGET * (1 + (estimate.workload.num_peers if estimate else 0))
+        return (self.record.budget.tokens or math.inf) / num_reports
+
+    def _estimate(self) -> float:
+        session, counters, estimate, sync = self._session, self._counters, self._comm_thread.estimate, self._record.sync
+        tokens = session.tokens_known
+        discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
+        if estimate is not None and self.counts_peers and not sync.is_deterministic and not discards_work:
+            self._unmerged_max = max(self._unmerged_max, session.tokens_unmerged)
+            interval_tokens = (
+                max(sync.interval_steps, session.interval_steps) * counters.tokens / max(1, counters.steps)
+            )
+            tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
+        return self.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
+
+
+def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Logger) -> None:
+    """Warn if a learner's own budget may be larger than its run's. `broker` is the home broker's address, if known."""
+    budget = record.budget
+    text = (
+        f"Run {record.run} has a budget of {budget.amount} {budget.unit}, so this learner's budget of {own.amount} "
+        f"{own.unit} does not apply."
+    )
+    if own.exceeds(budget):
+        command = raise_budget_command(own, broker) if broker else raise_budget_command(own)
+        text += f" To extend the run, use `{command}`, and add --key with an operator's key if the broker has keys."
+    elif own.unit == budget.unit:
+        return
+    else:
+        text += f" To extend the run, use `isles change` with a larger --{budget.unit}."
+    log.warning("budget.ignored", budget=budget.amount, unit=budget.unit, text=text)

@@ -1,0 +1,58 @@
+"""What the broker last said about the run as a whole, and for how long it has said nothing. Pure."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from isles.proto.messages import Heads, RunState
+from isles.proto.run_record import Budget
+
+PAUSE_SECONDS: Final = 10.0
+"""A longer gap between two counts means that this process was suspended, since heartbeats are more frequent."""
+
+
+class SeenHeads(NamedTuple):
+    """The newest version of every fragment, and when the broker's answer arrived."""
+
+    versions: dict[int, int]
+    at: float
+
+
+class RunWatch:
+    """The communication thread calls the methods. Any thread may read the attributes, which are replaced whole."""
+
+    def __init__(self) -> None:
+        self.budget: Budget | None = None
+        """The largest budget reported since the join."""
+        self.state: RunState | None = None
+        """None until the first answer, and for ever if the broker or a relay is too old to report it."""
+        self.heads: SeenHeads | None = None
+        self.silent_seconds = 0.0
+        """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
+        self._counted_at: float | None = None
+
+    def see_budget(self, budget: Budget) -> None:
+        if self.budget is None or budget.exceeds(self.budget):
+            self.budget = budget
+
+    def see_state(self, state: RunState | None) -> None:
+        """Record a state, unless a later one has overtaken it."""
+        if state is None:
+            return
+        self.see_budget(state.budget)
+        known = self.state
+        is_final = known is not None and known.budget == state.budget and bool(known.final_versions)
+        if state.budget == self.budget and not is_final:
+            self.state = state
+
+    def see_heads(self, reply: Heads, now: float) -> None:
+        self.see_state(reply.run_state)
+        self.heads = SeenHeads({head.fragment: head.version for head in reply.heads}, now)
+
+    def count_silence(self, unanswered_since: float | None, now: float) -> None:
+        """Update `silent_seconds`. `unanswered_since` is when the oldest unanswered heartbeat was sent, if any."""
+        last, self._counted_at = self._counted_at, now
+        if unanswered_since is None or last is None:
+            self.silent_seconds = 0.0
+        elif now - last <= PAUSE_SECONDS:
+            self.silent_seconds = min(self.silent_seconds + now - last, now - unanswered_since)
