@@ -20,7 +20,7 @@ from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
-from isles.proto.errors import OutOfMemoryError, PayloadError, UnreachableError, UsageError
+from isles.proto.errors import OutOfMemoryError, PayloadError, UnreachableError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status

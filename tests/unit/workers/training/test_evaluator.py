@@ -231,5 +231,5 @@ def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
     later = evaluate_script(broker, 0.5, **options)
     assert kept() == (0.5, pytest.approx(later[0]))
     broker.reports.clear()  # a new run of the same name
-    first = evaluate_script(broker, 4.0, **options)
+    first = evaluate_script(broker, 4.0, 5.0, **options)
     assert kept() == (4.0, pytest.approx(first[0]))
