@@ -13,6 +13,8 @@ A failed command prints a one-line error to standard error. The exit codes are:
     8    a running broker pruned versions during a replay
     9    this learner is quarantined
     10   out of memory
+    11   all ranks of this worker must restart
+    12   this worker trained without a broker for too long
     70   internal error; the traceback is in the log
     130  interrupted
 """
@@ -20,6 +22,7 @@ A failed command prints a one-line error to standard error. The exit codes are:
 from __future__ import annotations
 
 import errno
+import gc
 import importlib
 import sys
 from collections.abc import Callable, Sequence
@@ -166,7 +169,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 def main() -> None:
     """Run the console script."""
-    sys.exit(run())
+    code = run()
+    gc.freeze()  # otherwise the interpreter spends about a second on collecting the objects of torch before it exits
+    sys.exit(code)
 
 
 def _report_error(text: str, code: int) -> int:
