@@ -16,9 +16,11 @@ import pathlib, sys, torch
 from isles.proto.agreement import Budget, SyncSettings
 from isles.workers.learner import Learner
 
+torch.manual_seed(0)
 model = torch.nn.Linear(16, 16).bfloat16()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-run = {"sync": SyncSettings(num_fragments=2, interval_steps=4), "budget": Budget(tokens=100)}
+# In deterministic mode the learner waits for each merged version, and only such a version leaves a residual.
+run = {"sync": SyncSettings(num_fragments=2, interval_steps=4, is_deterministic=True), "budget": Budget(tokens=100)}
 folder = pathlib.Path(sys.argv[2])
 with Learner(model, optimizer, broker=sys.argv[1], learner="us-0", checkpoint_dir=folder, **run) as learner:
     for inputs in torch.randn(8, 16).bfloat16():
