@@ -2,6 +2,8 @@
 
 GET /healthz    200, with the body `active` or `standby`
 GET /active     the same, but 503 on a standby
+
+Both answer 503 with the body `stalled` if the event loop hangs, which only a restart ends.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ REQUEST_SECONDS: Final = 5.0
 
 
 @contextmanager
-def serve_health(host: str, port: int | None, is_active: Callable[[], bool]) -> Iterator[None]:
+def serve_health(
+    host: str, port: int | None, is_active: Callable[[], bool], is_stalled: Callable[[], bool] = lambda: False
+) -> Iterator[None]:
     """Answer probes in the background, unless `port` is None. Raises ConfigError if the port is unavailable."""
     if port is None:
         yield
@@ -36,11 +40,12 @@ def serve_health(host: str, port: int | None, is_active: Callable[[], bool]) -> 
                 super().handle()
 
         def do_GET(self) -> None:
-            path, role = self.path.partition("?")[0], "active" if is_active() else "standby"
+            path = self.path.partition("?")[0]
+            role = "stalled" if is_stalled() else "active" if is_active() else "standby"
             if path not in ("/healthz", "/active"):
                 self.send_error(HTTPStatus.NOT_FOUND, "Use /healthz or /active")
                 return
-            is_ok = path == "/healthz" or role == "active"
+            is_ok = role == "active" or (path, role) == ("/healthz", "standby")
             self.send_response(HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE)
             self.send_header("Content-Type", "text/plain")
             self.end_headers()

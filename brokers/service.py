@@ -8,8 +8,8 @@ from __future__ import annotations
 import secrets
 import sqlite3
 import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -32,10 +32,12 @@ from isles.brokers.health import serve_health
 from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.condition import Standbys
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError, store_error
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.io_pool import Disk, DiskThreads
 from isles.brokers.store.store import Store
+from isles.brokers.store_watch import StoreWatch
 from isles.proto.auth.key_files import read_allow_list, read_broker_key
 from isles.proto.auth.proofs import Verifier, is_available
 from isles.proto.config.timeouts import check_times, times_of
@@ -50,6 +52,8 @@ if TYPE_CHECKING:
 
 S3_THREADS_MIN: Final = 16
 """Minimum number of disk threads with S3, where they mostly wait for the network."""
+STALLED_SECONDS: Final = 120.0
+"""Time in one iteration of the loop after which the health probe fails. It exceeds every timeout of the store."""
 TOKEN_BYTES: Final = 16
 """Random bytes in a session token. 128 bits cannot be guessed."""
 
@@ -68,6 +72,7 @@ class Broker:
         allow_list: AllowListFile | None = None,
         verifier: Verifier | None = None,
         lease: LeaseKeeper | None = None,
+        count_standbys: Callable[[], Standbys] | None = None,
     ) -> None:
         """Set up the broker without starting threads.
 
@@ -86,7 +91,7 @@ class Broker:
         """Lets `isles check` order the log lines of several brokers."""
         self._is_stale = False
         """Whether the router may hold state that the index lacks."""
-        self._outage = ""
+        self._worked_at = clock.now()
         self._allow_list = allow_list
         self._ticked_at: float | None = None
         self._drops = DropCounter(logger, clock.now())
@@ -106,6 +111,12 @@ class Broker:
             with suppress(DamagedEntryError):  # clients are told when they join
                 if (record := self.router.state.record) is not None:
                     identify(logger, run=record.run)
+        self._watch = StoreWatch(store, self.router.state, count_standbys)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the loop hangs. Thread-safe."""
+        return self._clock.now() - self._worked_at > self._settings.tick_seconds + STALLED_SECONDS
 
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set. Raises StoreError if the disk or the index fails."""
@@ -127,12 +138,14 @@ class Broker:
 
     def work(self, timeout_seconds: float) -> None:
         """Run one loop iteration: collect events, handle them in one transaction and reply once it is durable."""
+        self._worked_at = self._clock.now()
         events = self._gather(timeout_seconds)
         if not events:
             return
         self._is_stale = True
         if self._lease is not None:
             self._lease.check()
+        self._store.check()
         with _store_faults(self._settings.store), self._store.index.transaction():
             instructions = [instruction for event in events for instruction in self._decide(event)]
         self._is_stale = False
@@ -159,17 +172,12 @@ class Broker:
             self._ticked_at = now
             self._drops.log_due(self._transport.take_cuts(), now)
             events.append(Tick(self._store.blobs.free_bytes()))
-            self._log_outage()
+            with _store_faults(self._settings.store):
+                for logged in self._watch.poll(now, self._clock.unix()):
+                    self._perform(logged)
             if self._allow_list is not None:
                 events += self._poll_allow_list(self._allow_list, now)
         return events
-
-    def _log_outage(self) -> None:
-        before, self._outage = self._outage, self._store.outage
-        if self._outage and not before:
-            self._logger.warning("store.unavailable", text=self._outage)
-        elif before and not self._outage:
-            self._logger.info("store.available")
 
     def _poll_allow_list(self, allow_list: AllowListFile, now: float) -> list[Event]:
         with _store_faults(self._settings.store):
@@ -272,6 +280,7 @@ class _Server:
         self._logger = logger
         self._should_stop = should_stop
         self._ports = settings.ports
+        self._broker: Broker | None = None
         self._key = None
         if settings.keys is not None:
             read_allow_list(settings.keys)  # fail before a store is created
@@ -284,8 +293,8 @@ class _Server:
             if settings.keys is not None and self._key is not None:
                 with _store_faults(settings.store):
                     allow_list = embedded_allow_list(settings.keys, self._key.public, store.index, self._logger)
-            with serve_health(settings.host, settings.health_port, lambda: True):
-                self._serve_store(store, allow_list, None)
+            with serve_health(settings.host, settings.health_port, lambda: True, self._is_stalled):
+                self._serve_store(store, allow_list)
 
     def serve_shared(self) -> None:
         from isles.brokers.standby import StandbyLoop
@@ -294,14 +303,30 @@ class _Server:
             address = trial.address
         self._ports = address.control_port, address.bulk_port, address.events_port
         loop = StandbyLoop(self._settings, str(address), None if self._key is None else self._key.public, self._logger)
-        with serve_health(self._settings.host, self._settings.health_port, loop.is_active):
+
+        def is_active() -> bool:
+            return self._broker is not None and loop.is_active()
+
+        with serve_health(self._settings.host, self._settings.health_port, is_active, self._is_stalled):
             loop.run(self._serve_store, self._should_stop)
 
-    def _serve_store(self, store: Store, allow_list: AllowListFile | None, lease: LeaseKeeper | None) -> None:
+    def _is_stalled(self) -> bool:
+        return (broker := self._broker) is not None and broker.is_stalled
+
+    def _serve_store(
+        self,
+        store: Store,
+        allow_list: AllowListFile | None,
+        lease: LeaseKeeper | None = None,
+        count_standbys: Callable[[], Standbys] | None = None,
+    ) -> None:
         settings, logger = self._settings, self._logger
         verifier = None if self._key is None or not is_available() else Verifier(self._key)
-        with closing(self._listen(allow_list)) as transport:
-            broker = Broker(settings, transport, store, SystemClock(), logger, None, allow_list, verifier, lease)
+        with closing(self._listen(allow_list)) as transport, ExitStack() as stack:
+            stack.callback(setattr, self, "_broker", None)
+            self._broker = broker = Broker(
+                settings, transport, store, SystemClock(), logger, None, allow_list, verifier, lease, count_standbys
+            )
             address = str(transport.address)
             _write_address(settings.store / "address", address)
             logger.info("broker.started", address=address, store=str(settings.store), incarnation=broker.incarnation)

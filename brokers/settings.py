@@ -9,6 +9,7 @@ from pydantic import ConfigDict, Field, StringConstraints, field_serializer, mod
 
 from isles.brokers.core.limits import Seconds
 from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.store.condition import ORPHAN_SECONDS
 from isles.brokers.store.urls import BlobsUrl, IndexUrl, is_url
 from isles.proto.transport.address import BrokerAddress, is_loopback
 from isles.proto.transport.connection_limits import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
@@ -31,6 +32,10 @@ class BrokerSettings(RelayingSettings):
     failover_seconds: Annotated[float, Field(ge=1, le=3600)] = Field(
         default=5.0,
         description="Time without a lease renewal after which a standby replaces the active broker, in seconds.",
+    )
+    orphan_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] = Field(
+        default=ORPHAN_SECONDS,
+        description="Minimum time for which a shared store keeps objects that its index does not hold, in seconds.",
     )
     health_port: Annotated[int, Field(ge=1, le=65_535)] | None = Field(
         default=None, description="Port on the listen address for the HTTP probes /healthz and /active."

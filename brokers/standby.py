@@ -6,11 +6,12 @@ lease is lost, so no state in memory outlives a failed transaction, and clients 
 
 from __future__ import annotations
 
+import math
 import secrets
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Final
 
@@ -19,13 +20,14 @@ from isles.brokers.auth.shared_keys import SharedAllowList, check_has_no_keys
 from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.condition import Standbys
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
 from isles.brokers.store.index import ALLOW_LIST
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.store import INDEX_NAME, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import SystemClock
 
@@ -33,8 +35,12 @@ POLL_SECONDS: Final = 0.25
 """Interval between a standby's attempts to take the lease. It adds to the failover time."""
 RETRY_SECONDS: Final = 1.0
 """Pause after a failure. It is longer than POLL_SECONDS, so that a healthy standby gets the lease first."""
+BEAT_SECONDS: Final = 1.0
+"""Interval between a standby's heartbeats in the index."""
+CLAIM_SECONDS: Final = 2.0
+"""Wait for the claim on the bucket before serving. If S3 takes longer, only uploads and deletions wait on."""
 
-ServeStore = Callable[[Store, AllowListFile | None, LeaseKeeper], None]
+ServeStore = Callable[[Store, AllowListFile | None, LeaseKeeper, Callable[[], Standbys]], None]
 """Serves clients from a store until the process is stopped. Raises StoreError once the lease is lost."""
 
 
@@ -55,6 +61,11 @@ class StandbyLoop:
         self._lease: LeaseKeeper | None = None
         self._has_logged_standby = False
         self._outage_logged_at: float | None = None
+        self._beat_at = -math.inf
+        self._seconds_left = math.inf
+        """What remained of another broker's lease at the last heartbeat."""
+        self._has_seen_run = False
+        """Whether this process has been active, or has seen another broker renew the lease."""
 
     def is_active(self) -> bool:
         """Return whether this broker holds the lease. Thread-safe."""
@@ -74,6 +85,8 @@ class StandbyLoop:
                 except StoreUnavailableError as error:
                     self._log_outage(str(error))
                     should_stop.wait(RETRY_SECONDS)
+            with suppress(IslesError):  # its row expires by itself
+                self._shared.standbys.leave()
 
     def _try_acquire(self) -> int | None:
         if not self._is_prepared:
@@ -86,7 +99,18 @@ class StandbyLoop:
         if epoch is None and not self._has_logged_standby:
             self._logger.info("broker.standby", address=self._address, active=self._shared.lease().holder)
         self._has_logged_standby = epoch is None
+        if epoch is None and self._clock.now() - self._beat_at >= BEAT_SECONDS:
+            self._beat()
         return epoch
+
+    def _beat(self) -> None:
+        self._shared.standbys.beat()
+        before, self._seconds_left, self._beat_at = (
+            self._seconds_left,
+            self._shared.lease().seconds_left,
+            self._clock.now(),
+        )
+        self._has_seen_run |= self._seconds_left > before - BEAT_SECONDS / 2
 
     def _prepare(self) -> None:
         folder, url = self._settings.store, self._shared.url
@@ -96,7 +120,7 @@ class StandbyLoop:
                 "store copy`, or choose an empty folder for --store."
             )
         self._shared.prepare()
-        self._is_prepared = True
+        self._is_prepared = self._shared.is_patient = True
 
     def _sync_keys(self) -> None:
         if self._settings.keys is None or self._public is None:
@@ -121,11 +145,20 @@ class StandbyLoop:
             lease.start()
             stack.callback(lease.close)
             try:
-                store = stack.enter_context(closing(self._shared.open(epoch, self._settings.store)))
-                serve(store, self._allow_list, lease)
+                self._leave_standby()
+                store = self._shared.open(epoch, self._settings.store, orphan_seconds=self._settings.orphan_seconds)
+                stack.callback(store.close)
+                store.check(CLAIM_SECONDS)
+                serve(store, self._allow_list, lease, self._shared.standbys.count)
             except (StoreFencedError, StoreUnavailableError) as error:
                 self._logger.warning("broker.demoted", epoch=epoch, text=str(error))
                 raise
+
+    def _leave_standby(self) -> None:
+        """Stop counting as a standby. The first broker after all were stopped expects none of the earlier ones."""
+        self._shared.standbys.leave()
+        self._shared.standbys.forget(is_new_start=not self._has_seen_run)
+        self._has_seen_run, self._beat_at = True, -math.inf
 
     def _log_outage(self, text: str) -> None:
         now = self._clock.now()

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+ORPHAN_SECONDS: Final = 86_400.0
+"""Default delay before an object that the index does not hold is deleted: time to notice a wrong restore."""
 
 
 class BucketCondition(NamedTuple):

@@ -8,7 +8,7 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
-from isles.proto.errors import StoreError, StoreFullError, UsageError
+from isles.proto.errors import ConfigError, StoreError, StoreFullError, UsageError
 
 FULL_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 SQLITE_FREE_BYTES_MIN: Final = 1 << 20
@@ -17,6 +17,29 @@ SQLITE_FREE_BYTES_MIN: Final = 1 << 20
 
 class StoreUnavailableError(StoreError):
     """PostgreSQL or S3 does not answer. A transaction in progress may or may not have been committed."""
+
+
+class BucketUnavailableError(StoreUnavailableError):
+    """S3 does not answer, or fails."""
+
+    cause = ""
+
+
+class BucketRefusedError(ConfigError):
+    """S3 refuses a request, or is not the server of this store."""
+
+    cause = ""
+
+
+BUCKET_ERRORS: Final = (BucketUnavailableError, BucketRefusedError)
+
+
+class IndexMismatchError(StoreError):
+    """The index cannot be shown to be the current one for its bucket."""
+
+
+class IndexBehindError(IndexMismatchError):
+    """The bucket holds later work than the index."""
 
 
 class StoreFencedError(StoreError):

@@ -13,7 +13,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from isles.brokers.store.errors import StoreUnavailableError, incomplete_copy, store_error
+from isles.brokers.store.condition import ORPHAN_SECONDS
+from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError, incomplete_copy, store_error
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.store import INCOMPLETE, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
@@ -22,10 +23,13 @@ from isles.proto.errors import ConfigError, IslesError, StoreError, StoreLockedE
 try:
     from isles.brokers.store.cluster import schema
     from isles.brokers.store.cluster.blobs import S3Blobs
-    from isles.brokers.store.cluster.bucket import Bucket
+    from isles.brokers.store.cluster.bucket import Bucket, blob_objects
     from isles.brokers.store.cluster.cache import BlobCache
+    from isles.brokers.store.cluster.claims import SESSION, Claims, Holder, OwnClaim
     from isles.brokers.store.cluster.connection import Connection, fenced
     from isles.brokers.store.cluster.index import PostgresIndex
+    from isles.brokers.store.cluster.standbys import StandbyList
+    from isles.brokers.store.cluster.upkeep import Upkeep
 except ModuleNotFoundError as missing:
     raise ConfigError(
         f"A store in PostgreSQL and S3 needs {missing.name}, which is not installed. Run `pip install '.[cluster]'` "
@@ -65,6 +69,10 @@ class SharedStore:
         self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._exists = False
+        self._is_known_address = False
+        self.is_patient = False
+        """Whether a lost privilege or a missing table counts as an outage, as it does once a broker has started."""
+        self.standbys = StandbyList(self._run)
 
     def create(self) -> None:
         """Create an empty index if the schema has none."""
@@ -83,7 +91,11 @@ class SharedStore:
             return self._exists
 
     def prepare(self, *, is_copying: bool = False) -> None:
-        """Create the store if it is missing. Raises ConfigError if the blobs URL is not that of the index."""
+        """Create the store if it is missing, and check it before the first acquisition of the lease.
+
+        Raises ConfigError if the blobs URL is not that of the index, and IndexMismatchError if the index is not the
+        current one.
+        """
         self.create()
         if not is_copying and self.value(INCOMPLETE) is not None:
             raise incomplete_copy(self.url)
@@ -93,18 +105,51 @@ class SharedStore:
         bucket = self._bucket()
         bucket.check()
         self._run("UPDATE bucket SET url = ?", str(bucket.url))  # commands follow a changed endpoint
+        self.claims().check()
+        self._is_known_address = True
 
-    def open(self, epoch: int | None, folder: Path | None = None, *, is_copying: bool = False) -> Store:
-        """Open the store as the holder of `epoch`, or as a read-only snapshot if it is None. Sends nothing to S3.
+    def claims(self) -> Claims:
+        return Claims(self.url, self._run, self._bucket())
 
-        A broker passes the `folder` for its cache, and then waits for S3 during an outage instead of failing.
+    def object_names(self) -> dict[str, str]:
+        """Return the name of each blob's object by digest. It is empty for a blob that a copy had to leave out."""
+        return dict(self._run("SELECT digest, COALESCE(name, '') FROM blobs LEFT JOIN objects USING (digest)"))
+
+    def adopt(self) -> None:
+        """Make this index the current one for its bucket. Raises StoreLockedError if a process holds the lease."""
+        claims = self.claims()
+        newest = max((one.epoch for one in blob_objects(claims.bucket.listing())), default=0)
+        self._run("UPDATE broker_lease SET epoch = ? WHERE epoch < ? AND expires <= clock_timestamp()", newest, newest)
+        with self._leased() as epoch:
+            [(session,)] = self._run(f"SELECT {SESSION}")
+            OwnClaim(claims, Holder(epoch, session, is_adopting=True)).advance()
+            self._run("UPDATE bucket SET url = ?", str(claims.bucket.url))
+
+    def open(
+        self,
+        epoch: int | None,
+        folder: Path | None = None,
+        *,
+        is_copying: bool = False,
+        orphan_seconds: float = ORPHAN_SECONDS,
+    ) -> Store:
+        """Open the store as the holder of `epoch`, or as a read-only snapshot if it is None. Does not wait for S3.
+
+        A broker passes the `folder` for its cache, and then waits for S3 during an outage instead of failing. Only a
+        broker and a copy claim the bucket and write to it.
         """
-        bucket = self._bucket()
+        claims, holder = self.claims(), None
         with ExitStack() as undo:
             lock = None if folder is None else StoreLock(folder)
             if lock is not None:
                 undo.callback(lock.release)
-            index = PostgresIndex(undo.enter_context(closing(Connection(self.url, has_worked=True))), epoch)
+            connection = undo.enter_context(
+                closing(Connection(self.url, has_worked=True, is_writing=epoch is not None))
+            )
+            if epoch is not None and (folder is not None or is_copying):
+                with self._patience():
+                    holder = Holder(epoch, connection.run(f"SELECT {SESSION}")[0][0], self._is_known_address)
+            index = PostgresIndex(connection, epoch)
             if not is_copying and index.value(INCOMPLETE) is not None:
                 raise incomplete_copy(self.url)
             try:
@@ -113,13 +158,9 @@ class SharedStore:
                 text = f"Cannot create the blob cache ({error}). Fix the folder or choose another."
                 raise store_error(text, error, folder or Path()) from error
             undo.pop_all()
+        upkeep = None if holder is None else Upkeep(claims, holder, index.objects, index.news, orphan_seconds)
         blobs = S3Blobs(
-            bucket,
-            cache,
-            index.objects,
-            epoch=epoch or 0,
-            has_lease=lambda: self.lease().epoch == epoch,
-            is_patient=folder is not None,
+            claims.bucket, cache, index.objects, epoch=epoch or 0, upkeep=upkeep, is_patient=folder is not None
         )
         return Store(index, blobs, lock, remote=blobs)
 
@@ -141,7 +182,7 @@ class SharedStore:
         lease = self.lease()
         if lease.seconds_left and lease.holder != holder:
             return None
-        with suppress(ConfigError):  # another user's session, which its idle timeout will end
+        with suppress(ConfigError, StoreUnavailableError):  # another user's session, which its idle timeout will end
             self._run(END_TRANSACTIONS, holder)
         sql = (
             "SET LOCAL lock_timeout = '2s'; UPDATE broker_lease SET epoch = epoch + 1, holder = ?, address = ?, "
@@ -167,6 +208,11 @@ class SharedStore:
     @contextmanager
     def hold(self, *, is_copying: bool = False) -> Iterator[Store]:
         """Open the store under the lease, for a command. Raises StoreLockedError if another process holds it."""
+        with self._leased() as epoch, closing(self.open(epoch, is_copying=is_copying)) as store:
+            yield store
+
+    @contextmanager
+    def _leased(self) -> Iterator[int]:
         epoch = self.acquire(f"command-{secrets.token_hex(8)}", COMMAND_LEASE_SECONDS)
         if epoch is None:
             lease = self.lease()
@@ -178,8 +224,7 @@ class SharedStore:
         renewer = threading.Thread(target=self._keep, args=(epoch, is_done), name="lease", daemon=True)
         renewer.start()
         try:
-            with closing(self.open(epoch, is_copying=is_copying)) as store:
-                yield store
+            yield epoch
         finally:
             is_done.set()
             renewer.join(COMMAND_LEASE_SECONDS)
@@ -226,11 +271,21 @@ class SharedStore:
 
     def _connect(self) -> Connection:
         if self._connection is None or self._connection.is_closed:
-            self._connection = Connection(self.url, has_worked=self._connection is not None)
+            has_worked, is_writing = self._connection is not None, self._blobs is not None
+            self._connection = Connection(self.url, has_worked=has_worked, is_writing=is_writing)
         return self._connection
 
+    @contextmanager
+    def _patience(self) -> Iterator[None]:
+        try:
+            yield
+        except (ConfigError, StoreError) as error:
+            if not self.is_patient or isinstance(error, StoreFencedError | StoreUnavailableError):
+                raise
+            raise StoreUnavailableError(str(error)) from None
+
     def _run(self, sql: str, *arguments: Any, may_repeat: bool = True) -> list[Any]:
-        with self._lock:
+        with self._lock, self._patience():
             if not self.exists():
                 raise UsageError(f"There is no store at {self.url}. Check the database and ?schema=NAME in the URL.")
             if may_repeat and self._connection is not None and not self._connection.is_closed:

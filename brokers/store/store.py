@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, Protocol, Self
 
 from isles.brokers.store.blobs import BlobStore, FolderBlobs, MemoryBlobs
+from isles.brokers.store.condition import BucketCondition, Survey
 from isles.brokers.store.errors import incomplete_copy, store_error
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.files import DiskFiles
@@ -29,8 +30,14 @@ class Remote(Protocol):
     """Blob storage whose calls wait during an outage."""
 
     @property
-    def outage(self) -> str: ...
+    def condition(self) -> BucketCondition: ...
     def interrupt(self) -> None: ...
+
+    def check(self, timeout_seconds: float = 0.0) -> None:
+        """Raise StoreError if this process must stop using the store. Wait for the first attempt to find out."""
+
+    def take_survey(self) -> Survey | None:
+        """Return the next comparison of the bucket with the index, if one is ready."""
 
 
 @dataclass
@@ -74,7 +81,12 @@ class Store:
     @property
     def outage(self) -> str:
         """The S3 failure that calls are waiting out, or an empty string."""
-        return "" if self.remote is None else self.remote.outage
+        return "" if self.remote is None else self.remote.condition.outage
+
+    def check(self, timeout_seconds: float = 0.0) -> None:
+        """Raise StoreError if the bucket turned out to belong to another index, or its upkeep has failed."""
+        if self.remote is not None:
+            self.remote.check(timeout_seconds)
 
     def interrupt(self) -> None:
         """Make waiting and later S3 calls fail. Call before stopping the disk threads."""

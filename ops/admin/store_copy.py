@@ -2,6 +2,7 @@
 
 The target is marked as incomplete, receives the blobs of a snapshot, and then gets that snapshot's index in one atomic
 step that ends the marking. If the broker prunes a blob first, the copy continues from a newer snapshot.
+A blob that two snapshots both lack is lost, which stops the copy only if the run cannot resume without it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
+from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.errors import PayloadError, StoreError, UsageError
 from isles.proto.messages import BlobRef
 
@@ -44,6 +46,8 @@ class Copied(NamedTuple):
     num_rounds: int
     num_blobs: int
     num_bytes: int
+    lost: frozenset[str] = frozenset()
+    """Digests of blobs that the source has lost, and that the run can resume without."""
 
 
 def copy_store(
@@ -61,7 +65,8 @@ def copy_store(
                 raise UsageError(f"The store {source} has no run yet, so there is nothing to copy.")
             allow_list = snapshot.index.value(ALLOW_LIST)
         with _shared(target, blobs, allow_list) if isinstance(target, IndexUrl) else _folder(target) as store:
-            store.sweep()
+            if isinstance(target, Path):  # in a bucket, a broker deletes what an interrupted copy left
+                store.sweep()
             return _copy(source, store, on_progress)
     except (OSError, sqlite3.Error, DiskFullError) as error:
         cause = error.__cause__ or error
@@ -74,14 +79,15 @@ def _copy(source: Place, target: Store, on_progress: OnProgress) -> Copied:
     for _ in range(SNAPSHOTS_MAX):
         with read_store(source) as snapshot:
             before, failed = failed, _copy_blobs(snapshot, target.blobs, copied, on_progress)
-            needed = failed.keys() - {blob.digest for blob, _ in snapshot.index.unused_blobs()}
-            if not needed:
-                return _copy_index(snapshot, target, copied)
-        if lost := needed & before.keys():
-            raise StoreError(
-                f"Cannot copy {source}: {failed[min(lost)]}. Restore that blob, or copy again once the run has "
-                "pruned it."
-            )
+            in_use = failed.keys() - {blob.digest for blob, _ in snapshot.index.unused_blobs()}
+            lost = frozenset(in_use & before.keys())
+            if lost and (needed := needed_to_resume(snapshot.index, lost)):
+                raise StoreError(
+                    f"Cannot copy {source}: {failed[min(needed)]}, and the run cannot resume without it. Restore that "
+                    "blob or, if an outer is still running, copy again after its next checkpoint."
+                )
+            if in_use == lost:
+                return _copy_index(snapshot, target, copied, lost)
     raise StoreError(
         f"The run in {source} prunes versions faster than they are copied. Raise broker.versions_kept, or stop the run."
     )
@@ -118,15 +124,17 @@ def _copy_blob(source: BlobStore, target: BlobStore, transfer: int, blob: BlobRe
     return ""
 
 
-def _copy_index(snapshot: Store, target: Store, copied: set[str]) -> Copied:
+def _copy_index(snapshot: Store, target: Store, copied: set[str], lost: frozenset[str]) -> Copied:
+    """Copy the index. It keeps the entries of lost blobs, so that a broker finds them damaged and avoids them."""
     index, digests = target.index, snapshot.index.digests()
     assert isinstance(index, SqlIndex)
     assert isinstance(snapshot.index, SqlIndex)
     with index.transaction():
         index.load(snapshot.index)
-        index.delete_blob(*digests - copied)
+        index.delete_blob(*digests - copied - lost)
         index.delete_value(INCOMPLETE)
-        result = Copied(index.sums().rounds, len(digests & copied), index.stored_bytes())
+        sizes = [blob.size_bytes for blob in index.blobs() if blob.digest in copied]
+        result = Copied(index.sums().rounds, len(sizes), sum(sizes), lost)
     for digest in copied - digests:
         target.blobs.delete(digest)
     return result

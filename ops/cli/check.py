@@ -21,8 +21,8 @@ TEXT: Final = """Check that a run lost no work.
 
 RUN is a run folder, store folder or index URL, running or stopped. Checks that versions are contiguous, epochs and
 learners never go back, every accepted contribution is merged once, rejected or pending, tokens and restarts add up, and
-the history replays bit for bit. A live run is checked at one instant, and checks that need its end are listed. Exits
-with 1 if a check fails.
+the history replays bit for bit. An index URL is also compared with its bucket. A live run is checked at one instant,
+and checks that need its end are listed. Exits with 1 if a check fails.
 
 Learners log every applied version only with --log-level debug. For a store or broker, pass the logs with --log: `docker
 compose logs --no-log-prefix | docker compose exec -T broker isles check --log - --broker ADDRESS`.
@@ -49,9 +49,11 @@ def build(name: str) -> click.Command:
         log: Path | None,
         is_json: bool,
     ) -> int:
+        from isles.brokers.store.urls import IndexUrl
         from isles.ops.audit.collect import collect_evidence
         from isles.ops.audit.invariants import check as check_invariants
         from isles.ops.audit.invariants import is_kept
+        from isles.ops.audit.lost_blobs import check_bucket
         from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
         from isles.ops.terminal.format import show
 
@@ -62,6 +64,8 @@ def build(name: str) -> click.Command:
             run, endpoint, timeout, key=key, damaged_on_purpose=damaged, has_replay=has_replay, lines=lines
         ) as evidence:
             findings = check_invariants(evidence)
+        if isinstance(run, IndexUrl):
+            findings.append(check_bucket(run))
         if is_json:
             found = {"is_kept": is_kept(findings), "is_going_on": evidence.is_going_on}
             click.echo(json.dumps({**found, "findings": findings_as_json(findings)}, indent=2))

@@ -44,6 +44,39 @@ def build(name: str) -> click.Command:
             done = copy_store(source, target, url, lambda part, total: bar.update(task, completed=part, total=total))
         size = f"{done.num_bytes / 1e6:,.1f} MB"
         click.echo(f"copied {done.num_rounds:,} rounds and {done.num_blobs:,} blobs ({size}) to {target}")
+        if done.lost:
+            click.echo(
+                f"warning: {len(done.lost):,} blobs, such as {min(done.lost)[:12]}, are missing or damaged in "
+                f"{source}. The copy lacks them too. It can resume, but `isles check` reports them.",
+                err=True,
+            )
+        return 0
+
+    @store.command()
+    @click.argument("index", metavar="URL")
+    @click.option(
+        "--roll-back", is_flag=True, help="Accept an index that is older than the bucket, and lose later work."
+    )
+    @click.option("--blobs", metavar="URL", help="s3://BUCKET/PREFIX, if its endpoint has changed.")
+    def adopt(index: str, roll_back: bool, blobs: str | None) -> int:
+        """Continue a run on a moved or restored database.
+
+        A broker refuses an index that is a copy of the one that last used the bucket, or older than the bucket. This
+        command makes the index at URL the current one, and brokers of any other copy stop. Stop all brokers first.
+        Never adopt a clone of a run that goes on: use `isles store copy`.
+
+        No object that is in the bucket now is deleted for broker.orphan_seconds, a day by default.
+        """
+        from isles.brokers.store.urls import BlobsUrl, IndexUrl
+        from isles.ops.admin.store_adopt import adopt_store
+
+        url = IndexUrl.parse(index)
+        done = adopt_store(url, None if blobs is None else BlobsUrl.parse(blobs), may_roll_back=roll_back)
+        click.echo(f"{url} is now the index of {done.blobs}")
+        if done.is_rolled_back:
+            click.echo("Later work is given up. Start the workers with empty checkpoint folders.")
+        if done.num_lost:
+            click.echo(f"warning: {done.num_lost:,} blobs are no longer in the bucket. See `isles check`.", err=True)
         return 0
 
     return store

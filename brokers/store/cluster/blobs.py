@@ -5,18 +5,17 @@ its own check. Object names are therefore never reused: each upload gets `DIGEST
 that name. A broker deletes only names that no later broker can refer to:
 
 - those whose index entry it has deleted in a committed transaction;
-- at start-up, those of earlier epochs that the index does not hold.
+- after a delay, those of earlier epochs that the index does not hold.
+
+Both rules need the index to be the current one, which `claims` establishes.
 """
 
 from __future__ import annotations
 
 import itertools
-import queue
-import re
 import secrets
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -24,17 +23,20 @@ from isles.brokers.core.events import Bytes
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.cluster.bucket import PART_BYTES, Bucket
 from isles.brokers.store.cluster.cache import BlobCache
-from isles.brokers.store.errors import StoreUnavailableError
-from isles.proto.errors import ConfigError, PayloadError, StoreError
+from isles.brokers.store.cluster.upkeep import Upkeep
+from isles.brokers.store.condition import BucketCondition, Survey
+from isles.brokers.store.errors import BUCKET_ERRORS, BucketRefusedError, StoreUnavailableError
+from isles.proto.errors import PayloadError, StoreError
 from isles.proto.messages import BlobRef
 
-OWN_OBJECT: Final = re.compile(r"[0-9a-f]{64}\.(?P<epoch>[0-9]+)\.[0-9a-f]{16}")
 RETRY_SECONDS: Final = 0.5
 """Pause after a failed request. There is at most one request per disk thread."""
 COMMAND_TRIES_MAX: Final = 5
 """Tries of a command such as `isles replay`. A broker tries until it stops."""
 CLOSE_SECONDS: Final = 3.0
-"""Wait for queued deletions at shutdown. The next broker's sweep deletes the rest."""
+"""Wait for queued deletions at shutdown. A later sweep deletes the rest."""
+CLAIM_SECONDS: Final = 10.0
+"""Wait of an upload for the claim on the bucket, after which S3 counts as unavailable."""
 
 _Result = TypeVar("_Result")
 
@@ -49,28 +51,36 @@ class S3Blobs:
         objects: dict[str, list[str]],
         *,
         epoch: int,
-        has_lease: Callable[[], bool],
+        upkeep: Upkeep | None,
         is_patient: bool,
     ) -> None:
-        """`objects` is `PostgresIndex.objects`. Unless `is_patient`, a lasting outage raises its error."""
+        """`objects` is `PostgresIndex.objects`. Without `upkeep`, nothing is uploaded or deleted.
+
+        Unless `is_patient`, a lasting outage raises its error.
+        """
         self._bucket = bucket
         self._cache = cache
         self._objects = objects
         self._epoch = epoch
-        self._has_lease = has_lease
+        self._upkeep = upkeep
         self._is_patient = is_patient
         self._failures: dict[int, str] = {}
         """Thread -> the failure of the request that it is repeating."""
         self._is_interrupted = threading.Event()
         self._fetches = itertools.count(-1, -1)
         """Transfer numbers for filling the cache. Those of uploads are not negative."""
-        self._doomed: queue.SimpleQueue[Callable[[], list[str]] | None] = queue.SimpleQueue()
-        self._deleter = threading.Thread(target=self._delete_doomed, name="s3-delete", daemon=True)
-        self._deleter.start()
 
     @property
-    def outage(self) -> str:
-        return next(iter(self._failures.copy().values()), "")
+    def condition(self) -> BucketCondition:
+        condition = BucketCondition() if self._upkeep is None else self._upkeep.condition
+        return condition._replace(outage=condition.outage or next(iter(self._failures.copy().values()), ""))
+
+    def check(self, timeout_seconds: float = 0.0) -> None:
+        if self._upkeep is not None:
+            self._upkeep.check(timeout_seconds)
+
+    def take_survey(self) -> Survey | None:
+        return None if self._upkeep is None else self._upkeep.take_survey()
 
     def interrupt(self) -> None:
         self._is_interrupted.set()
@@ -82,6 +92,9 @@ class S3Blobs:
         self._cache.delete(blob.digest)  # or another thread could evict the file during the upload
         self._cache.finish(transfer, blob)
         name = f"{blob.digest}.{self._epoch}.{secrets.token_hex(8)}"
+        if self._upkeep is None:
+            raise StoreError(f"The blob store {self._bucket.url} was opened read-only.")
+        self._retry(partial(self._upkeep.require_claim, CLAIM_SECONDS))
         self._retry(partial(self._put, name, blob))
         self._objects[blob.digest] = [*self._objects.get(blob.digest, ()), name]
         self._cache.touch(blob)
@@ -143,32 +156,15 @@ class S3Blobs:
 
     def delete(self, digest: str) -> None:
         self._cache.delete(digest)
-        self._doomed.put(self._objects.pop(digest, []).copy)
+        if self._upkeep is not None:
+            self._upkeep.delete(self._objects.pop(digest, []))
 
     def sweep(self, known: set[str]) -> tuple[int, int]:
-        """Start deleting orphaned objects and return (0, 0). Listing a bucket is too slow for a takeover to wait."""
+        """Start looking for orphans and return (0, 0). Listing a bucket is too slow for a takeover to wait."""
         self._cache.close()
-        for digest in self._objects.keys() - known:
-            self.delete(digest)
-        self._doomed.put(partial(self._orphans, set(itertools.chain(*self._objects.values()))))
+        if self._upkeep is not None:
+            self._upkeep.start_surveys()
         return 0, 0
-
-    def _orphans(self, kept: set[str]) -> list[str]:
-        found = (OWN_OBJECT.fullmatch(name) for name in self._bucket.names() if name not in kept)
-        return [match[0] for match in found if match and int(match["epoch"]) < self._epoch]
-
-    def _delete_doomed(self) -> None:
-        is_open = True
-        while is_open:
-            batch = [self._doomed.get(), *(self._doomed.get() for _ in range(self._doomed.qsize()))]
-            is_open = None not in batch
-            with suppress(StoreError, ConfigError):  # left to the next sweep
-                if names := [name for find in batch if find for name in self._retry(find)]:
-                    self._retry(partial(self._delete_objects, names))
-
-    def _delete_objects(self, names: list[str]) -> None:
-        if self._has_lease():
-            self._bucket.delete(names)
 
     def _retry(self, request: Callable[[], _Result]) -> _Result:
         thread, num_tries = threading.get_ident(), 0
@@ -176,9 +172,10 @@ class S3Blobs:
             while not self._is_interrupted.is_set():
                 try:
                     return request()
-                except (StoreUnavailableError, ConfigError) as error:
+                except BUCKET_ERRORS as error:
                     num_tries += 1
-                    if not self._is_patient and (num_tries == COMMAND_TRIES_MAX or isinstance(error, ConfigError)):
+                    is_final = num_tries == COMMAND_TRIES_MAX or isinstance(error, BucketRefusedError)
+                    if is_final and not self._is_patient:
                         raise
                     self._failures[thread] = str(error)
                 self._is_interrupted.wait(RETRY_SECONDS)
@@ -190,8 +187,7 @@ class S3Blobs:
         return self._cache.free_bytes()
 
     def close(self) -> None:
-        self._doomed.put(None)
-        if not self._is_interrupted.is_set():
-            self._deleter.join(CLOSE_SECONDS)
         self.interrupt()
+        if self._upkeep is not None:
+            self._upkeep.close(CLOSE_SECONDS)
         self._cache.remove()

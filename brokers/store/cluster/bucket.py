@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from isles.brokers.store.errors import StoreUnavailableError
+from isles.brokers.store.errors import BucketRefusedError, BucketUnavailableError
 from isles.brokers.store.urls import BlobsUrl, is_endpoint
 from isles.proto.errors import ConfigError
 
 MARKER: Final = "isles-store"
-"""An object that every store has. Without it, "not found" means a wrong server or bucket, not a lost blob."""
+"""An object that even an empty store has. Without any, "not found" means a wrong server, not a lost blob."""
+BLOB_OBJECT: Final = re.compile(r"[0-9a-f]{64}\.(?P<epoch>[0-9]+)\.[0-9a-f]{16}")
 PART_BYTES: Final = 8 << 20
 """Bytes per request, so that a request fits in obstore's 30 s timeout at 300 kB/s."""
 PARTS_MAX: Final = 9000
@@ -30,17 +31,40 @@ ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_END
 ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
 CAUSES: Final = re.compile(
     r"(?<=<Code>)\w+(?=</Code>)|(?<=status code: )\d{3}[A-Za-z ]*|Connection re(?:fused|set)|TimedOut|dns error"
-    r"|InvalidCertificate|incorrectly configured region"
+    r"|InvalidCertificate|incorrectly configured region|(?<=\(code: )\w+(?=\))"
 )
 """The parts of an error that are shown. The server's reply may repeat the access key and the session token."""
-REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region")
+REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region|AccessDenied")
+
+
+class Listed(NamedTuple):
+    size_bytes: int
+    unix: float
+
+
+class BlobObject(NamedTuple):
+    name: str
+    epoch: int
+    size_bytes: int
+    unix: float
+
+
+def epoch_of(name: str) -> int:
+    """Return the epoch of the broker that wrote a blob's object."""
+    return int(name.split(".")[1])
+
+
+def blob_objects(listing: Mapping[str, Listed]) -> list[BlobObject]:
+    """Select the objects that brokers wrote for blobs."""
+    return [BlobObject(name, epoch_of(name), *one) for name, one in listing.items() if BLOB_OBJECT.fullmatch(name)]
 
 
 class Bucket:
-    """Thread-safe S3 requests. They raise StoreUnavailableError, or ConfigError if the server refuses them."""
+    """Thread-safe S3 requests. They raise BucketUnavailableError or BucketRefusedError."""
 
     def __init__(self, url: BlobsUrl, store_id: str) -> None:
         self.url = url
+        self.store_id = store_id
         self._prefix = f"{url.prefix}/{store_id}".lstrip("/")
 
     @cached_property
@@ -56,15 +80,29 @@ class Bucket:
         )
 
     def mark(self) -> None:
-        with self._errors():
-            self._store.put(MARKER, b"The objects in this folder belong to one isles run.\n")
+        self.put_bytes(MARKER, b"The objects in this folder belong to one isles run.\n")
 
     def check(self) -> None:
-        """Raise ConfigError unless this is the store's bucket."""
-        with self._errors(), suppress(FileNotFoundError):
-            self._store.get(MARKER).bytes()
+        """Raise BucketRefusedError unless this is the store's bucket. Any object below its random ID proves that."""
+        if self.get(MARKER) is not None:
             return
-        raise ConfigError(f"{self.url} does not hold the blobs of this run. Check the bucket and the endpoint.")
+        with self._errors():
+            if any(self._store.list(chunk_size=1)):
+                return
+        raise BucketRefusedError(
+            f"{self.url} does not hold the blobs of this run: it has nothing below {self.store_id}/. Check the bucket "
+            "and the endpoint. If an expiry rule has removed every object, restore the run from a copy."
+        )
+
+    def get(self, name: str) -> bytes | None:
+        """Read a small object, or return None if it does not exist."""
+        with self._errors(), suppress(FileNotFoundError):
+            return bytes(self._store.get(name).bytes())
+        return None
+
+    def put_bytes(self, name: str, data: bytes) -> None:
+        with self._errors():
+            self._store.put(name, data)
 
     def put(self, name: str, path: Path, size_bytes: int) -> None:
         part_bytes = max(PART_BYTES, size_bytes // PARTS_MAX)
@@ -87,23 +125,33 @@ class Bucket:
         with self._errors(), suppress(FileNotFoundError):
             self._store.delete(names)
 
-    def names(self) -> list[str]:
+    def listing(self, folder: str | None = None) -> dict[str, Listed]:
+        """List all objects by name, or those in a folder."""
         with self._errors():
-            return [found["path"] for page in self._store.list(chunk_size=1000) for found in page]
+            found = (one for page in self._store.list(folder, chunk_size=1000) for one in page)
+            return {one["path"]: Listed(one["size"], one["last_modified"].timestamp()) for one in found}
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
             yield
         except (BaseError, OSError) as error:
-            cause = ", ".join(dict.fromkeys(CAUSES.findall(str(error)))) or "request failed"
-            if REFUSED.search(cause):
-                raise ConfigError(
-                    f"S3 refused a request for {self.url} ({cause}). Check that the bucket exists, its region, "
-                    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
-                ) from None
+            raise self._translate(", ".join(dict.fromkeys(CAUSES.findall(str(error)))) or "request failed") from None
+
+    def _translate(self, cause: str) -> BucketRefusedError | BucketUnavailableError:
+        failure: BucketRefusedError | BucketUnavailableError
+        if REFUSED.search(cause):
+            remedy = (
+                "Renew the credentials and restart the broker, or give it an AWS role, whose credentials are renewed."
+                if "Expired" in cause
+                else "Check that the bucket exists, its region, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
+            )
+            failure = BucketRefusedError(f"S3 refused a request for {self.url} ({cause}). {remedy}")
+        else:
             text = f"The blob store {self.url} is unavailable ({cause}). Check the server and the network."
-            raise StoreUnavailableError(text) from None
+            failure = BucketUnavailableError(text)
+        failure.cause = cause
+        return failure
 
 
 def client_config(url: BlobsUrl) -> dict[str, Any]:

@@ -1,10 +1,13 @@
 """One connection to the schema of a run, with timeouts and with errors that name no credential.
 
-Arguments are bound on the client, so that many statements fit in one message and cost one round trip.
+Arguments are bound on the client, so that many statements fit in one message and cost one round trip. Settings
+are sent with each transaction and end with it, so a pooler may give every transaction another session.
 """
 
 from __future__ import annotations
 
+import itertools
+import os
 import re
 from collections.abc import Sequence
 from typing import Any, Final
@@ -29,13 +32,15 @@ DEFAULTS: Final = {
     "tcp_user_timeout": 5000,
 }
 """libpq parameters that detect a vanished server within seconds. The URL overrides them."""
-SETUP: Final = (
-    "SELECT set_config('search_path', quote_ident(?), false); SET jit = off; SET extra_float_digits = 3; "
-    "SET default_transaction_isolation = 'read committed'; "
-    "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
+SETTINGS: Final = (
+    'SET LOCAL search_path = "{schema}"; SET LOCAL jit = off; SET LOCAL extra_float_digits = 3; '
+    "SET LOCAL idle_in_transaction_session_timeout = {idle_ms:.0f}; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
 )
 REFUSED: Final = re.compile(r"authentication failed|no password supplied|does not exist|pg_hba|invalid .*value|denied")
 """Connection failures that waiting does not fix. libpq reports no SQLSTATE for them."""
+READ_ONLY: Final = "session is read-only"
+"""libpq's words for a server that does not accept writes."""
+HOST_PORT: Final = ("host", "port")
 
 
 class _TimedConnection(psycopg.Connection[Any]):
@@ -46,12 +51,14 @@ class _TimedConnection(psycopg.Connection[Any]):
 class Connection:
     """An autocommit connection. Not thread-safe."""
 
-    def __init__(self, url: IndexUrl, *, has_worked: bool = False) -> None:
-        """Connect. Raises StoreUnavailableError, or ConfigError if the login is refused and never `has_worked`."""
+    def __init__(self, url: IndexUrl, *, has_worked: bool = False, is_writing: bool = True) -> None:
+        """Connect to the primary among the URL's hosts. Unless `is_writing`, a replica will do if there is none.
+
+        Raises StoreUnavailableError, or ConfigError if the login is refused and never `has_worked`.
+        """
         self.url = url
         try:
-            options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(url.conninfo), "client_encoding": "UTF8"}
-            self._connection = _TimedConnection.connect(autocommit=True, **options)
+            self._connection = _connect(url, is_writing=is_writing)
         except (psycopg.ProgrammingError, UnicodeError):  # its text may quote the password
             raise ConfigError(
                 f"The URL of the index {url} has an unknown parameter or a bad percent sign. Use `schema` and libpq's "
@@ -63,7 +70,10 @@ class Connection:
                 raise ConfigError(text) from None
             raise self._translate(error) from None
         self._cursor = psycopg.ClientCursor(self._connection)
-        self.run(SETUP, url.schema)
+        # The timeout frees the locks of a frozen broker even if its successor may not end the session.
+        self._settings = SETTINGS.format(schema=url.schema, idle_ms=REPLY_SECONDS * 1000 * is_writing)
+        if self.run("SHOW synchronous_commit") == [("off",)]:
+            self._settings += "SET LOCAL synchronous_commit = on; "
 
     @property
     def is_closed(self) -> bool:
@@ -84,7 +94,8 @@ class Connection:
     def run(self, sql: str, *arguments: Any) -> list[Any]:
         """Run one or more statements in one round trip, and return the rows of the last."""
         try:
-            self._cursor.execute((self.format(sql, arguments) if arguments else sql).encode())
+            start = self._settings if self._connection.info.transaction_status == TransactionStatus.IDLE else ""
+            self._cursor.execute((start + (self.format(sql, arguments) if arguments else sql)).encode())
             self._cursor.set_result(-1)
             return [] if self._cursor.rownumber is None else self._cursor.fetchall()
         except psycopg.Error as error:
@@ -107,9 +118,35 @@ class Connection:
                 f"The user of the index {url} lacks a privilege ({cause}). Make it the owner of the schema, or grant "
                 "it CREATE on the database."
             )
+        if isinstance(error, psycopg.errors.ReadOnlySqlTransaction) or READ_ONLY in str(error):
+            return StoreUnavailableError(
+                f"The index {url} is read-only: only a replica answers, or writes are switched off. List the primary "
+                "among the URL's hosts, or wait until a replica has been promoted."
+            )
         if isinstance(error, psycopg.ProgrammingError):
             return StoreError(f"The index {url} is damaged ({cause}). Restore the run from a copy.")
         return StoreUnavailableError(f"The index {url} is unavailable ({cause}). Check the server and the network.")
+
+
+def _connect(url: IndexUrl, *, is_writing: bool) -> _TimedConnection:
+    def connect(kind: str) -> _TimedConnection:
+        stated = conninfo_to_dict(url.conninfo)
+        options: dict[str, Any] = {**DEFAULTS, "target_session_attrs": kind, **stated, "client_encoding": "UTF8"}
+        return _TimedConnection.connect(autocommit=True, prepare_threshold=None, **options)
+
+    try:
+        return connect("read-write")
+    except psycopg.OperationalError as error:
+        if is_writing or READ_ONLY not in str(error):
+            raise
+    return connect("any")
+
+
+def hosts_of(url: IndexUrl) -> tuple[str, ...]:
+    """Return the addresses that the URL or the environment gives for the database, as HOST:PORT."""
+    stated = conninfo_to_dict(url.conninfo)
+    hosts, ports = (str(stated.get(name) or os.environ.get(f"PG{name.upper()}", "")).split(",") for name in HOST_PORT)
+    return tuple(f"{host}:{port or 5432}" for host, port in zip(hosts, itertools.cycle(ports)))
 
 
 def fenced(url: IndexUrl) -> StoreFencedError:

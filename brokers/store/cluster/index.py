@@ -1,21 +1,25 @@
 """The index in PostgreSQL. Every transaction checks the epoch of the broker lease.
 
 Writes are buffered and sent with the next read or at the end of their transaction, so they cost no round trip of their
-own. After a lost connection the index stays unusable, because the broker's memory may be ahead of the tables.
+own. After any failure but a refused row the index stays unusable, because the broker's memory may be ahead of the
+tables. A writer then gets StoreUnavailableError or StoreFencedError, and so steps down.
 """
 
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from isles.brokers.store.cluster.connection import REPLY_SECONDS, Connection
-from isles.brokers.store.errors import StoreIntegrityError, StoreUnavailableError
+from isles.brokers.store.cluster.connection import Connection
+from isles.brokers.store.cluster.schema import LOCAL
+from isles.brokers.store.errors import StoreFencedError, StoreIntegrityError, StoreUnavailableError
+from isles.brokers.store.index import CommitStats
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sql.schema import SCAN_ROWS, check_format, tables
 from isles.proto.errors import IslesError, StoreError
-from isles.proto.messages import BlobRef
+from isles.proto.messages import BlobRef, VersionInfo
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 """Size at which buffered statements are sent early, which bounds the memory for copying a large table."""
@@ -27,16 +31,17 @@ class PostgresDatabase:
 
     def __init__(self, connection: Connection, epoch: int | None) -> None:
         self.in_transaction = False
+        self.has_news = False
+        """Whether the open transaction adds a blob or a version."""
+        self.news = threading.Event()
+        """Set once such a transaction has been committed."""
         self._connection = connection
         self._epoch = epoch
         self._buffer: list[str] = []
         self._num_bytes = 0
         self._failure: IslesError | None = None
         if epoch is None:
-            connection.run("SET idle_in_transaction_session_timeout = 0")
             connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        else:  # frees the locks of a frozen broker even if its successor may not end the session
-            connection.run(f"SET idle_in_transaction_session_timeout = {REPLY_SECONDS * 1000:.0f}")
 
     def execute(self, sql: str) -> None:
         """Run a transaction control statement."""
@@ -57,7 +62,9 @@ class PostgresDatabase:
                 self._fail(StoreUnavailableError(f"The index {self._connection.url} aborted a transaction."))
             self._send(sql)
         if sql in ("COMMIT", "ROLLBACK"):
-            self.in_transaction = False
+            if self.has_news:
+                self.news.set()
+            self.in_transaction = self.has_news = False
 
     def read(self, sql: str, arguments: Sequence[Any]) -> list[Any]:
         self._check_usable()
@@ -91,8 +98,10 @@ class PostgresDatabase:
         except StoreIntegrityError:
             raise
         except IslesError as error:
-            self._fail(error)
-            raise
+            is_passed_on = self._epoch is None or isinstance(error, StoreFencedError | StoreUnavailableError)
+            failure = error if is_passed_on else StoreUnavailableError(str(error))
+            self._fail(failure)
+            raise failure from None
 
     def _fail(self, error: IslesError) -> None:
         self._failure, self.in_transaction = error, False
@@ -117,16 +126,23 @@ class PostgresIndex(SqlIndex):
         check_format(self.value("format") or b"", connection.url)
         self.objects = {digest: [name] for digest, name in self._all("SELECT digest, name FROM objects")}
         """Digest -> names of its S3 objects, newest last. `S3Blobs` updates it, and `put_blob` stores the newest."""
+        self.news = self._database.news
+        """Set after a commit that added a blob or a version."""
 
     def put_blob(self, blob: BlobRef, stored_unix: float) -> None:
         super().put_blob(blob, stored_unix)
         self._put_objects([blob.digest])
+
+    def put_version(self, info: VersionInfo, stats: CommitStats) -> None:
+        self._database.has_news = True
+        super().put_version(info, stats)
 
     def load(self, source: SqlIndex) -> None:
         super().load(source)
         self._put_objects(source.digests())
 
     def _put_objects(self, digests: Iterable[str]) -> None:
+        self._database.has_news = True
         sql = "INSERT INTO objects VALUES (?, ?) ON CONFLICT (digest) DO UPDATE SET name = excluded.name"
         self._do_for_each(sql, [(digest, names[-1]) for digest in digests if (names := self.objects.get(digest))])
 
@@ -138,7 +154,9 @@ class PostgresIndex(SqlIndex):
 
     def scan(self, table: str) -> Iterable[Sequence[Any]]:
         """Return all rows of a snapshot's table in batches."""
-        self._read(f"DECLARE scan CURSOR FOR SELECT {', '.join(tables()[table].columns)} FROM {table}")  # noqa: S608
+        columns = ", ".join(tables()[table].columns)
+        where = f"WHERE NOT starts_with(key, '{LOCAL}')" if table == "meta" else ""
+        self._read(f"DECLARE scan CURSOR FOR SELECT {columns} FROM {table} {where}")  # noqa: S608
         while rows := self._all(f"FETCH {SCAN_ROWS} FROM scan"):
             yield rows
         self._read("CLOSE scan")

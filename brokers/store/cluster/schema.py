@@ -10,6 +10,8 @@ from isles.brokers.store.cluster.connection import FENCED, Connection
 from isles.brokers.store.sql.schema import FORMAT, META, SCHEMA
 from isles.proto.errors import ConfigError
 
+LOCAL: Final = "shared/"
+"""Prefix of the small values that describe this database and its brokers. A copy of the run omits them."""
 DIALECT: Final = {
     "INTEGER": "BIGINT",
     "REAL": "DOUBLE PRECISION",

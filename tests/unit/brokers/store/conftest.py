@@ -17,18 +17,23 @@ def closed():
 
 
 @pytest.fixture
-def cluster(postgres, s3, closed, tmp_path_factory):
+def cluster(postgres, s3, closed, tmp_path_factory, monkeypatch):
     """Create a shared store. `open` takes over its lease, which expires at once, with an empty local disk."""
     from isles.brokers.store.shared import SharedStore
 
-    def make(blobs=None):
-        blobs = BlobsUrl.parse(blobs or s3.url())
-        shared = closed(SharedStore(IndexUrl.parse(postgres.url()), blobs))
+    monkeypatch.setattr("isles.brokers.store.cluster.blobs.CLOSE_SECONDS", 60)  # so that closing awaits deletions
+    monkeypatch.setattr("isles.brokers.store.cluster.upkeep.PAUSE_SECONDS", 0.1)
+
+    def make(blobs=None, index=None):
+        blobs = BlobsUrl.parse(str(blobs or s3.url()))
+        shared = closed(SharedStore(IndexUrl.parse(index or postgres.url()), blobs))
         shared.prepare()
 
-        def take_over():
+        def take_over(**options):
             folder = tmp_path_factory.mktemp("broker")
-            return closed(shared.open(shared.acquire(folder.name, 0.0), folder))
+            store = closed(shared.open(shared.acquire(folder.name, 0.0), folder, **options))
+            store.check(60)
+            return store
 
         return SimpleNamespace(shared=shared, place=shared.url, blobs=blobs, open=take_over)
 

@@ -1,10 +1,11 @@
 """Copies between all back ends, from a broker that is running."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from unittest.mock import Mock
 
 import pytest
 
+from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import ALLOW_LIST
 from isles.brokers.store.places import lock_store, read_store
 from isles.brokers.store.shared import SharedStore
@@ -57,7 +58,6 @@ def test_a_copy_follows_a_run_that_prunes_its_snapshot(backend, target, stage, o
         advance(2, 6)
         checkpoint(outer, 3)
         stage.advance(2.5)
-        monkeypatch.setattr("isles.brokers.store.cluster.blobs.CLOSE_SECONDS", 60)
         stage.blobs.close()  # waits for the deletions
         return copy_blobs(*arguments)
 
@@ -84,14 +84,32 @@ def test_an_interrupted_copy_opens_nowhere_and_can_be_repeated(backend, target, 
     assert contents(target[0]) == contents(backend.place)
 
 
-def test_a_lost_blob_fails_the_copy_unless_nothing_refers_to_it(backend, target, stage):
-    lost = blob_of(b"lost")
-    stage.index.put_blob(lost, 1.0)
-    stage.index.add_reference(lost.digest, "owner")
-    with pytest.raises(StoreError, match=lost.digest[:12]):
+def test_a_lost_blob_is_left_out_if_nothing_refers_to_it(backend, target, stage):
+    stage.index.put_blob(blob_of(b"lost"), 1.0)
+    copied = copy_store(backend.place, *target)
+    assert (copied.num_blobs, len(contents(target[0])[1]), copied.lost) == (2, 2, set())
+
+
+@pytest.mark.parametrize("what", ["checkpoint", "input"])
+def test_a_lost_blob_fails_the_copy_only_while_a_resume_needs_it(
+    backend, target, stage, outer, advance, checkpoint, what
+):
+    advance(0, 2)
+    first, second = stage.index.versions(0, 0, 2, 1 << 20)
+    lost = first.parameters.digest if what == "checkpoint" else second.recipe.ingredients[0].digest
+    if isinstance(backend.place, IndexUrl):
+        stage.blobs._bucket.delete(stage.index.objects[lost])
+    else:
+        stage.blobs.delete(lost)
+    with pytest.raises(StoreError, match=f"{lost[:12]}.*cannot resume"):
         copy_store(backend.place, *target)
-    stage.index.drop_references("owner")
-    assert copy_store(backend.place, *target).num_blobs == len(contents(target[0])[1]) == 2
+    checkpoint(outer, 1)
+    assert copy_store(backend.place, *target).lost == {lost}
+    with read_store(target[0]) as copy:
+        assert copy.index.digests() == stage.index.digests()
+        for blob in copy.index.blobs():
+            with pytest.raises(MissingBlobError) if blob.digest == lost else nullcontext():
+                copy.blobs.read(blob, 0, blob.size_bytes)
 
 
 def test_a_folder_with_other_files_is_left_alone(backend, stage, tmp_path):

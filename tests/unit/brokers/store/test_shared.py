@@ -11,9 +11,8 @@ import pytest
 
 from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.blobs import MissingBlobError
-from isles.brokers.store.cluster import blobs as s3_blobs
 from isles.brokers.store.cluster import cache, connection
-from isles.brokers.store.cluster.bucket import client_config
+from isles.brokers.store.cluster.bucket import BLOB_OBJECT, client_config
 from isles.brokers.store.cluster.index import PostgresDatabase
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
 from isles.brokers.store.index import CommitStats
@@ -24,6 +23,7 @@ from isles.ops.monitor.history_reader import StoreHistoryReader
 from isles.proto.errors import ConfigError, IslesError, PayloadError, StoreError, StoreLockedError, UsageError
 from isles.proto.messages import VersionInfo
 from support.broker_harness import blob_of
+from support.broker_pair import wait_for
 from support.servers import FaultyS3
 
 pytestmark = pytest.mark.long
@@ -31,9 +31,8 @@ DATA = b"payload"
 BLOB = blob_of(DATA)
 
 
-@pytest.fixture(autouse=True)
-def close_waits_for_deletions(monkeypatch):
-    monkeypatch.setattr(s3_blobs, "CLOSE_SECONDS", 60)
+def blob_keys(s3, run):
+    return {key for key in s3.keys(run.blobs) if BLOB_OBJECT.search(key)}
 
 
 def put(store, data=DATA):
@@ -121,6 +120,7 @@ def test_a_fenced_broker_and_a_reader_delete_nothing(cluster):
         for store in (old, reader):
             with pytest.raises(StoreError):
                 store.index.delete_blob(BLOB.digest)
+            store.blobs.delete(BLOB.digest)
             store.blobs.sweep(set())
             store.close()
     assert read(run.open()) == DATA
@@ -131,32 +131,45 @@ def test_a_late_delete_spares_a_new_upload_of_the_same_digest(cluster, s3, has_t
     run, is_frozen, is_awake = cluster(), threading.Event(), threading.Event()
     put(old := run.open())
     delete = old.blobs._bucket.delete
-    old.blobs._bucket.delete = lambda names: (is_frozen.set(), is_awake.wait(60), delete(names))
+
+    def delete_late(names):
+        if BLOB.digest in names[0]:
+            is_frozen.set()
+            is_awake.wait(60)
+        delete(names)
+
+    old.blobs._bucket.delete = delete_late
     old.index.delete_blob(BLOB.digest)
     old.blobs.delete(BLOB.digest)
     assert is_frozen.wait(60)
     put(run.open() if has_takeover else old)
-    assert len(s3.keys(run.blobs)) == 3
+    assert len(blob_keys(s3, run)) == 2
     is_awake.set()
     old.close()
-    assert len(s3.keys(run.blobs)) == 2
+    assert len(blob_keys(s3, run)) == 1
     assert read(run.open()) == DATA
 
 
-def test_a_late_sweep_deletes_only_orphans_of_earlier_epochs(cluster, s3):
+def test_a_sweep_deletes_only_orphans_of_earlier_epochs_and_only_after_the_delay(cluster, s3):
     run = cluster()
     put(first := run.open())
     first.index.delete_blob(BLOB.digest)
-    [orphan] = [key for key in s3.keys(run.blobs) if BLOB.digest in key]
+    [orphan] = blob_keys(s3, run)
     s3.client(run.blobs).put(f"{orphan}.notes", b"someone else's")
     put(first, b"kept")
-    second = run.open()
-    known, second.blobs._has_lease = second.index.digests(), lambda: True
-    put(run.open())
-    before = s3.keys(run.blobs)
-    second.blobs.sweep(known)
-    second.close()
-    assert set(before) - set(s3.keys(run.blobs)) == {orphan}
+    patient = run.open()
+    patient.sweep()
+    patient.close()
+    assert patient.remote.take_survey() == (set(), 1, len(DATA), 0, 0)
+    store = run.open(orphan_seconds=0)
+    store.blobs.write(1, 0, b"not yet in the index")
+    store.blobs.finish(1, blob_of(b"not yet in the index"))
+    before = blob_keys(s3, run)
+    assert orphan in before
+    store.sweep()
+    wait_for(lambda: (survey := store.remote.take_survey()) and survey.num_swept == 1, "the sweep")
+    store.close()
+    assert before - blob_keys(s3, run) == {orphan}
 
 
 def test_two_runs_with_one_prefix_do_not_touch_each_other(cluster):
@@ -244,6 +257,7 @@ def test_calls_wait_for_the_end_of_an_s3_outage(cluster, s3, act, status):
         run = cluster(s3.url(endpoint=proxy.endpoint))
         put(run.open())
         for is_interrupted in (True, False):
+            proxy.is_failing = False
             store, is_done = run.open(), threading.Event()
             proxy.is_failing, proxy.failure = True, (status, b"")
             call = pool.submit(act, store)
@@ -254,7 +268,9 @@ def test_calls_wait_for_the_end_of_an_s3_outage(cluster, s3, act, status):
                 store.interrupt()
                 assert isinstance(call.exception(60), StoreUnavailableError)
         proxy.is_failing = False
-        assert (call.exception(60), store.outage, read(run.open())) == (None, "", DATA)
+        assert call.exception(60) is None
+        wait_for(lambda: not store.outage, "the end of the outage")
+        assert read(run.open()) == DATA
 
 
 @pytest.mark.parametrize("stored", [None, b"", b"pay", b"PAYLOAD"])
