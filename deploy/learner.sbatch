@@ -21,15 +21,26 @@ mkdir -p "$folder" || exit
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 export MASTER_ADDR MASTER_PORT=${MASTER_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
 export WORLD_SIZE=$SLURM_NTASKS LOCAL_WORLD_SIZE=$SLURM_NTASKS_PER_NODE
+export ISLES_WORKER__BROKER_TIMEOUT_SECONDS=${ISLES_WORKER__BROKER_TIMEOUT_SECONDS:-1800}
+
+# A worker exits with 0 both when the run is finished and after SIGTERM, which a preemption may send to the ranks
+# alone. So each rank runs in a shell that records the signal.
+export SIGNALLED=$folder/signalled
+rank='
+  stop() { touch "$SIGNALLED"; kill $! 2>/dev/null; }
+  trap stop TERM
+  RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID "$@" &
+  while kill -0 $! 2>/dev/null; do wait $!; done
+  wait $!'
 
 reason=exit
 trap 'reason=time; scancel --signal=TERM "$SLURM_JOB_ID"' USR1 # reaches the ranks, not this script
 trap 'reason=slurm' TERM # cancelled, or preempted and requeued by SLURM
 
 while :; do
+  rm -f "$SIGNALLED"
   # srun starts the ranks itself, because torchrun would hide their exit codes.
-  srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-    bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID exec "$@"' rank \
+  srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$rank" rank \
     isles worker --device cuda --parallel fsdp --checkpoint-dir "$folder" "$@" &
   step=$!
   while kill -0 "$step" 2>/dev/null; do wait "$step"; done # a trap interrupts `wait`
@@ -37,11 +48,17 @@ while :; do
   code=$?
   [[ $reason:$code == exit:11 ]] || break # the ranks saved a leaner memory plan, and start again in this job
 done
+[[ $reason:$code == exit:0 && -e $SIGNALLED ]] && reason=signal
 
 case $reason:$code in
   time:*) rm -f "$folder/failures" ;;
   slurm:*) exit 143 ;;
-  *:0 | *:2 | *:3 | *:4 | *:10) exit "$code" ;; # finished, bad input, refused, replaced, out of memory
+  signal:*) # the job may also have been cancelled, with the script's own signal still on its way
+    scontrol show job "$SLURM_JOB_ID" | grep -q '^ *JobState=RUNNING' || exit 143
+    rm -f "$folder/failures"
+    ;;
+  # Finished, bad input, refused, replaced, out of memory, or too long without a broker
+  *:0 | *:2 | *:3 | *:4 | *:10 | *:12) exit "$code" ;;
   *)
     echo "$code" >>"$folder/failures"
     (($(wc -l <"$folder/failures") < 5)) || exit "$code"

@@ -11,6 +11,9 @@ resources:
 
 workdir: .
 
+envs:
+  ISLES_WORKER__BROKER_TIMEOUT_SECONDS: "1800" # then the worker exits with 12, so that the machine is not billed for ever
+
 secrets:
   INVITE: null # required
 
@@ -27,5 +30,10 @@ run: |
   unset INVITE
   # Ranks that ran out of memory exit, and need a restart on this machine to use the leaner plan that they saved.
   export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
+  # torchrun would also restart ranks that exit with 12, so their shell records that code and hides it.
+  rank='trap : TERM; "$@"; code=$?; ((code == 12)) || exit $code; touch ~/broker-lost'
+  rm -f ~/broker-lost
   torchrun --standalone --max-restarts 8 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" --no-python \
+    bash -c "$rank" rank \
     isles worker --invite ~/worker.invite --device cuda --parallel fsdp --checkpoint-dir ~/checkpoints
+  [[ ! -e ~/broker-lost ]] || exit 12

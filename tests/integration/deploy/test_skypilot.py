@@ -41,6 +41,22 @@ def test_the_secret_becomes_a_private_file(task, start, tmp_path):
     secret = 'secret = "$(a)%s*"\n[invite]'
     output = start("bash", "-c", task["run"], INVITE=secret, SKYPILOT_NUM_GPUS_PER_NODE="4").finish()
     file = tmp_path / "worker.invite"
-    assert f"--max-restarts 8 --nproc-per-node 4 --no-python isles worker --invite {file} " in output
+    assert "--max-restarts 8 --nproc-per-node 4 --no-python " in output
+    assert f" isles worker --invite {file} " in output
     assert secret not in output
     assert (file.read_text(), file.stat().st_mode & 0o777) == (secret + "\n", 0o600)
+
+
+@pytest.mark.parametrize(("code", "task_code", "num_starts"), [(0, 0, 1), (11, 1, 2), (12, 12, 1)])
+def test_a_worker_that_lost_its_broker_is_not_restarted(task, start, tmp_path, code, task_code, num_starts):
+    programs = {
+        "torchrun": 'while [[ $1 != --no-python ]]; do shift; done; shift; "$@" || "$@" || exit 1',
+        "isles": f'echo "$ISLES_WORKER__BROKER_TIMEOUT_SECONDS"; exit {code}',
+    }
+    (tmp_path / "isles-env/bin").mkdir(parents=True)
+    (tmp_path / "isles-env/bin/activate").write_text("PATH=~/isles-env/bin:$PATH")
+    for name, text in programs.items():
+        (tmp_path / "isles-env/bin" / name).write_text(f"#!/bin/bash\n{text}\n")
+        (tmp_path / "isles-env/bin" / name).chmod(0o755)
+    job = start("bash", "-c", task["run"], INVITE="", SKYPILOT_NUM_GPUS_PER_NODE="1", **task["envs"])
+    assert job.finish(task_code).split() == num_starts * ["1800"]

@@ -16,7 +16,13 @@ STAND_INS = {
         for pid in "${pids[@]}"; do wait "$pid" || code=$?; done
         exit "${code:-0}"
     """,
-    "scontrol": 'if [[ $1 == show ]]; then echo 127.0.0.1; echo 127.0.0.2; else echo "scontrol $*"; fi',
+    "scontrol": """
+        case $* in
+          "show hostnames "*) echo 127.0.0.1; echo 127.0.0.2 ;;
+          "show job 42") echo "JobId=42 JobName=isles"; echo "   JobState=$(cat state) Reason=None" ;;
+          *) echo "scontrol $*" ;;
+        esac
+    """,
     "scancel": '[[ $* == "--signal=TERM 42" ]] && kill -TERM $(<tasks)',
 }
 JOB = {"JOB_ID": "42", "JOB_NODELIST": "node[1-2]", "NTASKS": "2", "NTASKS_PER_NODE": "1", "CPUS_PER_TASK": "1"}
@@ -37,7 +43,7 @@ def sbatch(start, deploy, tmp_path):
     return submit
 
 
-@pytest.mark.parametrize("code", [0, 2, 3, 4, 10])
+@pytest.mark.parametrize("code", [0, 2, 3, 4, 10, 12])
 def test_a_job_that_a_restart_cannot_help_ends(sbatch, code):
     output = sbatch("--data", "my $data", isles=f'echo "$RANK/$WORLD_SIZE ${{@: -1}}"; exit {code}').finish(code)
     assert sorted(output.splitlines()) == ["0/2 my $data", "1/2 my $data"]
@@ -60,6 +66,23 @@ def test_a_cancelled_job_is_not_requeued(sbatch):
     job.until(lambda: job.output.count("rank") == 2)
     os.killpg(job.pid, signal.SIGTERM)
     assert REQUEUE not in job.finish(143)
+
+
+@pytest.mark.parametrize(("state", "code"), [("RUNNING", 0), ("COMPLETING", 143)])
+def test_ranks_that_a_signal_stopped_are_requeued_unless_the_job_was_cancelled(sbatch, tmp_path, state, code):
+    """SLURM before 24.05 signals only the ranks of a preempted job, and they exit with 0."""
+    (tmp_path / "state").write_text(state)
+    job = sbatch(isles="trap 'echo drained; exit 0' TERM; echo \"rank $RANK\"; while :; do sleep 0.05; done")
+    job.until(lambda: job.output.count("rank") == 2 and (tmp_path / "tasks").exists())
+    for task in job.until((tmp_path / "tasks").read_text).split():
+        os.kill(int(task), signal.SIGTERM)
+    output = job.finish(code)
+    assert (output.count("drained"), REQUEUE in output) == (2, state == "RUNNING")
+    assert REQUEUE not in sbatch(isles="exit 0").finish(), "the requeued job finishes the run"
+
+
+def test_training_without_a_broker_is_limited(sbatch):
+    assert sbatch(isles='echo "$ISLES_WORKER__BROKER_TIMEOUT_SECONDS"').finish().split() == ["1800", "1800"]
 
 
 @pytest.mark.long
