@@ -6,11 +6,12 @@ Merge and optimizer settings apply to the whole run and are stored in the run re
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final, Self
+from typing import Annotated, Any, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
+from isles.proto.config.renamed import with_field_names
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import LEARNERS_MAX
@@ -120,6 +121,11 @@ class OuterSettings(BaseModel):
         description="Directory for states that spill to disk; it should not be memory-backed. If empty, the system's "
         "temporary directory is used.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_documented_names(cls, given: Any) -> Any:
+        return with_field_names("outer", given) if isinstance(given, dict) else given
 
     @field_validator("id", "run")
     @classmethod

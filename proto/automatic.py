@@ -38,6 +38,11 @@ FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
 )
 """Feature -> the sync settings that switch it off. The values of an outer step only work together."""
 
+AUTO: Final = "auto"
+"""The value of a setting that is left to isles. Giving it is the same as giving none."""
+AUTO_SETTINGS: Final = frozenset({"num_fragments"}.union(*FIXED_BY.values()))
+"""The sync settings for which being unset differs from having the default value."""
+
 CHOSEN_KEYS: Final = frozenset(
     {
         "sync.interval_steps",
@@ -62,6 +67,11 @@ WHITENED: Final = "whitened"
 """The merge rule of an automatic outer step: `rda`, followed by whitening."""
 
 
+def is_auto(value: object) -> bool:
+    """Return whether a setting's value is `auto`, in any case."""
+    return isinstance(value, str) and value.strip().lower() == AUTO
+
+
 def without_fixed(
     features: Iterable[str], explicit: Collection[str], *, is_deterministic: bool = False
 ) -> tuple[str, ...]:
@@ -70,6 +80,11 @@ def without_fixed(
     return tuple(one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit))
 
 
+def automatic_names(features: Iterable[str]) -> set[str]:
+    """Return the sync settings that must stay unset for a run to keep these features."""
+    return {name for feature in features for name in FIXED_BY.get(feature, ())}
+
+
 def automatic_keys(features: Iterable[str]) -> set[str]:
-    """Return the dotted settings that must stay unset for a run to keep these features."""
-    return {f"sync.{name}" for feature in features for name in FIXED_BY.get(feature, ())}
+    """Return `automatic_names` as dotted keys."""
+    return {f"sync.{name}" for name in automatic_names(features)}

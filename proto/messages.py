@@ -33,6 +33,8 @@ from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Budget, Feature
 
 PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 2
+BUDGET_PROTOCOL: Final = (3, 2)
+"""The first protocol version in which the budget can be raised while the broker runs."""
 
 HEADER_BYTES_MAX: Final = 8 << 20
 """Maximum header size. Fits a run record with a manifest of 50,000 tensors."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -16,14 +16,26 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    PlainSerializer,
+    SerializationInfo,
     SerializerFunctionWrapHandler,
     StringConstraints,
     model_serializer,
     model_validator,
 )
 
-from isles.proto.automatic import AUTO_INTERVAL, FIXED_BY, automatic_keys
+from isles.proto.automatic import (
+    AUTO,
+    AUTO_INTERVAL,
+    AUTO_SETTINGS,
+    FIXED_BY,
+    automatic_keys,
+    automatic_names,
+    is_auto,
+    without_fixed,
+)
 from isles.proto.codec_names import CodecName
+from isles.proto.config.renamed import with_field_names
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
 from isles.proto.ids import Digest, Name
@@ -95,10 +107,20 @@ NotNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
 
 
+_FIXED_VALUES: Final = object()
+"""Serialisation context of `SyncSettings.fixed_values`."""
+
+
+def _means_unset(name: str, value: Any) -> bool:
+    return name in AUTO_SETTINGS and is_auto(value)
+
+
 class SyncSettings(BaseModel):
     """Synchronisation settings shared by all learners of a run.
 
     A new run chooses its interval, outer step and grace window automatically, unless you set them or name a preset.
+    Such a setting is saved and shown as `"auto"`, which as input is the same as leaving it out. Its attribute holds the
+    value that applies if that part is fixed. `accounting`, `max_staleness` and `sync_requests` are also accepted.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -192,20 +214,33 @@ class SyncSettings(BaseModel):
         "with one learner.",
     )
 
-    @model_validator(mode="before")
-    @classmethod
-    def _fill_in(cls, given: Any) -> Any:
-        """Fill unset values from the preset. An invalid preset is left to field validation."""
-        preset = given.get("preset") if isinstance(given, dict) else None
-        return {**PRESETS[preset], **given} if isinstance(preset, str) and preset in PRESETS else given
-
     @model_validator(mode="wrap")
     @classmethod
-    def _keep_fragments_unset(cls, given: Any, handler: Callable[[Any], Self]) -> Self:
-        settings = handler(given)
-        if isinstance(given, dict) and "num_fragments" not in given:
+    def _read_in(cls, given: Any, handler: Callable[[Any], Self]) -> Self:
+        """Accept `auto` and the documented names, and fill unset values from the preset."""
+        if not isinstance(given, Mapping):
+            return handler(given)
+        own = {name: one for name, one in with_field_names("sync", given).items() if not _means_unset(name, one)}
+        preset = own.get("preset")  # an invalid one is left to field validation
+        settings = handler({**PRESETS[preset], **own} if isinstance(preset, str) and preset in PRESETS else own)
+        if "num_fragments" not in own:
             settings.model_fields_set.discard("num_fragments")
         return settings
+
+    @property
+    def accounting(self) -> Books:
+        """The documented name of `books`."""
+        return self.books
+
+    @property
+    def max_staleness(self) -> int:
+        """The documented name of `horizon_versions`."""
+        return self.horizon_versions
+
+    @property
+    def sync_requests(self) -> bool:
+        """The documented name of `has_cues`."""
+        return self.has_cues
 
     @property
     def has_explicit_fragments(self) -> bool:
@@ -218,13 +253,46 @@ class SyncSettings(BaseModel):
         copied.model_fields_set.intersection_update(self.model_fields_set)
         return copied
 
+    def with_unset(self, names: Iterable[str]) -> Self:
+        """Return a copy in which these settings count as unset. Their attributes keep their values."""
+        copied = self.model_copy()
+        copied.model_fields_set.difference_update(names)
+        return copied
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy. Like the constructor, `update` takes `auto` and the documented names."""
+        values = with_field_names("sync", update or {})
+        unset = {name for name, one in values.items() if _means_unset(name, one)}
+        if unset:
+            defaults = type(self)(preset=AUTO if "preset" in unset else values.get("preset", self.preset))  # type: ignore[arg-type]
+            values |= {name: getattr(defaults, name) for name in unset}
+        copied = super().model_copy(update=values, deep=deep)
+        copied.model_fields_set.difference_update(unset)
+        return copied
+
+    def fixed_values(self, mode: str = "python") -> dict[str, Any]:
+        """Return the attribute values without `auto`, as messages, stores and digests hold them."""
+        return self.model_dump(mode=mode, context=_FIXED_VALUES)
+
+    def _automatic_values(self) -> dict[str, str]:
+        """Return `auto` for each setting that isles chooses, or whose value would switch an automatic part off."""
+        features = without_fixed(FIXED_BY, self.model_fields_set, is_deterministic=self.is_deterministic)
+        return dict.fromkeys({"preset", "num_fragments", *automatic_names(features)} - self.model_fields_set, AUTO)
+
     @model_serializer(mode="wrap")
-    def _write_out(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _write_out(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> dict[str, Any]:
         """Serialise all values even with `exclude_defaults`, since presets and other releases have other defaults."""
         values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
         if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
             del values["bandwidth_mbit"]
-        return values
+        return values if info.context is _FIXED_VALUES else values | self._automatic_values()
+
+    def __iter__(self) -> Generator[tuple[str, Any], None, None]:  # noqa: PYI058 - as in BaseModel
+        """Yield the settings as they are saved, so that `dict(settings)` loads again."""
+        yield from (self.__dict__ | self._automatic_values()).items()
+
+    def __repr_args__(self) -> Iterable[tuple[str | None, Any]]:
+        return iter(self)
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -262,7 +330,7 @@ def _digest(sync: SyncSettings) -> str:
     fields = type(sync).model_fields
     covered = {
         name: value
-        for name, value in sync.model_dump(mode="json").items()
+        for name, value in sync.fixed_values("json").items()
         if name in SETTINGS_ALWAYS_IN_DIGEST or getattr(sync, name) != fields[name].get_default()
     }
     text = json.dumps(covered, sort_keys=True, separators=(",", ":"), allow_nan=False)
@@ -327,6 +395,14 @@ def raise_budget_command(budget: Budget, broker: str = "ADDRESS") -> str:
     return f"isles change --broker {shlex.quote(broker)} --{budget.unit} {budget.amount}"
 
 
+def _fixed_values(sync: SyncSettings, info: SerializationInfo) -> dict[str, Any]:
+    return sync.fixed_values(info.mode)
+
+
+_RecordedSync = Annotated[SyncSettings, PlainSerializer(_fixed_values)]
+"""Sync settings in a run record, which says with its features what is automatic."""
+
+
 class RunRecord(BaseModel):
     """Shared configuration of a run. Clients must match its digests to take part."""
 
@@ -334,7 +410,7 @@ class RunRecord(BaseModel):
 
     run: Name
     seed: Annotated[int, Field(ge=0, lt=2**63)]
-    sync: SyncSettings
+    sync: _RecordedSync
     budget: Budget
     manifest_digest: Digest
     manifest: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)]
@@ -343,7 +419,7 @@ class RunRecord(BaseModel):
     task_settings: dict[Annotated[str, Field(max_length=128)], Scalar] = {}
     """Settings that all workers must share to build the same model and read the same corpus."""
     corpus_digest: Annotated[str, Field(max_length=64)] = ""
-    past_sync: Annotated[tuple[SyncSettings, ...], Field(max_length=SETTINGS_EPOCHS_MAX, fail_fast=True)] = ()
+    past_sync: Annotated[tuple[_RecordedSync, ...], Field(max_length=SETTINGS_EPOCHS_MAX, fail_fast=True)] = ()
     """Earlier sync settings, oldest first. `sync` belongs to settings epoch `len(past_sync)`."""
     features: Features = ()
     """Additions to protocol 3.0 that this run was created with. A client that lacks one it needs is refused."""
@@ -351,6 +427,17 @@ class RunRecord(BaseModel):
     """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
+
+    @model_validator(mode="after")
+    def _mark_automatic(self) -> Self:
+        self.__dict__.update(sync=self._marked(self.sync), past_sync=tuple(map(self._marked, self.past_sync)))
+        return self
+
+    def _marked(self, sync: SyncSettings) -> SyncSettings:
+        """Return a copy that is shown, saved and used for another run with this run's automatic parts."""
+        marked = sync.model_copy()
+        marked.model_fields_set.update(type(sync).model_fields)
+        return marked.with_unset(automatic_names(self.features))
 
     def with_budget(self, budget: Budget) -> Self:
         """Return a copy with this budget if it is larger, or else this record. Budgets may arrive out of order."""
@@ -376,7 +463,7 @@ class RunRecord(BaseModel):
                 "with a budget in tokens or epochs, and has no sync.interval_steps, preset or sync.is_deterministic. "
                 "Set the cap to 0, or leave those out."
             )
-        stored = sync.model_copy(update={"bandwidth_mbit": None})
+        stored = self._marked(sync.model_copy(update={"bandwidth_mbit": None}))
         return self.model_copy(update={"sync": stored, "bandwidth_mbit": sync.bandwidth_mbit or None})
 
     @property
@@ -404,6 +491,8 @@ class RunRecord(BaseModel):
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         past = [(f"budget.{one.unit}", one.amount) for one in self.past_budgets]
         for key in sorted(key for key in stated if (key, stated[key]) not in past):
+            if key.startswith("sync.") and _means_unset(key.removeprefix("sync."), stated[key]):
+                continue
             node: Any = mine
             for part in key.split("."):
                 if not isinstance(node, dict) or part not in node:

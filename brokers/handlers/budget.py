@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from isles.brokers.core.events import Instruction, MessageArrived
 from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.proto.messages import LEARNERS_MAX, PROTOCOL_MAJOR, BudgetRaised, Error, RaiseBudget
-
-FOLLOWS_BUDGET: Final = (PROTOCOL_MAJOR, 2)
-"""The first protocol version whose clients follow a raised budget."""
+from isles.proto.messages import BUDGET_PROTOCOL, LEARNERS_MAX, BudgetRaised, Error, RaiseBudget
 
 
 def handle_raise_budget(
@@ -37,6 +32,9 @@ def _outdated(state: State) -> tuple[str, ...]:
     names = {
         str(one.owner)
         for one in state.sessions
-        if one.protocol < FOLLOWS_BUDGET and one.role != "operator" and not one.has_left and one.heard_at >= heard_after
+        if one.protocol < BUDGET_PROTOCOL
+        and one.role != "operator"
+        and not one.has_left
+        and one.heard_at >= heard_after
     }
     return tuple(sorted(names)[:LEARNERS_MAX])

@@ -1,4 +1,4 @@
-"""Change the budget and sync settings of a stopped run.
+"""Change the budget and sync settings of a stopped run, or raise the budget of a running one.
 
 The run record in the store is authoritative, and the run folder's config.toml follows it. Changing `sync` starts a new
 settings epoch. The record keeps the old settings so that earlier versions can still be recomputed. Pending
@@ -11,12 +11,15 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from isles.brokers.core.ledger import RUN_RECORD, run_record
+from isles.brokers.core.ledger import put_run_record, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
-from isles.proto.automatic import CHOSEN_KEYS, FIXED_BY, without_fixed
+from isles.proto.automatic import AUTO, AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
+from isles.proto.client.connection import Connection
+from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override, RunSettings
-from isles.proto.errors import ConfigError, StoreError
+from isles.proto.errors import ConfigError, StoreError, UsageError
+from isles.proto.messages import BUDGET_PROTOCOL, BudgetRaised, RaiseBudget
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 SOURCE: Final = "the run's record"
@@ -30,10 +33,11 @@ Changes = Mapping[str, Sequence[Any]]
 def record_overrides(record: RunRecord, asked: Config) -> list[Override]:
     """Return the record's budget and sync settings as overrides of lower priority than those in `asked`.
 
-    A different preset replaces the record's sync settings. Raises ConfigError if the fragment count differs.
+    A different preset replaces the record's sync settings. Raises ConfigError if the fragment count differs, or if
+    a fixed part is asked to become automatic.
     """
-    sync = record.sync.model_dump(mode="json")
-    new = asked.sections["sync"].model_dump(mode="json")
+    _check_automatic(record, asked)
+    sync, new = record.sync.fixed_values("json"), asked.section("sync", SyncSettings).fixed_values("json")
     if NUM_FRAGMENTS in asked.stated and new["num_fragments"] != sync["num_fragments"]:
         raise ConfigError(
             f"{asked.stated[NUM_FRAGMENTS].source}: the run {record.run} has {sync['num_fragments']} fragments and "
@@ -49,22 +53,26 @@ def record_overrides(record: RunRecord, asked: Config) -> list[Override]:
     return [Override(key, value, SOURCE, is_text=False) for key, value in kept.items()]
 
 
+def _check_automatic(record: RunRecord, asked: Config) -> None:
+    """Raise ConfigError if `auto` is given for a value that the run has fixed, since it would have no effect."""
+    is_deterministic = record.sync.is_deterministic
+    for feature in without_fixed(FIXED_BY, asked.stated_in("sync"), is_deterministic=is_deterministic):
+        is_possible = feature != AUTO_INTERVAL or record.budget.rounds is None
+        keys = sorted(asked.automatic & CHOSEN_KEYS & automatic_keys([feature]))
+        if keys and is_possible and feature not in record.features:
+            value = getattr(record.sync, keys[0].removeprefix("sync."))
+            raise ConfigError(
+                f"{keys[0]} is fixed at {value} in the run {record.run}, and cannot become {AUTO} again. Leave it "
+                "out, or start another run."
+            )
+
+
 def check_budget(record: RunRecord, asked: Config) -> None:
     """Raise ConfigError if the requested budget is smaller than the run's or uses another unit."""
     new = asked.section("run", RunSettings).budget
     stated = [asked.stated[key] for key in ("run.tokens", "run.rounds") if key in asked.stated]
-    for kind in ("tokens", "rounds") if stated else ():
-        before, after = getattr(record.budget, kind), getattr(new, kind)
-        if before is not None and after is None:
-            raise ConfigError(
-                f"{stated[0].source}: the run {record.run} has a budget of {before} {kind}, and its unit cannot "
-                f"change. Raise it with --{kind}."
-            )
-        if before is not None and after < before:
-            raise ConfigError(
-                f"{stated[0].source}: the run {record.run} has a budget of {before} {kind}, which can be raised but "
-                f"not lowered to {after}. Start another run."
-            )
+    if stated and (fault := record.budget_fault(new)):
+        raise ConfigError(f"{stated[0].source}: {fault}")
 
 
 def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Collection[str] = ()) -> RunRecord:
@@ -92,8 +100,10 @@ def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Col
 def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     """Return the budget and sync settings that differ, as dotted key -> [old, new]."""
     found: dict[str, list[Any]] = {}
-    for section, mine, other in (("sync", old.sync, new.sync), ("run", old.budget, new.budget)):
-        before, after = mine.model_dump(mode="json"), other.model_dump(mode="json")
+    for section, before, after in (
+        ("sync", old.sync.fixed_values("json"), new.sync.fixed_values("json")),
+        ("run", old.budget.model_dump(), new.budget.model_dump()),
+    ):
         found |= {f"{section}.{name}": [before[name], after[name]] for name in after if before[name] != after[name]}
     for feature in (one for one in old.features if one not in new.features):
         names = [name for name in sorted(FIXED_BY[feature]) if f"sync.{name}" in CHOSEN_KEYS]
@@ -133,4 +143,31 @@ def write_record(store: Place, record: RunRecord) -> None:
     A larger budget changes the learning rate immediately, because the schedule follows the fraction completed.
     """
     with lock_store(store) as opened:
-        opened.index.put_value(RUN_RECORD, record.model_dump_json().encode())
+        put_run_record(opened.index, record)
+
+
+# ----------------------------------------------------------------------------------------------------- a running broker
+
+
+class RunningBroker:
+    """An operator's session with the broker of a running run."""
+
+    def __init__(self, connection: Connection, address: str, timeout_seconds: float) -> None:
+        """Join the broker. Raises UsageError if it has no run or is too old, and what `Connection` raises."""
+        self._connection, self._address, self._timeout_seconds = connection, address, timeout_seconds
+        welcome = connection.wait_for_welcome(timeout_seconds, address=address).welcome
+        if welcome.run_record is None:
+            raise UsageError(f"The broker at {address} has no run yet. Give the budget to the first worker.")
+        if welcome.protocol < BUDGET_PROTOCOL:
+            raise UsageError(
+                f"The broker at {address} is too old to change its run while it runs. Stop it and pass --store."
+            )
+        self.record: Final = welcome.run_record
+
+    def raise_budget(self, budget: Budget) -> BudgetRaised:
+        """Return once the broker has stored the budget. Raises UsageError if it refuses."""
+        request = RaiseBudget(budget=budget)
+        answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
+        if not isinstance(answer, BudgetRaised):
+            raise UsageError(f"The broker at {self._address} cannot raise the budget: {as_error(answer).text}")
+        return answer

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
 from isles.ops.settings import section_models
+from isles.proto.automatic import AUTO
 from isles.proto.config.loader import (
     Config,
     Override,
@@ -20,6 +21,7 @@ from isles.proto.config.loader import (
     allowed_values,
     flag_name,
     from_assignment,
+    may_be_auto,
     parse_count,
     property_schema,
     public_key,
@@ -64,6 +66,7 @@ TRAINING_SETTINGS: Final = (
     "worker.micro_batch_size",
     "worker.gradient_accumulation",
     "evaluator.save_every",
+    "evaluator.save_best",
 )
 """Common training options. Their flag is `--field-name`, without the section."""
 
@@ -268,7 +271,11 @@ def _help_text(model: type[BaseModel], name: str, *, is_brief: bool = False) -> 
     field = model.model_fields[name]
     text = (field.description or name.replace("_", " ")).rstrip(".")
     notes = []
-    if field.default is not PydanticUndefined and field.default is not None and not (is_brief and field.default == ""):
+    if may_be_auto(model, name):
+        notes.append(f"default: {AUTO}" + ("" if is_brief else f", or {_shown(field.default)} if not automatic"))
+    elif (
+        field.default is not PydanticUndefined and field.default is not None and not (is_brief and field.default == "")
+    ):
         notes.append(f"default: {_shown(field.default)}")
     schema = property_schema(model, name)
     if schema.get("type") in ("integer", "number") and not is_brief:

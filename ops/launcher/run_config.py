@@ -90,6 +90,7 @@ def _merge_unstarted(stored: Config, requested: Config, *, is_changed: bool) -> 
     """
     is_demo = task_name(stored) == BUILT_IN and "task.data" not in stored.stated
     dropped = set(BUDGET_KEYS) if BUDGET_KEYS & requested.stated.keys() else set()
+    dropped |= requested.automatic
     if "task.model" in requested.stated:
         dropped |= {*FIXED_SECTIONS, "sync"}
     elif is_changed and (is_demo or "run.task" in requested.stated):
@@ -113,7 +114,7 @@ def with_derived(requested: Config) -> Config:
     if device := requested.stated.get("worker.device"):
         derived.append(replace(device, key="evaluator.device"))
     models = {name: type(section) for name, section in requested.sections.items()}
-    return resolve(models, earlier=derived, flags=requested.stated.values())
+    return replace(resolve(models, earlier=derived, flags=requested.stated.values()), automatic=requested.automatic)
 
 
 def with_default_workers(config: Config) -> Config:
@@ -143,9 +144,15 @@ def check_local(requested: Config) -> None:
 
 
 def check_saving(config: Config) -> None:
-    every = config.section("evaluator", EvaluatorSettings).save_every
-    if every and not config.section("up", UpSettings).has_evaluator:
-        raise ConfigError(f"--save-every {every} needs the evaluator, which writes the models. Keep it switched on.")
+    """Raise ConfigError if models are to be kept without an evaluator."""
+    if (flag := saving_flag(config)) and not config.section("up", UpSettings).has_evaluator:
+        raise ConfigError(f"{flag} needs the evaluator, which writes the models. Keep it switched on.")
+
+
+def saving_flag(config: Config) -> str:
+    """Return a flag that makes the evaluator keep models, or "" if there is none."""
+    settings = config.section("evaluator", EvaluatorSettings)
+    return f"--save-every {settings.save_every}" if settings.save_every else "--save-best" * settings.save_best
 
 
 def check_ranks(config: Config, requested: Config) -> None:

@@ -24,9 +24,11 @@ from typing import Annotated, Any, Final, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from isles.proto.automatic import AUTO, AUTO_SETTINGS, is_auto
+from isles.proto.config.renamed import RENAMED_SETTINGS as RENAMED_SETTINGS  # noqa: PLC0414 - part of this module's API
 from isles.proto.errors import ConfigError, shown
 from isles.proto.ids import NAME_PATTERN, Name
-from isles.proto.run_record import BUDGET_MAX, Budget
+from isles.proto.run_record import BUDGET_MAX, Budget, SyncSettings
 
 VARIABLE_PREFIX: Final = "ISLES_"
 DASHBOARD_TOKEN_VARIABLE: Final = "ISLES_DASHBOARD__TOKEN"
@@ -39,15 +41,6 @@ URL_SETTINGS: Final = frozenset({"broker.index", "broker.blobs"})
 """Settings whose value may contain a password, which messages must not quote."""
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
 """Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
-RENAMED_SETTINGS: Final[Mapping[str, str]] = {
-    "sync.accounting": "sync.books",
-    "sync.max_staleness": "sync.horizon_versions",
-    "sync.sync_requests": "sync.has_cues",
-    "outer.max_token_rate_ratio": "outer.claim_factor",
-    "outer.max_negative_cosine": "outer.opposition_max",
-    "outer.max_consecutive_clips": "outer.clips_max",
-}
-"""Documented key -> key of the model field. Both are accepted; digests, logs and written files use the field's key."""
 CONFIG_BYTES_MAX: Final = 1 << 20
 """Size limit of a settings file. All settings with comments take under 20 KB."""
 TOML_ERRORS: Final = (ValueError, RecursionError)
@@ -135,6 +128,8 @@ class Config:
     sections: Mapping[str, BaseModel]
     stated: Mapping[str, Override]
     """Explicit overrides by dotted field key, each from the source with the highest precedence."""
+    automatic: frozenset[str] = frozenset()
+    """Dotted keys that were given as `auto`. They count as unset, whatever a lower layer says."""
 
     def section(self, name: str, model: type[_Section]) -> _Section:
         """Return one section. Raises KeyError if it was not resolved."""
@@ -177,9 +172,21 @@ def resolve(
     for one in map(_with_field_key, given):
         _check_key(one, models)
         stated[one.key] = one
+    automatic = frozenset(key for key, one in stated.items() if _is_automatic(one, models))
+    stated = {key: one for key, one in stated.items() if key not in automatic}
     wanted = set(known) or set(models)
     sections = {name: _build(name, model, stated) for name, model in models.items() if name in wanted}
-    return Config(sections, {key: one for key, one in stated.items() if key.partition(".")[0] in wanted})
+    return Config(sections, {key: one for key, one in stated.items() if key.partition(".")[0] in wanted}, automatic)
+
+
+def may_be_auto(model: type[BaseModel], name: str) -> bool:
+    """Return whether a setting takes the value `auto`, which is then also its default."""
+    return issubclass(model, SyncSettings) and name in AUTO_SETTINGS
+
+
+def _is_automatic(one: Override, models: Mapping[str, type[BaseModel]]) -> bool:
+    section, _, name = one.key.partition(".")
+    return may_be_auto(models[section], name) and is_auto(one.value)
 
 
 def from_assignment(text: str) -> Override:
@@ -232,7 +239,10 @@ def _properties(model: type[BaseModel]) -> dict[str, Any]:
 
 def allowed_values(model: type[BaseModel], name: str) -> str:
     """Describe a setting's valid values, such as `a whole number from 1 to 4096`."""
-    schema = property_schema(model, name)
+    return _allowed_by(property_schema(model, name)) + (f", or {AUTO}" if may_be_auto(model, name) else "")
+
+
+def _allowed_by(schema: Mapping[str, Any]) -> str:
     if families := [choice for choice in schema.get("anyOf", []) if "title" in choice]:  # names, and families of names
         names = ["one of " + ", ".join(_choices(schema))] if _choices(schema) else []
         return ", or ".join([*names, *(choice["description"] for choice in families)])
@@ -461,9 +471,11 @@ def _error_message(
 def _section_lines(name: str, settings: BaseModel, unset: Container[str]) -> str:
     fields = type(settings).model_fields
     lines = [f"[{name}]"]
+    if isinstance(settings, SyncSettings):
+        settings = settings.with_unset(key for key in AUTO_SETTINGS if f"{name}.{key}" in unset)
     for key, value in settings.model_dump(mode="json").items():
         text = fields[key].description if key in fields else None
-        if value is None or f"{name}.{key}" in unset:
+        if value is None or (f"{name}.{key}" in unset and not (may_be_auto(type(settings), key) and value == AUTO)):
             lines.append(f"# {key} is not set" + (f": {text}" if text else ""))
             continue
         lines += [f"# {text}"] if text else []

@@ -104,7 +104,7 @@ def test_an_explicit_or_stored_count_wins_and_a_small_model_keeps_the_presets(pr
     assert choose_num_fragments([10**6] * 268, sync) == count
     assert choose_num_fragments(large, sync) == 15
     assert choose_num_fragments([10**10], sync) == 1
-    for same in (SyncSettings(preset=preset, num_fragments=count), SyncSettings(**sync.model_dump())):
+    for same in (SyncSettings(preset=preset, num_fragments=count), SyncSettings(**sync.fixed_values())):
         assert (choose_num_fragments(large, same), same.digest) == (count, sync.digest)
 
 

@@ -1,0 +1,159 @@
+"""Sync settings that are saved and loaded again behave the same, and keep their bytes in a run record."""
+
+import copy
+import json
+import tomllib
+
+import pytest
+
+from isles.ops.admin.reconfigure import record_overrides
+from isles.ops.cli.history import as_json
+from isles.ops.launcher.run_config import merge_with_stored, with_derived
+from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.settings import section_models
+from isles.outer.settings import OuterSettings
+from isles.proto.automatic import AUTO_SETTINGS, FIXED_BY, automatic_keys
+from isles.proto.config.loader import Config, Override, resolve
+from isles.proto.config.renamed import RENAMED_SETTINGS
+from isles.proto.errors import ConfigError
+from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.messages import Init, pack, unpack
+from isles.proto.presets import PRESETS
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.workers.comm.join import NewRun
+from isles.workers.environment import default_sync
+
+MODELS = {"sync": SyncSettings}
+MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)
+DEFAULTS = SyncSettings().fixed_values()
+GIVEN = [
+    {},
+    {"quorum": 2, "bandwidth_mbit": 5.0},
+    {"is_deterministic": True},
+    *({"preset": name} for name in PRESETS),
+    *({name: DEFAULTS[name]} for name in sorted(AUTO_SETTINGS)),
+]
+
+
+def record_of(sync):
+    return NewRun("main", sync, Budget(tokens=1000)).record(MANIFEST)
+
+
+def flags(models=MODELS, **values):
+    return resolve(models, flags=[Override(f"sync.{name}", value, "a flag") for name, value in values.items()])
+
+
+def unpickled(sync):
+    loaded = SyncSettings.__new__(SyncSettings)
+    loaded.__setstate__(copy.deepcopy(sync.__getstate__()))
+    return loaded
+
+
+def through_file(sync, path):
+    path.write_text(Config({"sync": sync}, {}).to_toml())
+    return resolve(MODELS, file=path).sections["sync"]
+
+
+@pytest.mark.parametrize("given", GIVEN, ids=str)
+def test_saved_settings_create_the_same_run(given, tmp_path):
+    sync = SyncSettings(**given)
+    loaded = {
+        "dump": SyncSettings(**sync.model_dump()),
+        "short dump": SyncSettings(**sync.model_dump(exclude_defaults=True)),
+        "dict": SyncSettings(**dict(sync)),
+        "json": SyncSettings.model_validate_json(sync.model_dump_json()),
+        "toml": through_file(sync, tmp_path / "run.toml"),
+        "flags": flags(**{name: str(value) for name, value in sync.model_dump().items()}).sections["sync"],
+        "repr": eval(repr(sync)),
+        "copy": copy.deepcopy(sync.model_copy()),
+        "pickle": unpickled(sync),
+    }
+    for way, one in loaded.items():
+        assert (one, one.has_explicit_fragments, record_of(one)) == (
+            sync,
+            sync.has_explicit_fragments,
+            record_of(sync),
+        ), way
+
+
+def test_only_what_isles_chooses_is_written_as_auto():
+    def automatic(sync):
+        return {name for name, value in sync.model_dump().items() if value == "auto"}
+
+    assert automatic(SyncSettings()) == AUTO_SETTINGS
+    assert automatic(SyncSettings(preset="decoupled")) == {"num_fragments"}
+    partly = SyncSettings(outer_momentum=0.9)
+    assert (partly.model_dump()["outer_learning_rate"], partly.model_dump()["interval_steps"]) == (0.7, "auto")
+
+
+def test_auto_leaves_attributes_digest_and_wire_as_they_are():
+    sync = SyncSettings(**dict.fromkeys(AUTO_SETTINGS, "auto"))
+    assert (sync.interval_steps, sync.digest) == (48, SyncSettings(**DEFAULTS).digest)
+    record = record_of(sync).model_copy(update={"past_sync": (sync,)})
+    stored = json.loads(record.model_dump_json())
+    assert [stored["sync"], *stored["past_sync"]] == [DEFAULTS, DEFAULTS]
+    spelled_out = record.model_copy(update={"sync": SyncSettings(**DEFAULTS), "past_sync": (SyncSettings(**DEFAULTS),)})
+    assert pack(Init(run_record=record, versions=())) == pack(Init(run_record=spelled_out, versions=()))
+
+
+@pytest.mark.parametrize("given", [{}, {"interval_steps": 48}, {"preset": "decoupled"}], ids=str)
+def test_the_settings_of_a_received_record_show_and_keep_its_automatic_parts(given):
+    record = unpack(pack(Init(run_record=record_of(SyncSettings(**given)), versions=()))).run_record
+    [shown] = as_json(record, {}, 0, [])["settings"]
+    assert shown["interval_steps"] == (48 if given else "auto")
+    assert record_of(SyncSettings(**shown)).features == record.features
+    assert record.first_difference({f"sync.{name}": value for name, value in shown.items()}) is None
+
+
+def test_the_file_of_a_resumed_run_says_auto():
+    record = RunRecord.model_validate_json(record_of(SyncSettings(interval_steps=7)).model_dump_json())
+    models = section_models()
+    config = resolve(models, flags=record_overrides(record, resolve(models)))
+    written = tomllib.loads(config.to_toml(automatic_keys(record.features)))["sync"]
+    assert (written["interval_steps"], written["merge_rule"], written["num_fragments"]) == (7, "auto", 4)
+
+
+def test_auto_overrides_a_value_of_a_lower_layer(tmp_path, monkeypatch):
+    folder = RunFolder(tmp_path)
+    folder.config.write_text("[sync]\ninterval_steps = 7\n")
+    from_variable = resolve(MODELS, file=folder.config, environment={"ISLES_SYNC__INTERVAL_STEPS": "AUTO"})
+    from_flag = merge_with_stored(folder, with_derived(flags(section_models(), interval_steps="auto")), None)
+    for config in (from_variable, from_flag):
+        assert config.stated_in("sync") == {}
+        assert FIXED_BY.keys() <= set(record_of(config.sections["sync"]).features)
+    monkeypatch.setenv("ISLES_SYNC__INTERVAL_STEPS", "auto")
+    assert not default_sync().model_fields_set
+
+
+def test_auto_for_a_value_that_a_run_has_fixed_is_refused():
+    asked = flags(section_models(), interval_steps="auto")
+    assert record_overrides(record_of(SyncSettings()), asked)
+    with pytest.raises(ConfigError, match="interval_steps is fixed at 7"):
+        record_overrides(record_of(SyncSettings(interval_steps=7)), asked)
+
+
+def test_a_setting_that_is_never_automatic_refuses_auto():
+    with pytest.raises(ValueError, match="quorum"):
+        SyncSettings(quorum="auto")
+    with pytest.raises(ConfigError, match=r"from 1 to 100000$"):
+        flags(quorum="auto")
+    with pytest.raises(ConfigError, match=r"from 1 to 1000000, or auto$"):
+        flags(interval_steps="automatic")
+
+
+def test_a_copy_takes_auto_and_documented_names():
+    copied = SyncSettings(interval_steps=7).model_copy(update={"interval_steps": "auto", "max_staleness": 8})
+    assert repr(copied) == repr(SyncSettings(horizon_versions=8))
+    assert copied.interval_steps == 48
+
+
+def test_python_accepts_the_documented_names():
+    values = {"accounting": "published", "max_staleness": 8, "sync_requests": False}
+    values |= {"max_token_rate_ratio": 7.0, "max_negative_cosine": 0.25, "max_consecutive_clips": 9}
+    for documented, key in RENAMED_SETTINGS.items():
+        (section, name), field = documented.split("."), key.partition(".")[2]
+        settings = {"sync": SyncSettings, "outer": OuterSettings}[section](**{name: values[name]})
+        assert getattr(settings, field) == values[name]
+        assert section != "sync" or getattr(settings, name) == values[name]
+    with pytest.raises(ValueError, match="max_staleness = 8 conflicts with its old spelling horizon_versions = 9"):
+        SyncSettings(max_staleness=8, horizon_versions=9)
