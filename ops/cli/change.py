@@ -1,8 +1,9 @@
-"""`isles change`: change the budget or sync settings of a stopped run."""
+"""`isles change`: raise the budget of a run, or change the sync settings of a stopped one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,8 @@ from pydantic import BaseModel
 
 from isles.brokers.store.places import Place
 from isles.ops.admin.reconfigure import (
+    Changes,
+    RunningBroker,
     changed,
     check_budget,
     differences,
@@ -22,6 +25,7 @@ from isles.ops.admin.reconfigure import (
 )
 from isles.ops.cli.options import (
     HeadedOption,
+    Timeout,
     load_config,
     set_option,
     setting_options,
@@ -29,29 +33,44 @@ from isles.ops.cli.options import (
     shared_options,
 )
 from isles.ops.cli.store_options import PLACE
+from isles.ops.monitor.client import BrokerEndpoint, find_endpoint, key_option
 from isles.ops.settings import LogSettings
-from isles.proto.config.loader import Override, RunSettings, from_assignment, resolve
-from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import SyncSettings
+from isles.proto.config.loader import Config, Override, RunSettings, from_assignment, resolve
+from isles.proto.errors import ConfigError, StoreLockedError, UsageError
+from isles.proto.run_record import RunRecord, SyncSettings
 
 SECTIONS: Final = ("run", "sync", "log")
 BUDGETS: Final = ("run.tokens", "run.rounds")
-TEXT: Final = """Raise the budget or change the sync settings of a stopped run.
+NAMES_SHOWN: Final = 10
+TEXT: Final = """Raise the budget of a run, or change the sync settings of a stopped one.
 
-Stop all processes first and restart them afterwards; they read the settings from the broker. Every sync setting can
-change except the number of fragments. Pending contributions are still merged, workers resume from their checkpoints,
-and earlier versions can still be replayed.
+With --broker or --run-dir, this raises the budget while the run goes on, and reopens a finished run. Running processes
+follow it. Start again those that have exited.
 
-For a run of `isles up`, pass the new settings to `isles up` instead.
+With --store, stop all processes first and restart them afterwards; they read the settings from the broker. Every sync
+setting can change except the number of fragments. Pending contributions are still merged, workers resume from their
+checkpoints, and earlier versions can still be replayed.
+
+For a stopped run of `isles up`, pass the new settings to `isles up` instead.
 """
 
 
 def build(name: str) -> click.Command:
     parameters: list[click.Parameter] = [
+        click.Option(["--broker"], metavar="ADDRESS", help="Address of the running home broker."),
+        key_option(),
+        click.Option(
+            ["--run-dir"],
+            type=click.Path(path_type=Path),
+            metavar="DIR",
+            help="Use the broker of the `isles up` running there.",
+        ),
+        click.Option(
+            ["--timeout"], default=30.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
+        ),
         HeadedOption(
             ["--store", "--index", "store"],
             heading="Store",
-            required=True,
             type=PLACE,
             metavar="DIR|URL",
             help="The store folder or index URL of the stopped broker.",
@@ -64,25 +83,80 @@ def build(name: str) -> click.Command:
     return settings_command(name, TEXT, parameters, _change, example="sync.interval_steps")
 
 
-def _change(*, stated: Sequence[Override], config_file: Path | None, assignments: Sequence[str], store: Place) -> int:
+def _change(
+    *,
+    stated: Sequence[Override],
+    config_file: Path | None,
+    assignments: Sequence[str],
+    store: Place | None,
+    broker: str | None,
+    key: Path | None,
+    run_dir: Path | None,
+    timeout: float,
+) -> int:
+    is_running = broker is not None or run_dir is not None
+    if store is None and not is_running:
+        raise click.UsageError(
+            "Missing option '--store' for a stopped run, or '--broker' or '--run-dir' for a running one."
+        )
+    if store is not None and is_running:
+        raise click.UsageError("Pass either --store for a stopped run, or --broker or --run-dir for a running one.")
     requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
     _check_changeable(assignments)
-    record = read_record(store)
+    requested = replace(requested, stated={name: one for name, one in requested.stated.items() if name != "run.epochs"})
+    if store is not None:
+        _change_stopped(store, requested)
+    else:
+        _change_running(find_endpoint(broker, key, run_dir), requested, timeout)
+    return 0
+
+
+def _change_stopped(store: Place, requested: Config) -> None:
+    try:
+        record = read_record(store)
+    except StoreLockedError as error:
+        remedy = "To raise the budget of a running broker, pass --broker instead of --store."
+        raise StoreLockedError(f"{str(error).rstrip('.')}. {remedy}") from error
     if record is None:
         raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
-    requested = replace(requested, stated={key: one for key, one in requested.stated.items() if key != "run.epochs"})
+    new = _changed_record(record, requested)
+    if changes := differences(record, new):
+        write_record(store, new)
+    _report(new, changes, requested)
+
+
+def _change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds: float) -> None:
+    with closing(endpoint.connect("change")) as connection:
+        broker = RunningBroker(connection, endpoint.address, timeout_seconds)
+        new = _changed_record(broker.record, requested)
+        changes = differences(broker.record, new)
+        if others := {key: pair for key, pair in changes.items() if key not in BUDGETS}:
+            raise UsageError(
+                f"Only the budget can change while the broker runs, not {format_changes(others)}. Nothing was "
+                "changed. Stop all processes and pass --store, or give the settings to `isles up`."
+            )
+        outdated = broker.raise_budget(new.budget).outdated if changes else ()
+    _report(new, changes, requested)
+    if outdated:
+        more = f" and {len(outdated) - NAMES_SHOWN} more" if len(outdated) > NAMES_SHOWN else ""
+        names = ", ".join(outdated[:NAMES_SHOWN]) + more
+        click.echo(f"warning: these run an older isles, and keep the old budget until restarted: {names}", err=True)
+
+
+def _changed_record(record: RunRecord, requested: Config) -> RunRecord:
     check_budget(record, requested)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
     own = [one for key, one in requested.stated.items() if _is_changeable(key)]
     config = resolve(models, flags=[*record_overrides(record, requested), *own])
     sync, budget = config.section("sync", SyncSettings), config.section("run", RunSettings).budget
-    new = changed(record, sync, budget, requested.stated_in("sync"))
-    changes = differences(record, new)
+    return changed(record, sync, budget, requested.stated_in("sync"))
+
+
+def _report(record: RunRecord, changes: Changes, requested: Config) -> None:
     if not changes:
         click.echo(f"run {record.run}: nothing to change, it has these settings already")
-        return 0
-    write_record(store, new)
-    epoch = len(new.past_sync)
+        return
+    epoch = len(record.past_sync)
     settings = requested.section("log", LogSettings)
     if settings.file is not None:
         from isles.proto.observability.logs import make_logger
@@ -90,7 +164,6 @@ def _change(*, stated: Sequence[Override], config_file: Path | None, assignments
         logger = make_logger("change", record.run, file=settings.file, level=settings.level)
         logger.info("run.changed", settings_epoch=epoch, changes=changes)
     click.echo(f"run {record.run}, settings epoch {epoch}: {format_changes(changes)}")
-    return 0
 
 
 def _is_changeable(key: str) -> bool:

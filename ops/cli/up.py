@@ -48,7 +48,7 @@ from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.comm.run_record import task_name
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.base import PRETRAINED
@@ -96,7 +96,7 @@ def build(name: str) -> click.Command:
         *setting_options("up", "Local processes", own="up"),
         *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
         *setting_options("task", "Model and data", own="up"),
-        *setting_options("evaluator", "Run", own="up", only=("save_every",)),
+        *setting_options("evaluator", "Run", own="up", only=("save_every", "save_best")),
         *setting_options("run", "Run", own="up", only=run),
         *setting_options(
             "worker",
@@ -154,7 +154,7 @@ def _up(
         per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
         check_saving(config)
         summary = folder.read_summary()
-        is_finished = _is_finished(summary, has_script=bool(script))
+        is_finished = _is_finished(summary, record, has_script=bool(script))
         is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
         if not is_over and task_name(config) == PRETRAINED:
             check_hf_versions()
@@ -224,11 +224,15 @@ def _implied_run_dir(requested: Config, script: Sequence[str]) -> Override | Non
     return Override("up.run_dir", str(Path("runs", name)), "the flag --model")
 
 
-def _is_finished(summary: Mapping[str, Any] | None, *, has_script: bool) -> bool:
+def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *, has_script: bool) -> bool:
     """Whether the last start reached the budget. A script may finish before that, and can then run again."""
     if summary is None or summary.get("status") != "finished":
         return False
-    return not has_script or summary.get("progress", 0) >= 1
+    tokens, rounds = summary.get("tokens_merged"), summary.get("rounds_committed")
+    is_spent = True
+    if record is not None and isinstance(tokens, int) and isinstance(rounds, int):  # the budget may have been raised
+        is_spent = record.budget.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
+    return is_spent and (not has_script or summary.get("progress", 0) >= 1)
 
 
 def _report_finished(

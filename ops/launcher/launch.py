@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.metadata import version
 from pathlib import Path
 from shlex import quote
@@ -20,7 +20,7 @@ from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.report import RunFailedError, print_summary, typed_command, write_summary
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
-from isles.ops.launcher.run_config import all_times
+from isles.ops.launcher.run_config import all_times, saving_flag
 from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
 from isles.ops.launcher.script import Script, unset_keys
 from isles.ops.launcher.supervisor import Signals, Supervisor
@@ -162,7 +162,7 @@ class Launch:
             export_flags=self._export_flags,
             num_ranks=settings.ranks,
             script=self.script,
-            saves_models=self.config.section("evaluator", EvaluatorSettings).save_every > 0,
+            saves_models=bool(saving_flag(self.config)),
         )
         with chaos or nullcontext():
             end = supervisor.run()
@@ -205,6 +205,10 @@ class Launch:
     def _summarize(self, end: End, culprit: str, poller: StatusPoller, logger: Logger) -> str:
         """Write and print the summary. Return the reason why the run ended."""
         record = poller.record  # a script may have chosen its own settings
+        run_state = poller.status.run_state if poller.status else None
+        if end.status == "finished" and run_state and not run_state.is_finished and not self.script:
+            late = "The budget was raised after the workers had ended. Start `isles up` again to train on."
+            end = replace(end, warnings=(*end.warnings, late))
         summary = write_summary(
             self.folder,
             end,
@@ -222,7 +226,7 @@ class Launch:
         if self.is_json:
             click.echo(summary.model_dump_json(indent=2))
         else:
-            print_summary(self.folder, summary, record.budget if record else self.budget)
+            print_summary(self.folder, summary, run_state.budget if run_state else self.budget)
         return summary.text
 
 

@@ -43,6 +43,7 @@ from isles.proto.errors import RestartError, UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 from isles.workers.settings import RANK_VARIABLE
 
@@ -124,7 +125,7 @@ class Supervisor:
 
         `commands` holds each child's arguments after `isles`. `state` is saved to the folder periodically. `faults`
         supplies injected faults for display. `export_flags` are added to the final `isles export`. Each worker has
-        `num_ranks` processes, which run `script` if there is one. `saves_models` means that the run has `--save-every`.
+        `num_ranks` processes, which run `script` if there is one. `saves_models` means that the evaluator keeps models.
         """
         self._policy = supervision
         self._commands = commands
@@ -147,6 +148,7 @@ class Supervisor:
         self._finalizer: Finalizer | None = None
         self._has_asked_record = self._is_described = self._is_script_checked = False
         self._end: End | None = None
+        self._budget: Budget | None = None
         self._failed: set[str] = set()
         self._live: frozenset[str] = frozenset()
         self._logs = LogFollower({name: folder.log(name) for name in commands})
@@ -200,6 +202,7 @@ class Supervisor:
             return []
         self._note_changes(status)
         self._describe_model()
+        self._follow_budget(status)
         is_live = {learner.learner: learner.is_live for learner in status.learners}
         rounds, asked_at = status.totals.rounds_committed, self._poller.status_asked_at
         work: dict[str, float] = {learner.learner: learner.steps for learner in status.learners}
@@ -218,12 +221,22 @@ class Supervisor:
             self._has_asked_record = True
             self._poller.ask_record()
 
+    def _follow_budget(self, status: Status) -> None:
+        """Show the run's own budget, which a script may have set and an operator may raise."""
+        if status.run_state is None:
+            return
+        before, budget = self._budget, status.run_state.budget
+        self._budget = self._view.budget = budget
+        if before is not None and budget.exceeds(before):
+            self._view.progress_at_start = None
+            self._view.note(self._clock.now(), f"budget raised from {before.amount} to {budget.amount} {budget.unit}")
+
     def _check_script(self) -> list[Event]:
         """Compare the run that a script created with the settings that it was given, once."""
         record = self._poller.record
         if self._script is None or record is None or self._is_script_checked:
             return []
-        self._is_script_checked, self._view.budget = True, record.budget
+        self._is_script_checked, self._view.budget = True, self._budget or record.budget
         return [Misconfigured(text)] if (text := self._script.conflict(record)) else []
 
     def _busy(self) -> list[Event]:
@@ -374,7 +387,7 @@ class Supervisor:
             view.note(self._clock.now(), text)
         for child in list(self._logs.joining):
             view.note(self._clock.now(), f"{child} is {self._logs.joining.pop(child)}")
-        for text in list(self._logs.choices)[self._num_choices_shown :]:
+        for text in list(self._logs.choices.values())[self._num_choices_shown :]:
             view.note(self._clock.now(), text)
         self._num_choices_shown = len(self._logs.choices)
         view.devices = self._logs.devices

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from isles.proto.auth.key_files import client_file
+
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 CHANGES = {
@@ -88,6 +90,35 @@ def test_a_run_whose_processes_are_started_by_hand_is_changed_by_a_command(small
     process.send_signal(signal.SIGINT)
     process.communicate()
     assert "interval_steps = 24" in (small_run.run_dir / "config.toml").read_text(encoding="utf-8")
+
+
+@pytest.mark.long
+def test_a_running_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
+    process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-tape")
+    small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
+    worker = small_run.pid("us-0")
+    os.kill(worker, signal.SIGSTOP)
+    change = ("change", "--run-dir", small_run.run_dir, "--rounds=140")
+    try:
+        assert "Only the budget can change" in small_run.isles(*change, "--sync.quorum=2").stderr
+        assert (
+            "has the role worker"
+            in small_run.isles(*change, "--key", client_file(small_run.run_dir / "keys", "us-0")).stderr
+        )
+        assert small_run.isles(*change).stdout == "run main, settings epoch 0: run.rounds 100 -> 140\n"
+    finally:
+        os.kill(worker, signal.SIGCONT)
+    out, err = process.communicate()
+    assert process.returncode == 0, err
+    assert "budget raised from 100 to 140 rounds" in out
+    assert "--rounds 280" in out
+    summary = json.loads((small_run.run_dir / "summary.json").read_text())
+    assert (summary["rounds_committed"] >= 140, summary["restarts"], summary["warnings"]) == (True, 0, [])
+    assert round(summary["losses"][-1]["tokens"]) == summary["tokens_merged"]
+    history = small_run.ask("history", small_run.run_dir)["fragments"][0]["versions"]
+    rates = {one["version"]: one["learning_rate"] for one in history}
+    assert [rates[2], rates[61]] == pytest.approx([0.7 * (1 - 0.9 * 2 / 100), 0.7 * (1 - 0.9 * 120 / 140)])
+    assert small_run.isles("check", small_run.run_dir).returncode == 0
 
 
 # ------------------------------------------------------------------------------------------------------- given weights
