@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from isles.brokers.core import ledger, retention
+from isles.brokers.core.ending import Ending
 from isles.brokers.core.leases import Leases
 from isles.brokers.relay import upload_handlers
 from isles.brokers.relay.outbox import Outbox
@@ -202,6 +203,15 @@ def _assuming_an_update_chain_exists(patch: Patch) -> None:
     patch(retention, "has_update_chain", lambda *args: True)
 
 
+def _merging_late_work(patch: Patch) -> None:
+    patch(Ending, "is_late", lambda *args: False)
+
+
+def _keeping_the_budget_in_memory(patch: Patch) -> None:
+    original = ledger.put_run_record
+    patch(ledger, "put_run_record", lambda index, record: None if record.past_budgets else original(index, record))
+
+
 MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "fence": _without_the_fence,
     "ids-at-restart": _comparing_numbers_at_restart,
@@ -227,6 +237,8 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "relay-answers": _answering_for_the_home_broker,
     "old-states": _keeping_states_that_were_replaced,
     "way-to-head": _assuming_an_update_chain_exists,
+    "late-work": _merging_late_work,
+    "stored-budget": _keeping_the_budget_in_memory,
 }
 """Rule name -> function that disables the rule."""
 
@@ -241,9 +253,11 @@ FULL_SIMULATOR_MUTATIONS: Final = frozenset(
         "relay-receipt",
         "relay-answers",
         "way-to-head",
+        "late-work",
+        "stored-budget",
     }
 )
-"""Mutations that are detectable only with simulated disks, chunked transfers and relays."""
+"""Mutations that are detectable only with simulated disks, chunked transfers, relays or a budget."""
 
 
 def _patch_targets(target: object, name: str) -> list[object]:

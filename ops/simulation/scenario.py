@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
+from isles.ops.simulation.ending_scenario import is_ending_seed, with_first_budget
 from isles.ops.simulation.faults import Faults
 from isles.ops.simulation.relay_scenario import RelayScenario
 from isles.ops.simulation.values import LEARNERS_MAX
@@ -91,7 +92,7 @@ class Scenario:
             seed,
             replace(faults, kinds=faults.kinds | relays.kinds),
             routing,
-            with_automatic_sync(record),
+            with_first_budget(with_automatic_sync(record)),
             _draw_outer(rng),
             disk_seconds=rng.choice((0.001, 0.005, 0.02)),
             poll_steps=1 if sync.quorum >= QUORUM_LARGE else sync.num_fragments * rng.choice(POLL_STEPS),
@@ -117,6 +118,7 @@ class Scenario:
             f"{routing.versions_kept} versions kept",
             f"chunks of {routing.chunk_bytes} bytes",
             f"credit {routing.credit_chunks}",
+            *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
             *([str(self.relays)] if self.relays.regions else []),
         )
         kinds = ", ".join(sorted(self.faults.kinds))

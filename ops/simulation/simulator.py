@@ -20,7 +20,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
+from isles.brokers.core.events import Instruction
 from isles.ops.simulation.delivery import Delivery
+from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
 from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import (
     DELIVERIES_MIN,
@@ -309,6 +311,7 @@ DRAIN_SECONDS_MAX: Final = 240.0
 PHASE_CHECK_SECONDS: Final = 0.1
 """Interval between checks for the end of a phase."""
 OUTER_TICK_SECONDS: Final = 0.4
+OPERATOR_TICK_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 20.0
 """Interval at which a learner polls all fragments regardless of notifications."""
 HEARTBEAT_SECONDS: Final = 4.0
@@ -388,6 +391,8 @@ class Simulator:
         self._schedule_fault()
         timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
+        self.ending = EndingChecker(self.machine.broker.index)
+        self._operator = self._start_operator() if is_ending_seed(seed) else None
 
     # ------------------------------------------------------------------------------------------------------- randomness
 
@@ -478,6 +483,8 @@ class Simulator:
         return [process for delivery in self._deliveries for process in delivery.processes.values()]
 
     def _is_fault_phase_done(self) -> bool:
+        if self._operator is not None and self._operator.budget != BUDGETS[-1]:
+            return False
         return (
             self.invariants.num_versions_all >= self._num_faulty and self.num_faults >= self.scenario.faults.num_faults
         )
@@ -515,7 +522,9 @@ class Simulator:
         self.timeline.trace(f"{slot.name} starts {'with' if checkpoint else 'without'} a checkpoint")
         self.timeline.plan(self.timeline.now + slot.step_seconds, self._step, process, slot, LearnerTimers())
 
-    def _admit(self, name: str, region: str, actor: LearnerActor | OuterActor, delivery: Delivery) -> Process[Any]:
+    def _admit(
+        self, name: str, region: str, actor: LearnerActor | OuterActor | OperatorActor, delivery: Delivery
+    ) -> Process[Any]:
         process: Process[Any] = Process(name, region, b"", self._draw_clock(), actor, delivery)
         delivery.adopt(process)
         actor.start(process.clock.at(self.timeline.now))
@@ -640,6 +649,28 @@ class Simulator:
         if not process.is_zombie:
             self.replace(process, self.timeline.now + RESTART_SECONDS)
         self._end(process)
+
+    # ------------------------------------------------------------------------------------------------------- operator
+
+    def _start_operator(self) -> OperatorActor:
+        """Start the operator that raises the budget, and the checks on the end of the run."""
+
+        def observe(instructions: list[Instruction]) -> None:
+            self.invariants.observe(instructions)
+            self.ending.observe(instructions)
+
+        self.machine.broker.on_durable = observe
+        actor = OperatorActor(self._draw_token())
+        self._tick_operator(self._admit("operator", REGIONS[0], actor, self.delivery))
+        return actor
+
+    def _tick_operator(self, process: Process[OperatorActor]) -> None:
+        if process.actor.budget == BUDGETS[-1]:
+            self._end(process)
+            return
+        process.actor.tick(process.clock.at(self.timeline.now))
+        self.delivery.flush(process)
+        self.timeline.plan(self.timeline.now + OPERATOR_TICK_SECONDS, self._tick_operator, process)
 
     # --------------------------------------------------------------------------------------------------------- faults
 

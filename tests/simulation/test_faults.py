@@ -61,6 +61,8 @@ QUICK_SEEDS = {
     "relay-answers": 1,
     "old-states": 0,
     "way-to-head": 18,
+    "late-work": 15,
+    "stored-budget": 15,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 
@@ -118,6 +120,14 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
     assert replayed.returncode == 1
     first, again = (re.findall("fails after .*\n.*", text) for text in (said, replayed.stdout))
     assert first == again != []
+
+
+def test_a_seed_with_a_budget_has_final_models_and_late_work_behind_relays() -> None:
+    simulator = Simulator(15)
+    assert not simulator.run().fault
+    assert simulator.scenario.relays.regions
+    assert simulator.ending.num_final >= 2
+    assert simulator.ending.num_unused > 0
 
 
 def test_two_seeds_make_two_histories() -> None:

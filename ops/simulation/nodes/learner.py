@@ -20,6 +20,7 @@ from isles.proto.client.protocol import (
 )
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
+    Alive,
     AskVersion,
     BlobRef,
     Contribution,
@@ -35,6 +36,7 @@ from isles.proto.messages import (
     Progress,
     Rejected,
     Row,
+    RunState,
     VersionReply,
 )
 from isles.proto.run_record import SyncSettings
@@ -45,6 +47,8 @@ from isles.workers.sync.state_machine import SyncStateMachine
 
 BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""
+UNAWARE_STEPS = 4
+"""Steps that an incarnation takes even in a finished run, so that there is late work."""
 
 
 @dataclass
@@ -75,6 +79,8 @@ class LearnerActor:
     outbox: list[Send] = field(default_factory=list)
     is_stopped: bool = False
     has_left: bool = False
+    is_paused: bool = False
+    """It has seen the run finished, and submits its work without leaving until the budget is raised."""
     num_resets: int = 0
     offered: dict[ContributionId, int] = field(default_factory=dict)
     """Item counters of each offered contribution. If it is accepted, these items must reach the model."""
@@ -108,6 +114,7 @@ class LearnerActor:
         """Fragments whose update chain from the cached version failed. The next chain starts from a checkpoint."""
         self._notified: set[int] = set()
         """Fragments to request at the next poll. Several notifications result in one request."""
+        self._budget_amount = self._num_steps = 0
         self.client = Client(Hello(role="worker", id=self.learner, incarnation=self.incarnation))
 
     # ---------------------------------------------------------------------------------------------- simulator interface
@@ -137,8 +144,9 @@ class LearnerActor:
         """Report liveness and progress to the broker."""
         if not self.client.is_asking(Progress):
             steps, is_draining = self.session.num_steps, self.session.is_draining
+            is_drained = self.is_paused and self.session.is_drained
             costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
-            progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, costs=costs)
+            progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, is_drained=is_drained, costs=costs)
             self._handle_client_output(self.client.ask(progress, now), now)
 
     def step(self, now: float) -> None:
@@ -146,6 +154,7 @@ class LearnerActor:
         if not self.session.is_ready or self.is_stopped:
             self.boundary(now)
             return
+        self._num_steps += 1
         item = self.session.cursor.get(self.index, 0)
         item_id = item_id_of(self.index, item)
         for fragment in self.theta:
@@ -156,7 +165,7 @@ class LearnerActor:
     def boundary(self, now: float) -> None:
         """Run the state machine at a step boundary without training, and leave once drained."""
         self._dispatch(events.Boundary(), now)
-        if self.session.is_draining and self.session.is_drained and not self.has_left:
+        if self.session.is_draining and self.session.is_drained and not self.has_left and not self.is_paused:
             self.has_left = True
             self._handle_client_output(self.client.ask(Leave(), now), now)
 
@@ -280,6 +289,17 @@ class LearnerActor:
                     self._handle_complete_replies(now)
             case Error() if isinstance(ask, AskVersion):
                 self._asking.discard(ask.fragment)
+            case Alive(run_state=RunState() as state) if state.budget.amount >= self._budget_amount:
+                self._follow_run(state, now)
+
+    def _follow_run(self, state: RunState, now: float) -> None:
+        is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount
+        if state.is_finished and not self.session.is_draining and self._num_steps >= UNAWARE_STEPS:
+            self.is_paused = True
+            self._dispatch(events.DrainRequested(), now)
+        elif self.is_paused and is_raised and not state.is_finished:
+            self.is_paused = False
+            self.session.resume()
 
     def _missing(self, reply: VersionReply) -> list[BlobRef]:
         begin = [] if reply.snapshot is None else [reply.snapshot.parameters]

@@ -1,0 +1,139 @@
+"""Seeds whose run finishes several times during the faults, and whose operator raises its budget each time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from isles.brokers.core import events as broker
+from isles.brokers.core import ledger
+from isles.brokers.store.index import Index
+from isles.proto.client.protocol import Answered, Client, Instruction, Send
+from isles.proto.messages import Alive, AskHeads, BudgetRaised, Heads, Hello, Message, RaiseBudget, RunState
+from isles.proto.run_record import Budget, RunRecord
+
+SEED_PERIOD: Final = 23
+"""With SEED_OFFSET, selects the seeds. Some of them also have relays."""
+SEED_OFFSET: Final = 15
+BUDGETS: Final = (Budget(rounds=10), Budget(rounds=30), Budget(rounds=50), Budget(rounds=1 << 40))
+"""The run's budgets in turn. The last is never reached."""
+FINAL_POLLS: Final = 5
+"""Polls for which the operator leaves a model final, so that late work can arrive."""
+
+
+def is_ending_seed(seed: int) -> bool:
+    return seed % SEED_PERIOD == SEED_OFFSET
+
+
+def with_first_budget(record: RunRecord) -> RunRecord:
+    """Give the run a budget that it reaches early, if the seed is an ending one."""
+    return record.model_copy(update={"budget": BUDGETS[0]}) if is_ending_seed(record.seed) else record
+
+
+@dataclass
+class OperatorActor:
+    """Raises the budget once the model is final, except for the second time, when it does not wait for the drain."""
+
+    incarnation: str
+    budget: Budget = BUDGETS[0]
+    """The largest budget that the broker has acknowledged."""
+    outbox: list[Send] = field(default_factory=list)
+    _num_final: int = 0
+
+    def __post_init__(self) -> None:
+        self.client = Client(Hello(role="operator", id="operator", incarnation=self.incarnation))
+
+    def start(self, now: float) -> None:
+        self._handle(self.client.start(now), now)
+
+    def receive(self, message: Message, payload: bytes | None, now: float) -> None:
+        self._handle(self.client.handle(message, now, payload), now)
+
+    def tick(self, now: float) -> None:
+        """Advance the client's timers, and poll the run's state."""
+        self._handle(self.client.tick(now), now)
+        if not self.client.is_asking(AskHeads) and not self.client.is_asking(RaiseBudget):
+            self._handle(self.client.ask(AskHeads(), now), now)
+
+    def _handle(self, instructions: list[Instruction], now: float) -> None:
+        for instruction in instructions:
+            match instruction:
+                case Send():
+                    self.outbox.append(instruction)
+                case Answered(RaiseBudget(budget=budget), reply):
+                    assert isinstance(reply, BudgetRaised), f"a larger budget was refused: {reply}"
+                    self.budget, self._num_final = budget, 0
+                case Answered(_, Heads(run_state=RunState() as state)):
+                    self._see(state, now)
+
+    def _see(self, state: RunState, now: float) -> None:
+        assert state.budget == self.budget, "an acknowledged budget was lost"
+        self._num_final += bool(state.final_versions)
+        if self._num_final >= FINAL_POLLS or (state.is_finished and self.budget == BUDGETS[1]):
+            larger = BUDGETS[BUDGETS.index(self.budget) + 1]
+            self._handle(self.client.ask(RaiseBudget(budget=larger), now), now)
+
+
+class EndingChecker:
+    """Checks the end of a run against the instructions of each durable transaction. The budget must be in rounds."""
+
+    def __init__(self, index: Index) -> None:
+        self.num_unused = self.num_final = 0
+        self._index = index
+        self._budget = BUDGETS[0]
+        self._num_versions = 0
+        self._joined: set[str] = set()
+        """Incarnations that joined while the budget was not spent."""
+        self._draining: set[str] = set()
+        """Incarnations with work that was accepted after the budget was spent."""
+        self._is_final = False
+
+    @property
+    def _is_spent(self) -> bool:
+        return self._num_versions >= self._budget.amount
+
+    def observe(self, instructions: Iterable[broker.Instruction]) -> None:
+        """Check the instructions of a transaction that has just become durable."""
+        for instruction in instructions:
+            match instruction:
+                case broker.Log(event=event, fields=fields):
+                    self._on_event(event, str(fields.get("incarnation")))
+                case broker.Send(message=Alive(run_state=state) | Heads(run_state=state)) if state is not None:
+                    self._on_state(state)
+
+    def _on_event(self, event: str, incarnation: str) -> None:
+        match event:
+            case "client.joined" if not self._is_spent:
+                self._joined.add(incarnation)
+            case "round.committed":
+                assert not self._is_final, "the final model has changed"
+                self._num_versions += 1
+            case "contribution.accepted" if self._is_spent:
+                assert not self._is_final, "work was accepted for a final model"
+                assert incarnation in self._joined, "work was accepted from a learner that joined a finished run"
+                self._draining.add(incarnation)
+            case "contribution.unused":
+                assert self._is_spent, "work was left unused before the budget was spent"
+                assert self._is_final or incarnation not in self._draining, "the work of a draining learner is unused"
+                self.num_unused += 1
+            case "model.final":
+                assert self._is_spent, "the model is final before the budget is spent"
+                assert not any(self._index.num_pending().values()), "the model is final while work is pending"
+                self._is_final = True
+                self.num_final += 1
+            case "run.changed":
+                record = ledger.run_record(self._index)
+                assert record is not None
+                assert record.budget.exceeds(self._budget), "a raised budget is not in the store"
+                self._budget, self._is_final = record.budget, False
+                self._draining.clear()
+                self._joined.update(one.incarnation for one in self._index.learners())
+
+    def _on_state(self, state: RunState) -> None:
+        assert (state.budget, state.is_finished) == (self._budget, self._is_spent), "a client is told a wrong budget"
+        if state.final_versions:
+            heads = tuple(head.version for head in self._index.heads())
+            assert state.final_versions == heads, "the final versions are not the newest"
+        else:
+            assert not self._is_final, "a final model was reopened without a larger budget"
