@@ -264,7 +264,7 @@ def test_round_trips_do_not_grow_with_the_learners(stage, outer, contribute, mer
         for number in range(num_learners):
             worker, data = stage.member("worker", f"w-{number}", f"{number:016x}"), f"{version} {number}".encode()
             worker.join()
-            made.append(contribute(worker, version, base=version, data=data))
+            made.append(contribute(worker, version, base=version, tokens=1, data=data))  # the run must not finish
             worker.send(Offer(contribution=made[-1]), data)
             worker.ask(Progress(tokens=version + 1, steps=version + 1))
         outer.join()
