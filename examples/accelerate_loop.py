@@ -36,6 +36,7 @@ def main() -> None:
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
                 sampler.step(tokens=BATCH_SIZE * ACCUMULATION, metrics={"loss": loss})
+        learner.load_final_weights()
 
     points = points.to(accelerator.device)
     accelerator.print(f"loss {functional.mse_loss(model(points), points.sin()).item():.4f}")

@@ -57,10 +57,17 @@ def test_the_example_loop_finishes_with_two_learners(address: str, root: Path, t
 @pytest.mark.long
 @pytest.mark.timeout(4 * RUN_SECONDS)
 @pytest.mark.parametrize(
-    ("example", "loss_max"),
-    [("transformers_trainer", 1.0), ("trl_sft", 2.0), ("lightning_module", 0.1), ("accelerate_loop", 0.1)],
+    ("example", "metric", "low", "high"),
+    [
+        ("transformers_trainer", "loss", 0, 1.0),
+        ("trl_sft", "loss", 0, 2.0),
+        ("trl_dpo", "loss", 0, 0.1),  # 0.69 before training
+        ("trl_grpo", "reward", 0.7, 1),  # 0.07 before training
+        ("lightning_module", "loss", 0, 0.1),
+        ("accelerate_loop", "loss", 0, 0.1),
+    ],
 )
-def test_a_framework_example_learns_and_finishes_its_run(address, root, tmp_path, example, loss_max):
+def test_a_framework_example_learns_and_finishes_its_run(address, root, tmp_path, example, metric, low, high):
     variables = {"ISLES_WORKER__BROKER": address, "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
     result = subprocess.run(
         [sys.executable, root / "examples" / f"{example}.py"],
@@ -73,4 +80,4 @@ def test_a_framework_example_learns_and_finishes_its_run(address, root, tmp_path
     )
     assert result.returncode == 0, result.stderr
     assert "not the final one" not in result.stderr
-    assert float(result.stdout.rpartition("loss ")[2]) < loss_max
+    assert low <= float(result.stdout.rpartition(f"{metric} ")[2]) <= high

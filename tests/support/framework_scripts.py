@@ -42,6 +42,8 @@ class Script:
         self.folder, self.stop_at, self.scheduler = folder, stop_at, scheduler
         self.rows = make_rows(size) if rows is None else rows
         self.net, self.rates, self.callbacks = Net(), [], []
+        self.validated = []
+        """The weights at each validation."""
         self.use_gpu = torch.cuda.device_count() >= self.num_ranks > 1
         if world is not None:
             self.callbacks = [self.callback(learner=name, connect=world.transport.connect, sync=world.sync, **options)]
@@ -68,6 +70,9 @@ class TransformersScript(Script):
         class Watch(transformers.TrainerCallback):
             def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
                 script.rates.append(optimizer.param_groups[0]["lr"])
+
+            def on_evaluate(self, args, state, control, **_):
+                script.validated.append(script.values)
 
             def on_step_end(self, args, state, control, **_):
                 if state.global_step == script.stop_at:
@@ -108,6 +113,10 @@ class Module(lightning.LightningModule):
     def training_step(self, batch):
         return self.net(**batch)["loss"]
 
+    def validation_step(self, batch):
+        self.script.validated.append(self.script.values)
+        self.log("steps", float(self.global_step), batch_size=1)
+
     def on_before_optimizer_step(self, optimizer):
         self.script.rates.append(optimizer.param_groups[0]["lr"])
 
@@ -130,6 +139,7 @@ class LightningScript(Script):
 
     def train(self, steps=-1, epochs=1, accumulation=1, workers=0, resume=None, interval="step", loader=None, **others):
         self.checkpoint = self.folder / "last.ckpt"
+        held_out = DataLoader(make_rows(4), 4) if "check_val_every_n_epoch" in others else None
         self.trainer = lightning.Trainer(
             max_steps=steps,
             max_epochs=epochs if steps < 0 else -1,
@@ -138,6 +148,7 @@ class LightningScript(Script):
             devices=self.num_ranks,
             callbacks=list(self.callbacks),
             logger=False,
+            num_sanity_val_steps=0,
             enable_checkpointing=len(self.callbacks) > 1,
             enable_progress_bar=False,
             enable_model_summary=False,
@@ -145,5 +156,5 @@ class LightningScript(Script):
         )
         if loader is None:
             loader = DataLoader(self.rows, BATCH_SIZE, shuffle=isinstance(self.rows, list), num_workers=workers)
-        self.trainer.fit(Module(self, interval), loader, ckpt_path=resume)
+        self.trainer.fit(Module(self, interval), loader, held_out, ckpt_path=resume)
         return self

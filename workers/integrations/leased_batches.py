@@ -67,7 +67,15 @@ class LeasedBatches:
         the batch is filled from the learner's own permutation of all examples.
         """
         learner = self._learner
-        count = batch_size * learner.data_world_size
+        slots = self._draw(batch_size * learner.data_world_size)
+        return [self._index(*slot) for slot in slots[learner.data_rank :: learner.data_world_size]]
+
+    def draw_shared(self, count: int) -> list[int]:
+        """Return the same `count` indices on all ranks. It waits as `draw` does."""
+        return [self._index(*slot) for slot in self._draw(count)]
+
+    def _draw(self, count: int) -> list[_Slot]:
+        learner = self._learner
         slots, self._rewound = self._rewound[:count], self._rewound[count:]
         self._fill(slots, count)
         if len(slots) < count and learner.is_awaiting_shards:
@@ -82,7 +90,7 @@ class LeasedBatches:
                 slots += [(None, self._own_position + offset) for offset in range(num_missing)]
                 self._own_position += num_missing
         self._drawn.append(slots)
-        return [self._index(*slot) for slot in slots[learner.data_rank :: learner.data_world_size]]
+        return slots
 
     def deliver(self) -> int:
         """Record that the loop received the oldest drawn batch, and return its size on this rank."""

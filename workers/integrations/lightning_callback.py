@@ -1,9 +1,13 @@
 """Make a Lightning `Trainer` a learner of a run."""
 
+# Lightning has no public way to replace a loader, to defer SIGTERM or to trigger a checkpoint callback.
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import inspect
 import math
+import signal
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -13,10 +17,12 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
+from isles.workers.data.loader_signals import protect_loader_workers
 from isles.workers.integrations.loaders import check_divisible, count_text_tokens, indivisible
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import Session, check_options, own_folder
+from isles.workers.integrations.sigterm import DeferredSigterm
 from isles.workers.learner import Learner
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
@@ -57,7 +63,10 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         self._count_tokens = count_tokens or count_text_tokens
         self._options = options
         self._session: Session | None = None
-        self._global_step = 0
+        self._sigterm: DeferredSigterm | None = None
+        self._global_step = self._first_step = 0
+        self._is_validated = False
+        """Whether a validation has seen the present weights."""
         self._losses: list[Any] = []
         """Detached losses of the batches since the last optimizer step."""
         self._tokens: int | None = None
@@ -65,7 +74,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the learner, so that the trainer can be copied or sent to a spawned process."""
-        return {**vars(self), "_session": None}
+        return {**vars(self), "_session": None, "_sigterm": None}
 
     @property
     def learner(self) -> Learner:
@@ -73,6 +82,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         return self._started.learner
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        protect_loader_workers(self)  # Lightning starts the first workers before `on_train_start`
         for saver in trainer.checkpoint_callbacks:
             if stage == "fit" and isinstance(saver, callbacks.ModelCheckpoint):
                 saver.setup(trainer, module, stage)  # resolves the default folder
@@ -97,11 +107,18 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             num_steps=num_steps,
             world_size=trainer.world_size,
         )
-        self._session = session = Session(script, self._options, self._count_tokens)
-        self._global_step, self._tokens = trainer.global_step, None
+        # Lightning's own handler stops the ranks at different points, from which they cannot submit their work.
+        script_handler = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
+        self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(type(trainer.fit_loop).run).__code__, script_handler)
+        sigterm.install()  # Lightning restores the script's handler when `fit` ends
+        self._session = session = Session(
+            script, self._options, self._count_tokens, lambda: sigterm.is_received or trainer.received_sigterm
+        )
+        self._global_step = self._first_step = trainer.global_step
+        self._tokens = None
         if session.loader is not None:
             # Lightning has no hook that replaces a loader, and has already started to iterate the script's.
-            fetcher = trainer.fit_loop._data_fetcher  # noqa: SLF001
+            fetcher = trainer.fit_loop._data_fetcher
             fetcher.teardown()
             fetcher.combined_loader.flattened = [session.loader]
             iter(fetcher)
@@ -124,11 +141,25 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             losses, self._losses = self._losses, []
             loss = sum(losses) / len(losses) if losses else None
             session.step(self._tokens, {**trainer.callback_metrics, "loss": loss})
-            self._global_step, self._tokens = trainer.global_step, None
-            trainer.should_stop |= session.is_over
+            self._global_step, self._tokens, self._is_validated = trainer.global_step, None, False
+            if session.is_terminated:  # Lightning now raises SIGTERMException, at the same point on all ranks
+                trainer._signal_connector.received_sigterm = True
+            else:
+                trainer.should_stop |= session.is_over
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        self._is_validated = True
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        self._started.leave()
+        session = self._started
+        was_over = session.is_over
+        session.leave()
+        if session.is_terminated:
+            raise SIGTERMException
+        if self.learner.budget_reached and trainer.global_step > self._first_step:
+            self._validate_and_save(trainer, has_new_weights=not was_over)
+        if self._sigterm is not None and self._sigterm.is_received:  # it came after the last step
+            raise SIGTERMException
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         if self._session is not None:
@@ -142,6 +173,25 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         if self._session is None:
             raise UsageError("IslesLightningCallback has no learner yet. Call trainer.fit() first.")
         return self._session
+
+    def _validate_and_save(self, trainer: Any, *, has_new_weights: bool) -> None:
+        """Validate and save the run's last weights, which the script's intervals in epochs or steps may have missed."""
+        if trainer.enable_validation and (has_new_weights or not self._is_validated):
+            trainer.validating = True
+            trainer.fit_loop.epoch_loop.val_loop.run()
+            trainer.training = True
+        for saver in trainer.checkpoint_callbacks:
+            if isinstance(saver, callbacks.ModelCheckpoint):
+                _save_once(trainer, saver, has_new_weights=has_new_weights)
+
+
+def _save_once(trainer: Any, saver: Any, *, has_new_weights: bool) -> None:
+    """Offer the present weights to a `ModelCheckpoint` that has an interval and has not saved them yet."""
+    has_interval = saver.every_n_epochs or saver._every_n_train_steps or saver._train_time_interval is not None
+    if has_interval and (has_new_weights or saver._last_global_step_saved != trainer.global_step):
+        metrics = saver._monitor_candidates(trainer)
+        saver._save_topk_checkpoint(trainer, metrics)
+        saver._save_last_checkpoint(trainer, metrics)
 
 
 def _check_supported(trainer: Any, module: Any) -> None:

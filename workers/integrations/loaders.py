@@ -47,14 +47,8 @@ def indivisible(what: str) -> UsageError:
     )
 
 
-def check_divisible(loader: Any, batch_sampler: Any, shuffler: type = RandomSampler) -> None:
-    """Raise UsageError unless the loader reads each example once per epoch, in batches of one size.
-
-    Args:
-        loader: The script's loader.
-        batch_sampler: Its batch sampler, without the framework's wrappers.
-        shuffler: The framework's own subclass of `RandomSampler`.
-    """
+def check_replaceable(loader: Any, batch_sampler: Any) -> None:
+    """Raise UsageError unless the loader returns plain batches of indexed examples, in order."""
     if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
         raise indivisible(f"a {type(loader).__name__} as its loader")
     if isinstance(loader.dataset, IterableDataset):
@@ -63,12 +57,27 @@ def check_divisible(loader: Any, batch_sampler: Any, shuffler: type = RandomSamp
         raise indivisible("batch_size=None" if batch_sampler is None else type(batch_sampler).__name__)
     if not loader.in_order:
         raise indivisible("in_order=False")
+
+
+def check_divisible(loader: Any, batch_sampler: Any, shuffler: type = RandomSampler) -> None:
+    """Raise UsageError unless the loader reads each example once per epoch, in batches of one size.
+
+    Args:
+        loader: The script's loader.
+        batch_sampler: Its batch sampler, without the framework's wrappers.
+        shuffler: The framework's own subclass of `RandomSampler`.
+    """
+    check_replaceable(loader, batch_sampler)
     sampler: Any = batch_sampler.sampler
     if type(sampler) not in {RandomSampler, SequentialSampler, DistributedSampler, shuffler}:
         raise indivisible(type(sampler).__name__)
     source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
     if len(source) != dataset_size(loader) or getattr(sampler, "replacement", False):
         raise indivisible(f"a {type(sampler).__name__} that does not read each example once")
+    warn_if_sequential(sampler)
+
+
+def warn_if_sequential(sampler: Any) -> None:
     if isinstance(sampler, SequentialSampler) or not getattr(sampler, "shuffle", True):
         warnings.warn(
             "isles shuffles the training data, although the loader is sequential. To keep the order, give each "

@@ -8,6 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from isles.proto.errors import UsageError
+from isles.workers.data.loader_signals import shield_spawned_workers
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import check_prefetching
 from isles.workers.learner import Learner
@@ -29,6 +30,7 @@ class LeasedSampler(Sampler[list[int]]):
                     ...
                     optimizer.step()
                     sampler.step(tokens=32)
+                learner.load_final_weights()
 
     Args:
         learner: A started learner.
@@ -77,6 +79,7 @@ class LeasedSampler(Sampler[list[int]]):
                 "do not pass it to accelerator.prepare: the sampler already divides the data among ranks."
             )
         check_prefetching(learner, loader, self._batch_size)
+        shield_spawned_workers(loader)
         self._leased.rewind()
         self._num_steps, self._is_starting = learner.num_steps, True
         try:

@@ -17,6 +17,22 @@ from isles.workers.integrations.schedulers import DrivenScheduler
 
 
 @dataclass(frozen=True)
+class Groups:
+    """The generation batches of TRL's online trainers, such as `GRPOTrainer`. Sizes are over all ranks."""
+
+    num_prompts: int
+    """Different examples in a generation batch."""
+    size: int
+    """Consecutive copies of each prompt, one per completion."""
+    num_repeats: int
+    """Times that the loader returns a generation batch: once for each forward and backward pass on its completions."""
+
+    @property
+    def num_rows(self) -> int:
+        return self.num_prompts * self.size
+
+
+@dataclass(frozen=True)
 class ScriptData:
     """A loader whose examples are to be divided among learners. Sizes are per rank."""
 
@@ -28,9 +44,13 @@ class ScriptData:
     """Batches per optimizer step. The last step of an epoch may have fewer."""
     num_ranks: int
     """Ranks that read different batches."""
+    groups: Groups | None = None
+    """If set, an example is a completion, and `batch_size` counts those of one forward and backward pass."""
 
     @property
     def epoch_examples(self) -> int:
+        if self.groups is not None:
+            return self.num_batches * self.batch_size
         return min(self.num_batches * self.batch_size, math.ceil(dataset_size(self.loader) / self.num_ranks))
 
     def examples_in(self, num_steps: int) -> int:

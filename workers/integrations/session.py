@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import time
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,7 +15,9 @@ from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Budget, Scalar
+from isles.workers.data.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
+from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import (
     TokenCounter,
@@ -56,10 +58,15 @@ class Session:
         script: What the framework is about to train.
         options: Keyword arguments of `Learner`.
         count_tokens: Counts the tokens of a batch.
+        is_terminated: Returns whether this process has received SIGTERM. It is added to the option `should_stop`.
     """
 
     def __init__(
-        self, script: Script, options: Mapping[str, Any], count_tokens: TokenCounter = count_text_tokens
+        self,
+        script: Script,
+        options: Mapping[str, Any],
+        count_tokens: TokenCounter = count_text_tokens,
+        is_terminated: Callable[[], bool] = lambda: False,
     ) -> None:
         if hasattr(script.optimizer, "eval"):
             raise UsageError(
@@ -68,6 +75,10 @@ class Session:
             )
         self._script = script
         options = _with_new_run(script, options, count_tokens)
+        self._has_own_stop = "should_stop" in options
+        should_stop = options.get("should_stop", lambda: False)
+        options["should_stop"] = lambda: is_terminated() or should_stop()
+        self._is_terminated = is_terminated
         if script.world_size > 1:
             options.setdefault("process_group", distributed.group.WORLD)
         default_timeout = inspect.signature(Learner).parameters["drain_timeout_seconds"].default
@@ -76,17 +87,19 @@ class Session:
         learner.start()
         self.is_over = False
         """Whether the learner has left the run, so that the framework must stop."""
+        self.is_terminated = False
+        """Whether it has left because some rank received SIGTERM. Equal on all ranks."""
         self.loader: DataLoader[Any] | None = None
         """The loader to use instead of the script's."""
         self._leased: LeasedBatches | None = None
+        self._sampler: EpochSampler | None = None
         self._examples = 0
         try:
             recorded = learner.record.task_settings
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
             """What every example counts for if the budget came from a script; 0 if the batches must be counted."""
             self._start_fraction = float(recorded.get(START_FRACTION) or 0)
-            self._first_progress = learner.progress
-            self._first_tokens = learner.tokens
+            self._tokens_of_others = learner.progress * (learner.record.budget.tokens or 0) - learner.tokens
             self.reseed()
             if script.data is not None:
                 self._divide(script.data)
@@ -107,7 +120,7 @@ class Session:
 
     def end_batch(self, num_examples: int = 0) -> None:
         """Record a forward and backward pass. `num_examples` is used only if the script keeps its own loader."""
-        self._examples += num_examples if self._leased is None else self._leased.deliver()
+        self._examples += num_examples if self._sampler is None else self._sampler.deliver()
 
     def step(self, tokens: int | None, metrics: Mapping[str, Any] | None = None) -> None:
         """Record an optimizer step with this rank's tokens, or None to count its examples. May set `is_over`."""
@@ -121,19 +134,30 @@ class Session:
             self.close()
             raise
 
-    def leave(self, timeout_seconds: float | None = None) -> None:
-        """Submit the remaining work and leave the run. Idempotent."""
+    def leave(self, *, is_stalled: bool = False) -> None:
+        """Submit the remaining work, leave the run, and load its final weights if it is ending. Idempotent.
+
+        Args:
+            is_stalled: Whether a wait for the end of the run has timed out already.
+        """
         if self.is_over:
             return
         learner = self.learner
         try:
-            learner.drain(timeout_seconds)
+            is_ending = learner.budget_reached and not is_stalled and not learner.stop_requested
+            if learner.stop_requested:
+                self.is_terminated = not self._has_own_stop or learner.broadcast(self._is_terminated())
+            if is_ending:
+                learner.load_final_weights()  # logs a warning if it cannot
+            else:
+                learner.drain(0.0 if is_stalled and not learner.is_connected else None)  # an upload may be under way
         finally:
             self.close()
-        if not learner.is_finished and not learner.stop_requested:
+        if not is_ending and not learner.stop_requested:
+            remedy = "Other learners, or another start of this script, can finish the run"
             warnings.warn(
                 f"Learner {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
-                "not the final one. Other learners, or another start of this script, can finish the run.",
+                f"not the final one. {'`isles export` writes that one' if learner.is_finished else remedy}.",
                 stacklevel=2,
             )
 
@@ -159,7 +183,9 @@ class Session:
             )
         check_prefetching(learner, data.loader, data.batch_size)
         self._leased = LeasedBatches(learner, size)
-        self.loader = with_batches(data.loader, _EpochSampler(self, self._leased, data))
+        self._sampler = EpochSampler(learner, self._leased, data, lambda: self.is_over)
+        self.loader = with_batches(data.loader, self._sampler)
+        shield_spawned_workers(self.loader)
 
     def _follow_run(self, step_min: int) -> None:
         """Leave if the run is over, else set the learning rate of the next step."""
@@ -172,39 +198,17 @@ class Session:
             if learner.merged_progress > merged:
                 deadline = time.monotonic() + self._timeout_seconds
             if learner.broadcast(time.monotonic() >= deadline):
-                self.leave(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
+                self.leave(is_stalled=True)
                 return
         if learner.is_finished or learner.stop_requested:
             self.leave()
             return
         progress = learner.progress
         if budget := learner.record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
-            progress = max(progress, self._first_progress + (learner.tokens - self._first_tokens) / budget)
+            progress = max(progress, (self._tokens_of_others + learner.tokens) / budget)
         step = self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
         for scheduler in self._script.schedulers:
             scheduler.advance_to(max(step, step_min))
-
-
-class _EpochSampler:
-    """A batch sampler over leased examples, with epochs as long as the script's own."""
-
-    def __init__(self, session: Session, leased: LeasedBatches, data: ScriptData) -> None:
-        self._session = session
-        self._leased = leased
-        self._data = data
-        self.batch_size = data.batch_size
-        self.num_processes = data.num_ranks
-        """Accelerate computes the total batch size from this and `batch_size`."""
-
-    def __len__(self) -> int:
-        return self._data.num_batches
-
-    def __iter__(self) -> Iterator[list[int]]:
-        self._leased.rewind()
-        for num_left in range(self._data.epoch_examples, 0, -self.batch_size):
-            if self._session.is_over:
-                return
-            yield self._leased.draw(min(num_left, self.batch_size))
 
 
 def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: TokenCounter) -> dict[str, Any]:

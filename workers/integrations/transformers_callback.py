@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
+import math
+import signal
 import warnings
 from pathlib import Path
 from typing import Any, Final
@@ -9,13 +12,14 @@ from typing import Any, Final
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 from accelerate.optimizer import AcceleratedOptimizer
 from torch.utils.data import IterableDataset
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
 
-from isles.proto.errors import UsageError
-from isles.workers.integrations.loaders import check_divisible, indivisible
+from isles.proto.errors import BrokerLostError, UsageError
+from isles.workers.integrations.loaders import check_divisible, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.schedulers import DrivenScheduler
-from isles.workers.integrations.script import Script, ScriptData
+from isles.workers.integrations.script import Groups, Script, ScriptData
 from isles.workers.integrations.session import Session, check_options, own_folder
+from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.learner import Learner
 
 UNREPORTED_SUFFIXES: Final = ("epoch", "learning_rate", "num_input_tokens_seen", "_runtime", "_per_second")
@@ -23,7 +27,7 @@ UNREPORTED_SUFFIXES: Final = ("epoch", "learning_rate", "num_input_tokens_seen",
 
 
 class IslesCallback(TrainerCallback):  # type: ignore[misc]
-    """Makes a `transformers.Trainer` or TRL `SFTTrainer` a learner. All ranks of the trainer form one learner.
+    """Makes a `transformers.Trainer` a learner, or one of TRL's, such as `GRPOTrainer`. Its ranks form one learner.
 
     The callback divides the data among learners, counts tokens, drives the script's scheduler by the run's progress,
     and stops the trainer when the run is finished. Without a budget, the learners share the script's `max_steps` or
@@ -47,8 +51,11 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         self._is_resuming = False
         self._logged: dict[str, float] = {}
         """What the trainer has logged since the last step. Callbacks see the loss only there."""
-        self._tokens_seen: int | None = None
-        """The trainer's token counter at the last step; None if examples are counted."""
+        self._tokens: _TokenCounter | None = None
+        """None if examples are counted."""
+        self._sigterm: DeferredSigterm | None = None
+        self._exit: BaseException | None = None
+        """Raised once the trainer has saved its checkpoint, so that the script does not go on as if it had finished."""
 
     @property
     def learner(self) -> Learner:
@@ -61,6 +68,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._session is not None:  # the trainer tells no callback of an exception
             self._session.close()
+        self._restore_sigterm()
+        self._exit = None
         model, optimizer, loader = objects["model"], objects["optimizer"], objects["train_dataloader"]
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
@@ -76,14 +85,16 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             num_steps=state.max_steps,
             world_size=args.world_size,
         )
-        self._session = session = Session(script, self._options)
+        self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(Trainer.train).__code__)
+        self._session = session = Session(script, self._options, is_terminated=lambda: sigterm.is_received)
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:  # a script with its own handler decides when to stop
+            sigterm.install()
         if session.loader is not None:
             loader.base_dataloader = session.loader
             args.ignore_data_skip = True  # the broker knows the position
-        self._tokens_seen = None
+        self._tokens = None
         if not session.tokens_per_example and getattr(model, "main_input_name", "input_ids") == "input_ids":
-            args.include_num_input_tokens_seen = "non_padding"
-            self._tokens_seen = state.num_input_tokens_seen
+            self._tokens = _TokenCounter(args, state, script.data)
         control.should_training_stop |= session.is_over
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -103,10 +114,18 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if not session.is_over:
             session.end_batch(args.train_batch_size)
             logged, self._logged = self._logged, {}
-            session.step(self._count_tokens(args, state), logged)
-        if session.is_over:  # end as the trainer does at max_steps
+            try:
+                session.step(self._count_tokens(args, state), logged)
+            except BrokerLostError as error:
+                self._exit = error
+        if session.is_terminated:
+            self._exit = SystemExit(SIGTERM_EXIT_CODE)
+        if self._exit is not None:
+            control.should_training_stop, control.should_evaluate = True, False
+            control.should_save = args.save_strategy != "no"
+        elif session.is_over:  # end as the trainer does at max_steps, which this learner's steps may be far from
             control.should_training_stop = True
-            control.should_evaluate |= args.eval_strategy == "steps" and args.eval_delay <= state.global_step
+            control.should_evaluate |= args.eval_strategy == "steps" and args.eval_delay <= state.max_steps
             control.should_save |= args.save_strategy == "steps"
         self._leave_if_stopping(control)
 
@@ -119,6 +138,11 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             }
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if self._exit is not None:
+            self._restore_sigterm()
+            raise self._exit
+        if self._started.is_over and self.learner.budget_reached:
+            control.should_evaluate |= args.eval_strategy == "epoch" and args.eval_delay <= state.num_train_epochs
         self._leave_if_stopping(control)
         if not self._started.is_over:
             self.learner.wait_for_snapshot()  # the best checkpoint may be loaded before the next event
@@ -139,6 +163,9 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
                 stacklevel=2,
             )
         session.leave()
+        self._restore_sigterm()
+        if self._sigterm is not None and self._sigterm.is_received:  # it came after the last step
+            raise SystemExit(SIGTERM_EXIT_CODE)
 
     @property
     def _started(self) -> Session:
@@ -151,15 +178,48 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if control.should_training_stop and self._session is not None:
             self._session.leave()
 
+    def _restore_sigterm(self) -> None:
+        if self._sigterm is not None:
+            self._sigterm.restore()
+
     def _count_tokens(self, args: Any, state: Any) -> int | None:
-        if self._tokens_seen is None:
+        if self._tokens is None:
             return None
         if not state.num_input_tokens_seen:  # the batches have no input_ids
-            args.include_num_input_tokens_seen, self._tokens_seen = "no", None
+            args.include_num_input_tokens_seen, self._tokens = "no", None
             return None
-        total, self._tokens_seen = state.num_input_tokens_seen - self._tokens_seen, state.num_input_tokens_seen
+        total = self._tokens.take_step(state.num_input_tokens_seen)
         # The trainer sums over all ranks, including those that share a batch.
         return int(total * self.learner.data_world_size // args.world_size) if self.learner.data_rank == 0 else 0
+
+
+class _TokenCounter:
+    """Divides the trainer's `num_input_tokens_seen` among the optimizer steps.
+
+    TRL's online trainers add prompts and completions to it when they generate, and may then train on them for several
+    steps. Each of those gets an equal share, because a step without tokens would have no weight in a merge.
+    """
+
+    def __init__(self, args: Any, state: Any, data: ScriptData | None) -> None:
+        if data is not None and data.groups is not None:
+            num_repeats = data.groups.num_repeats
+        else:  # also for a stream, which has no sampler
+            num_repeats = (getattr(args, "steps_per_generation", 0) or 0) * getattr(args, "num_iterations", 1)
+        if not num_repeats:
+            args.include_num_input_tokens_seen = "non_padding"
+        self._steps_per_generation: int = math.ceil(num_repeats / args.gradient_accumulation_steps)
+        self._seen: int = state.num_input_tokens_seen
+        self._counted = self._seen
+        self._steps_left = 0
+
+    def take_step(self, seen: int) -> int:
+        """Return the tokens of the step that has just ended, given the trainer's counter."""
+        if seen != self._seen:
+            self._seen, self._steps_left = seen, self._steps_per_generation
+        share = (seen - self._counted) // max(1, self._steps_left)
+        self._counted += share
+        self._steps_left -= 1
+        return share
 
 
 def _use_own_folder(args: Any) -> None:
@@ -187,6 +247,12 @@ def _check_supported(args: Any, state: Any, optimizer: Any) -> None:
     ):
         if is_used:
             raise UsageError(f"IslesCallback does not support {what}. {remedy}.")
+    if getattr(args, "sync_ref_model", False):
+        warnings.warn(
+            "With sync_ref_model, each learner updates its own reference model by its own steps, so the learners' "
+            "references differ. Set sync_ref_model=False to give all of them the same one.",
+            stacklevel=2,
+        )
 
 
 def _describe_data(args: Any, loader: Any) -> ScriptData:
@@ -199,8 +265,26 @@ def _describe_data(args: Any, loader: Any) -> ScriptData:
         if not batches.even_batches:
             raise indivisible("even_batches=False")
         batches, num_ranks, is_split = batches.batch_sampler, batches.num_processes, batches.split_batches
-    check_divisible(loader.base_dataloader, batches, SeedableRandomSampler)
+    sampler = getattr(batches, "sampler", None)
+    is_grouped = type(sampler).__name__ == "RepeatSampler" and type(sampler).__module__.startswith("trl.")
+    if is_grouped:
+        check_replaceable(loader.base_dataloader, batches)
+    else:
+        check_divisible(loader.base_dataloader, batches, SeedableRandomSampler)
     if not len(loader):
         raise UsageError("The training set has no full batch. Lower the batch size, or unset dataloader_drop_last.")
-    batch_size = batches.batch_size // (num_ranks if is_split else 1)
-    return ScriptData(loader.base_dataloader, batch_size, len(loader), args.gradient_accumulation_steps, num_ranks)
+    batch_size, groups = batches.batch_size // (num_ranks if is_split else 1), None
+    if is_grouped:
+        batch_size, groups = args.train_batch_size, _describe_groups(sampler, batch_size * num_ranks)
+    return ScriptData(
+        loader.base_dataloader, batch_size, len(loader), args.gradient_accumulation_steps, num_ranks, groups
+    )
+
+
+def _describe_groups(sampler: Any, num_rows: int) -> Groups:
+    """Read TRL's `RepeatSampler`, of which all ranks together load `num_rows` at a time."""
+    groups = Groups(sampler.batch_size, sampler.mini_repeat_count, sampler.repeat_count)
+    if groups.num_rows != num_rows:
+        raise indivisible(f"generation batches of {groups.num_rows} completions that are loaded {num_rows} at a time")
+    warn_if_sequential(sampler)
+    return groups

@@ -2,9 +2,11 @@
 
 import json
 import os
+import signal
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 import torch
 from accelerate import Accelerator
 from conftest import World
@@ -18,6 +20,7 @@ from torch.utils.data import DataLoader
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
 from support.framework_scripts import LightningScript, Module, Net, TransformersScript, make_rows
+from support.trl_scripts import GrpoScript
 
 RANK, SIZE = int(os.environ["RANK"]), 72
 
@@ -57,6 +60,7 @@ def run_sampler(accelerator, case):
                 optimizer.step()
                 optimizer.zero_grad()
                 sampler.step(tokens=12)
+            assert learner.load_final_weights()
     return describe(net, learner)
 
 
@@ -65,6 +69,26 @@ def run_script(kind, case, **arguments):
     with new_world(case) as world:
         script = kind(Path(case), world, size=SIZE, **options).train(**arguments)
     return {case: describe(script.net, script.learner, script.rates)}
+
+
+def run_terminated(kind, case):
+    """Only the second rank gets the signal, during the third step."""
+    with new_world(case) as world:
+        script = kind(Path(case), world, size=SIZE)
+        script.net.register_forward_pre_hook(
+            lambda net, _: signal.raise_signal(signal.SIGTERM) if RANK == 1 and len(net.seen) == 8 else None
+        )
+        with pytest.raises(SystemExit) as raised:
+            script.train()
+    return {case: {"code": raised.value.code, "merged": script.learner.merged_progress}}
+
+
+def run_grpo():
+    """Three groups of four completions on two ranks, so that the second group is on both."""
+    with new_world("grpo") as world:
+        script = GrpoScript(Path("grpo"), world, size=12).train(per_device_train_batch_size=3, steps_per_generation=2)
+    assert script.learner.is_finished
+    return {"grpo": script.generated}
 
 
 def shard(module):
@@ -77,6 +101,8 @@ def main():
     for kind in (TransformersScript, LightningScript):
         results |= run_script(kind, kind.__name__, accumulation=2, workers=1)
         results |= run_script(kind, f"{kind.__name__} budget")
+        results |= run_terminated(kind, f"{kind.__name__} sigterm")
+    results |= run_grpo()
     Module.configure_model = shard
     strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     results |= run_script(LightningScript, "lightning fsdp", strategy=strategy)

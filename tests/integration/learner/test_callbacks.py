@@ -1,24 +1,27 @@
 """The callbacks in the real trainers, compared with the same scripts without isles."""
 
 import json
+import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from isles import Budget
 from isles.ops.launcher.run_dir import choose_address
-from isles.proto.errors import UsageError
+from isles.proto.errors import BrokerLostError, UsageError
 from isles.proto.messages import AskStatus
 
 pytestmark = [
@@ -126,6 +129,7 @@ def test_two_learners_at_once_read_different_examples(script, make_world):
     seen = pair[0].net.seen + pair[1].net.seen
     assert len(set(seen)) == len(seen) >= 120
     assert all(one.learner.is_finished for one in pair)
+    assert_final(world, pair[0], pair[1].values)
 
 
 @pytest.mark.parametrize("is_private", [False, True])
@@ -249,6 +253,12 @@ def test_two_ranks_form_one_learner(tmp_path):
         finally:
             ranks.terminate()
     first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(2))
+    prompts = [one.pop("grpo") for one in (first, second)]
+    generated = [own + other for own, other in zip(*prompts, strict=True)]
+    assert all(rows == [prompt for prompt in rows[::4] for _ in range(4)] for rows in generated), "a group is split"
+    assert sorted(prompt for rows in generated for prompt in rows[::4]) == list(range(12))
+    for case, code in (("TransformersScript sigterm", 143), ("LightningScript sigterm", None)):
+        assert first.pop(case) == second.pop(case) == {"code": code, "merged": pytest.approx(3 * 8 / 72)}
     assert len(first) == 7
     for case, result in first.items():
         seen = result.pop("seen") + second[case].pop("seen")
@@ -294,3 +304,125 @@ def test_lightning_saves_in_its_own_folder(scripts, make_world, tmp_path, monkey
         train(save_last=True)
     train(save_last=True, dirpath=tmp_path / "us-0")
     assert (tmp_path / "us-0/last.ckpt").exists()
+
+
+@pytest.fixture
+def last_learner(make_world):
+    """Return a function that lets one learner train most of a run, so that the next ends it in its first epoch."""
+
+    def prepare(script, **limits):
+        world = make_world()
+        with leaves_early():
+            script(world, "eu-0", size=48, stop_at=41).train(epochs=4, **limits)
+        return world, script(world, size=48)
+
+    return prepare
+
+
+@pytest.mark.parametrize(
+    ("options", "validation_epochs"),
+    [
+        ({"monitor": "steps", "mode": "max"}, 4),
+        ({"every_n_epochs": 4, "save_last": True}, 1),
+        ({"every_n_train_steps": 48}, 4),
+    ],
+    ids=str,
+)
+def test_lightning_validates_and_saves_the_final_weights_once(
+    scripts, last_learner, tmp_path, options, validation_epochs
+):
+    world, last = last_learner(partial(scripts.LightningScript, tmp_path))
+    saver = scripts.lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / "saved", **options)
+    last.callbacks.append(saver)
+    last.train(epochs=4, check_val_every_n_epoch=validation_epochs)
+    assert last.trainer.global_step == 7
+    assert len(list(tmp_path.glob("saved/*.ckpt"))) == 1 + ("save_last" in options)
+    saved = torch.load(saver.best_model_path, weights_only=True)["state_dict"]
+    assert_final(world, last, *last.validated, flatten(last, saved, "net."))
+    assert len(last.validated) == 1
+
+
+@pytest.mark.parametrize(("strategy", "delay"), [("steps", 40), ("epoch", 3)])
+def test_a_trainer_evaluates_and_saves_the_final_weights_once(scripts, last_learner, tmp_path, strategy, delay):
+    world, last = last_learner(partial(scripts.TransformersScript, tmp_path))
+    intervals = {"eval_strategy": strategy, "save_strategy": strategy, "eval_steps": 48, "save_steps": 48}
+    last.train(epochs=4, eval_delay=delay, load_best_model_at_end=True, **intervals)
+    last.trainer.save_model()
+    assert last.trainer.state.best_global_step == 7
+    saved = [load_file(folder / "model.safetensors") for folder in (tmp_path, tmp_path / "checkpoint-7")]
+    assert_final(world, last, *last.validated, *(flatten(last, one) for one in saved))
+    assert len(last.validated) == 1
+
+
+def flatten(script, tensors, prefix=""):
+    return torch.cat([tensors[prefix + name].flatten() for name, _ in script.net.named_parameters()])
+
+
+def assert_final(world, script, *others):
+    """Assert that the script's model and the other flat weights equal the run's, bit for bit."""
+    tensors = world.parameters(script.learner.record).tensors()
+    final = flatten(script, {name.removeprefix("net."): value for name, value in tensors.items()})
+    assert all(torch.equal(one, final) for one in (script.values, *others))
+
+
+@pytest.fixture
+def default_sigterm():
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGTERM, before)
+
+
+def terminate_job(others):
+    """Signal this process and its children except `others` from outside, as a scheduler does."""
+    assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL, "the signal would end pytest"
+    [worker] = set(multiprocessing.active_children()) - others
+    subprocess.run(["bash", "-c", f"kill -TERM {worker.pid} {os.getpid()}"], check=True)
+
+
+@pytest.mark.usefixtures("default_sigterm")
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, make_world, tmp_path, has_handler):
+    world, asked, others = make_world(), [], set(multiprocessing.active_children())
+    if has_handler:
+        signal.signal(signal.SIGTERM, lambda *_: asked.append(True))
+    handler = signal.getsignal(signal.SIGTERM)
+    first = script(world, size=144, **({"should_stop": lambda: bool(asked)} if has_handler else {}))
+    first.net.register_forward_pre_hook(lambda net, _: terminate_job(others) if len(net.seen) == 48 else None)
+    is_trainer = isinstance(first, scripts.TransformersScript)
+    with nullcontext() if is_trainer and has_handler else pytest.raises(SystemExit) as raised:
+        first.train(workers=1, accumulation=12)  # the step needs more batches than the worker has prefetched
+    assert (len(first.net.seen), bool(asked), signal.getsignal(signal.SIGTERM)) == (96, has_handler, handler)
+    if is_trainer:
+        assert has_handler or raised.value.code == 143
+        assert (tmp_path / "checkpoint-2/optimizer.pt").exists()
+    second = script(world, size=144).train(accumulation=12)
+    assert sorted(first.net.seen + second.net.seen) == list(range(144))
+    assert second.learner.is_finished
+
+
+@pytest.mark.usefixtures("default_sigterm")
+def test_sigterm_is_not_swallowed_after_a_trainer_has_failed(scripts, world, tmp_path, monkeypatch):
+    failed, raised = scripts.TransformersScript(tmp_path, world), []
+    failed.net.register_forward_pre_hook(lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        failed.train()
+    failed.learner.close()
+    monkeypatch.setattr(signal, "raise_signal", lambda number: raised.append(signal.getsignal(number)))
+    signal.getsignal(signal.SIGTERM)(signal.SIGTERM, sys._getframe())
+    assert raised == [signal.SIG_DFL]
+
+
+def test_a_lost_broker_ends_the_script_with_its_own_code_after_a_checkpoint(script, scripts, make_world, tmp_path):
+    world = make_world()
+    lost = script(world, broker_timeout_seconds=1.0, drain_timeout_seconds=1.0, checkpoint_dir=tmp_path / "learner")
+    lost.net.register_forward_pre_hook(lambda *_: world.kill_broker())
+    with pytest.raises(BrokerLostError) as raised:
+        lost.train(steps=10**6)
+    assert raised.value.code == 12
+    steps = lost.learner.num_steps
+    if isinstance(lost, scripts.TransformersScript):
+        assert (tmp_path / f"checkpoint-{lost.trainer.state.global_step}/optimizer.pt").exists()
+    world.start_broker()
+    with leaves_early():
+        again = script(world, stop_at=1, checkpoint_dir=tmp_path / "learner").train(steps=10**6)
+    assert again.learner.num_steps == steps + 1
