@@ -103,6 +103,8 @@ class Recorder:
             if type(event) is not Log:
                 continue
             fields = event.fields
+            if event.event == "run.changed":
+                self._record = None
             learner = fields.get("id") if fields.get("role") == "worker" else fields.get("learner")
             if learner:
                 self._activity.observe(learner, event, unix)
@@ -151,6 +153,8 @@ class Recorder:
         if not (membership.live or last.gauges.get("learners") or self._index.sums().participants != last.merged):
             return None
         totals, progress = measure_progress(self._index, self._record, self._index.heads(), membership.tokens_produced)
+        if (unix, totals.merged) == (last.unix, last.merged):  # the flush at shutdown, straight after a periodic one
+            return None
         gauges, metrics = self._measure_learners()
         return Sample(
             seq=last.seq + 1,

@@ -136,6 +136,7 @@ def make_totals(index: Index, heads: list[VersionInfo], tokens_produced: int) ->
         merged=sums.participants,
         rejected=index.counter(ledger.REJECTED_COUNTER),
         expired=index.counter(ledger.EXPIRED_COUNTER),
+        unused=index.counter(ledger.UNUSED_COUNTER),
         participation_mean=sums.participants / sums.rounds if sums.rounds else 0.0,
         fraction_mean=sums.fraction / sums.rounds if sums.rounds else 0.0,
         staleness_mean=sums.staleness / sums.participants if sums.participants else 0.0,

@@ -2,7 +2,10 @@
 
 import pytest
 
+from isles.brokers.core.ledger import RUN_RECORD
+from isles.brokers.core.replies import log
 from isles.brokers.monitoring import history, timeline
+from isles.brokers.monitoring.recorder import read_telemetry
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.messages import (
@@ -20,6 +23,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run_record import Budget
 from support.broker_harness import blob_of
 
 
@@ -251,3 +255,21 @@ def test_a_run_that_never_merges_is_not_healthy(run):
     run.go(4)
     run.builder.add_telemetry([Sample(seq=999, unix=0, seconds=1000)], ())
     assert findings(run.view()) == ["warning", "rounds.overdue"]
+
+
+def test_a_second_flush_at_the_same_instant_adds_no_sample(run, stage):
+    run.go(3)
+    stage.router.flush()
+    samples = read_telemetry(stage.index).samples
+    stage.router.flush()
+    assert read_telemetry(stage.index).samples == samples != []
+
+
+def test_samples_follow_a_raised_budget(run, stage, merge, record):
+    merge(0)
+    run.go(2)
+    before = read_telemetry(stage.index).samples[-1].progress
+    stage.index.put_value(RUN_RECORD, record.with_budget(Budget(tokens=2000)).model_dump_json().encode())
+    stage.router.state.recorder.observe([log("info", "run.changed")], stage.unix)
+    run.go(2)
+    assert (before, read_telemetry(stage.index).samples[-1].progress) == (0.1, 0.05)
