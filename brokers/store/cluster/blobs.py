@@ -157,7 +157,7 @@ class S3Blobs:
     def delete(self, digest: str) -> None:
         self._cache.delete(digest)
         if self._upkeep is not None:
-            self._upkeep.delete(self._objects.pop(digest, []))
+            self._upkeep.delete(digest)
 
     def sweep(self, known: set[str]) -> tuple[int, int]:
         """Start looking for orphans and return (0, 0). Listing a bucket is too slow for a takeover to wait."""

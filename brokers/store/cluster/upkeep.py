@@ -10,7 +10,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from isles.brokers.store.cluster.bucket import MARKER, BlobObject, blob_objects, epoch_of
@@ -91,10 +91,11 @@ class Upkeep:
             text = f"The blob store {self._bucket.url} is unavailable (no reply). Check the server and the network."
             raise (self._outage or BucketUnavailableError(text)).with_traceback(None)
 
-    def delete(self, names: Iterable[str]) -> None:
-        """Queue objects whose removal from the index has been committed."""
-        for name in names:
+    def delete(self, digest: str) -> None:
+        """Queue the objects of a blob whose removal from the index has been committed."""
+        for name in self._objects.get(digest, ()):
             self._released.put(name)
+        self._objects.pop(digest, None)  # only now, so that a survey does not take them for orphans
         self._news.set()
 
     def start_surveys(self) -> None:
@@ -135,9 +136,12 @@ class Upkeep:
 
     # ------------------------------------------------------------------------------------------------------- deletions
 
+    def _take_released(self) -> None:
+        for _ in range(self._released.qsize()):
+            self._due[self._released.get()] = None
+
     def _renew_and_delete(self) -> None:
-        released = [self._released.get() for _ in range(self._released.qsize())]
-        self._due |= dict.fromkeys(released)
+        self._take_released()
         self._others.update(self._own.advance())
         self._has_tried.set()
         if (history := self._own.history).is_inherited:
@@ -170,6 +174,7 @@ class Upkeep:
 
     def _survey(self) -> None:
         before, listing, after = self._objects.copy(), self._bucket.listing(), self._objects.copy()
+        self._take_released()
         if MARKER not in listing:
             self._bucket.mark()
         missing = {

@@ -19,3 +19,9 @@ def test_both_roles_are_healthy_and_one_is_active(role, status, capsys):
         with pytest.raises(ConfigError, match="another --health-port"), serve_health("127.0.0.1", port, bool):
             pass
     assert not capsys.readouterr().err
+
+
+def test_a_stalled_broker_fails_both_probes():
+    port = free_ports()
+    with serve_health("127.0.0.1", port, lambda: True, lambda: True):
+        assert [probe(port, path) for path in ("/healthz", "/active")] == [(503, "stalled")] * 2

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.service import Broker, _write_address
+from isles.brokers.service import STALLED_SECONDS, Broker, _write_address
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
 from isles.brokers.store.io_pool import InlineDisk
@@ -332,3 +332,30 @@ def test_nothing_is_answered_or_flushed_after_the_index_was_lost(house, monkeypa
         house.broker.work(0)
     house.broker.close()
     assert client.poll(0) == []
+
+
+def test_a_loop_that_does_not_come_round_is_stalled(house: House) -> None:
+    house.clock.advance(STALLED_SECONDS)
+    assert not house.broker.is_stalled
+    house.clock.advance(1)
+    assert house.broker.is_stalled
+    house.broker.work(0.0)
+    assert not house.broker.is_stalled
+
+
+def test_a_damaged_blob_is_an_alert_until_it_is_pruned(house: House) -> None:
+    def alerts() -> list[str]:
+        house.clock.advance(1)
+        house.broker.work(0.0)
+        status = house.ask(operator, AskStatus())
+        assert status.store.num_standbys is None
+        return [one.name for one in status.warnings]
+
+    operator, blob = house.connect("operator", "me"), blob_of(b"lost")
+    house.store.index.put_blob(blob, 1.0)
+    assert alerts() == []
+    house.broker.router.state.damaged.add(blob.digest)
+    assert alerts() == ["store.damaged"]
+    house.store.index.delete_blob(blob.digest)
+    assert alerts() == []
+    assert [name for name in house.logger.events() if name.startswith("store.")] == ["store.damaged", "store.repaired"]
