@@ -26,6 +26,7 @@ from isles.proto.messages import (
     Offer,
     Pardon,
     Progress,
+    RaiseBudget,
     RelayAlive,
     RelayBeat,
     RelayFacts,
@@ -34,6 +35,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.run_record import Budget
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Behinds = Callable[..., Any]
@@ -161,7 +163,8 @@ def test_in_the_session_of_its_client_a_relay_sends_no_payload(
     stage: BrokerHarness, worker: Any, contribute: Contribute, refusal: Refusal
 ) -> None:
     blob = blob_of(b"x" * 100)
-    for said in (worker.offer(contribute(worker, 0)), Upload(blob=blob), Pardon(learner="us-1")):
+    larger = RaiseBudget(budget=Budget(tokens=2000))
+    for said in (worker.offer(contribute(worker, 0)), Upload(blob=blob), Pardon(learner="us-1"), larger):
         assert "A relay may not forward" in refusal(worker.ask(said), "bad-message")
     [answer] = worker.say(Chunk(transfer=1, offset=0), b"x", Channel.BULK)
     refusal(answer.message, "bad-message")
