@@ -46,6 +46,7 @@ def main(parallel: str, device: str) -> float:
             optimizer.step()
             optimizer.zero_grad()
             learner.step(tokens=BATCH_SIZE, metrics={"loss": loss})  # this rank's tokens and loss
+        learner.load_final_weights()
 
     with torch.no_grad():
         x = torch.linspace(0, 2 * math.pi, BATCH_SIZE, device=device).unsqueeze(1)

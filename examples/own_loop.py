@@ -42,6 +42,7 @@ def main(name: str, broker: str, tokens: int) -> float:
             optimizer.step()
             optimizer.zero_grad()
             learner.step(tokens=BATCH_SIZE, metrics={"loss": loss})
+        learner.load_final_weights()
 
     with torch.no_grad():
         x = torch.linspace(0, 2 * math.pi, BATCH_SIZE).unsqueeze(1)
@@ -56,5 +57,6 @@ if __name__ == "__main__":
     try:
         last = main(name, broker, int(given.get(2, 1_000_000)))
     except IslesError as error:
-        sys.exit(f"{type(error).__name__}: {error}")
+        print(f"{type(error).__name__}: {error}", file=sys.stderr)
+        sys.exit(error.exit_code)
     print(f"error {last:.5f}")

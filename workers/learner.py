@@ -43,7 +43,7 @@ from isles.workers.comm.run_end import RunEnd
 from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.comm.run_record import SLICE_SECONDS, requesting_id
 from isles.workers.comm.thread import CommThread
-from isles.workers.data import loader_signals  # noqa: F401 - protects the DataLoader workers that are forked later
+from isles.workers.data.loader_signals import protect_loader_workers
 from isles.workers.distributed.group import GroupExecutor, RankGroup
 from isles.workers.distributed.shard_files import for_this_rank
 from isles.workers.distributed.topology import find_topology
@@ -284,6 +284,7 @@ class Learner:
         self._counts_peers = True
         self._shard_request: RequestShards | None = None
         self._report_at_tokens = 0.0
+        protect_loader_workers(self)
 
     # ------------------------------------------------------------------------------------------------------- public API
 

@@ -2,76 +2,86 @@
 
 A terminal, torchrun, SLURM and systemd signal all processes of a job. If the loader's workers died of it, torch would
 raise an error at an arbitrary point of the training thread, before the last checkpoint, and a rank without a batch
-would leave the others waiting. So the workers ignore the signals for which the training process has a handler when it
-starts them, and end when their loader does.
+would leave the others waiting. So the workers take such signals only from their parent, and end with it.
 
-Importing this module covers all forked workers. Others need `shield_spawned_workers`.
+Importing this module covers the workers that are forked while a handler is installed.
 """
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 from collections.abc import Callable
 from functools import partial
+from multiprocessing.util import register_after_fork
 from threading import Thread
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader
-from torch.utils.data._utils import signal_handling
+from torch.utils.data._utils.worker import _worker_loop
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+PARENT_POLL_SECONDS: Final = 1.0
+"""How long a worker may outlive a parent that died of the signal."""
 
-_handled_at_fork: Final = set[signal.Signals]()
+_OWNERS: Final = WeakValueDictionary[int, object]()
+_FILTERED: Final = set[signal.Signals]()
+"""The signals to filter in the latest child. Chosen before the fork, since other fork hooks may reset handlers."""
 
 
-def handled_signals() -> set[signal.Signals]:
-    """Return the stop signals for which the program has installed a handler."""
-    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-    return {number for number, one in handlers.items() if callable(one) and one is not signal.default_int_handler}
+def protect_loader_workers(owner: object) -> None:
+    """Protect the workers that are forked while `owner` exists from SIGTERM, even if its handler is installed later."""
+    _OWNERS[id(owner)] = owner
 
 
 def shield_spawned_workers(loader: DataLoader[Any]) -> None:
-    """Make the workers that `loader` starts by `spawn` or `forkserver` leave the process group. Idempotent.
+    """Make the loader's workers leave the process group if they cannot filter signals. Idempotent.
 
-    Unlike forked workers, they still die of a signal that is sent to each process, or before they have started up.
+    That concerns macOS and the start methods `spawn` and `forkserver`. Such workers still die of a signal that is sent
+    to each process, or before they have started up.
     """
     init = loader.worker_init_fn
-    if loader.num_workers and handled_signals() and getattr(init, "func", None) is not _leave_group:
+    if loader.num_workers and _expected_signals() and getattr(init, "func", None) is not _leave_group:
         loader.worker_init_fn = partial(_leave_group, init)
 
 
 def _leave_group(init: Callable[[int], None] | None, worker_id: int) -> None:
-    if not _handled_at_fork:
+    if not _FILTERED:
         os.setpgid(0, 0)
     if init is not None:
         init(worker_id)
 
 
-def _before_fork() -> None:
-    _handled_at_fork.clear()
-    if hasattr(signal, "sigwaitinfo"):  # not on macOS
-        _handled_at_fork.update(handled_signals())
+def _expected_signals() -> set[signal.Signals]:
+    """Return the stop signals that this process handles, or is going to."""
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    handled = {number for number, one in handlers.items() if callable(one) and one is not signal.default_int_handler}
+    return handled | {signal.SIGTERM} if _OWNERS else handled
 
 
-def _after_fork() -> None:
-    """Extend the first call of a loader's worker, in this child only. Other children never make that call."""
-    set_handlers = getattr(signal_handling, "_set_worker_signal_handlers", None)
-    if _handled_at_fork and set_handlers is not None:
-        vars(signal_handling)["_set_worker_signal_handlers"] = partial(_start_worker, set_handlers)
+def _choose_signals() -> None:
+    _FILTERED.clear()
+    if hasattr(signal, "sigtimedwait"):  # not on macOS
+        _FILTERED.update(_expected_signals())
 
 
-def _start_worker(set_handlers: Callable[[], None]) -> None:
-    signal.pthread_sigmask(signal.SIG_BLOCK, _handled_at_fork)
-    set_handlers()
-    Thread(target=_obey_parent, args=(os.getppid(), set(_handled_at_fork)), name="signals", daemon=True).start()
+def _filter_signals(_: object) -> None:
+    """Run in each process that `multiprocessing` forks. Only a blocked signal reveals its sender to Python."""
+    if _FILTERED and vars(multiprocessing.current_process()).get("_target") is _worker_loop:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _FILTERED)
+        Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
 
 
 def _obey_parent(parent: int, numbers: set[signal.Signals]) -> None:
     """Exit on a signal from the parent, which ends its workers that way, or once the parent is gone."""
-    while signal.sigwaitinfo(numbers).si_pid != parent and os.getppid() == parent:
-        pass
-    os._exit(0)
+    while os.getppid() == parent:
+        received = signal.sigtimedwait(numbers, PARENT_POLL_SECONDS)
+        if received is not None and received.si_pid == parent:
+            break
+    os._exit(0)  # as torch's own handler does
 
 
-os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
+os.register_at_fork(before=_choose_signals)
+register_after_fork(_OWNERS, _filter_signals)

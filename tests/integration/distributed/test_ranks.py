@@ -18,8 +18,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial
 
 from isles import Budget, Learner, SyncSettings
-from isles.proto.errors import ConfigError, FencedError, ManifestError, UnreachableError, UsageError
-from isles.proto.messages import Fenced
+from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
+from isles.proto.messages import Fenced, RaiseBudget
 from isles.proto.runtime.clock import SystemClock
 from isles.workers import checkpoint
 from isles.workers.distributed.channel import Channel
@@ -38,11 +38,11 @@ OPTIMIZERS = {
 
 
 @contextmanager
-def run(folder, **settings):
+def run(folder, world=None, **settings):
     """Yield the arguments of a learner in a deterministic run. A folder that has a run continues it."""
     exact = {"codec_up": "fp32", "codec_down": "fp32", "is_deterministic": True, "overlap_steps": 1, "quorum": 1}
     sync = SyncSettings(**{"num_fragments": 2, "interval_steps": 4, **exact, **settings})
-    world = World(Path(folder, "store"))
+    world = world or World(Path(folder, "store"))
     try:
         if dist.get_rank() == 0:
             world.start_broker()
@@ -452,3 +452,51 @@ def write_the_checkpoint_slowly(folder):
 
 def test_no_rank_leaves_drain_before_the_checkpoint_is_written(ranks, tmp_path):
     assert ranks().run(write_the_checkpoint_slowly, tmp_path) == [True, True]
+
+
+def end_with_the_final_weights(folder, form, dtype):
+    world, exported = World(Path(folder, "store")), None
+    with run(folder, world, codec_up="int8", is_deterministic=False) as arguments:
+        job = Job(form, dtype=getattr(torch, dtype), has_norm=True)
+        with job.join(**arguments) as learner:
+            job.train(STEPS)
+            if dist.get_rank() == 0:
+                world.ask(RaiseBudget(budget=Budget(tokens=2 * STEPS * BATCH)))
+            while learner.budget_reached:
+                learner.flush(0.05)
+            assert (learner.record.budget.tokens, learner.progress) == (2 * STEPS * BATCH, 0.5)
+            job.train(STEPS)
+            assert learner.load_final_weights()
+        if dist.get_rank() == 0:
+            tensors = world.parameters(learner.record).tensors()
+            exported = {name: one.double().flatten().tolist() for name, one in tensors.items()}
+    return job.values(), exported
+
+
+@pytest.mark.parametrize(("form", "dtype"), [("ddp", "float32"), ("fsdp", "float32"), ("fsdp", "bfloat16")])
+def test_all_ranks_follow_a_raised_budget_and_hold_the_final_weights(ranks, tmp_path, form, dtype):
+    (first, exported), (second, _) = ranks().run(end_with_the_final_weights, tmp_path, form, dtype)
+    assert first == second
+    assert first.keys() - exported.keys() == {"up.bias"}, "it is frozen"
+    assert {name: first[name] for name in exported} == exported
+
+
+def lose_the_broker(folder):
+    world = World(Path(folder, "store"))
+    with run(folder, world, is_deterministic=False) as arguments:
+        arguments["checkpoint_dir"] = Path(folder, "checkpoint")
+        job = Job("fsdp")
+        with job.join(**arguments) as learner:
+            world.kill_broker()
+            learner._broker_timeout_seconds = 0.2
+            with pytest.raises(BrokerLostError):
+                job.train(10**6)
+    with run(folder, is_deterministic=False) as arguments:
+        with Job("fsdp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint")) as again:
+            return learner.num_steps, again.num_steps
+
+
+def test_all_ranks_checkpoint_and_stop_without_a_broker(ranks, tmp_path):
+    (taken, kept), other = ranks().run(lose_the_broker, tmp_path)
+    assert other == [taken, kept]
+    assert taken == kept > 0

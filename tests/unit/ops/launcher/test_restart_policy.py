@@ -28,7 +28,7 @@ from isles.ops.launcher.restart_policy import (
     Terminate,
     Tick,
 )
-from isles.proto.errors import QuarantinedError, RestartError, StoreFullError
+from isles.proto.errors import BrokerLostError, QuarantinedError, RestartError, StoreFullError
 
 CHILDREN = (
     ("broker", "broker"),
@@ -198,6 +198,13 @@ def test_a_quarantined_worker_costs_the_others_nothing(world: World) -> None:
     world.observes(1.0)
     world.exits("eu-0", 0)
     assert world.supervision.status == "finished", "and not waited for at the end"
+
+
+def test_a_worker_that_lost_its_broker_is_restarted_and_never_given_up(world: World) -> None:
+    for _ in range(2 * CRASHES_MAX):
+        world.fails("us-0", BrokerLostError.exit_code, "the broker has not answered")
+        assert world.supervision.children["us-0"].is_running
+    assert world.supervision.status is None
 
 
 @pytest.mark.parametrize("code", [2, 3, 4, 6])

@@ -1,0 +1,172 @@
+"""`Learner.load_final_weights` and late work, against a real broker and outer."""
+
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
+import pytest
+import torch
+from integration.learner.conftest import WAIT_SECONDS
+from torch import nn
+
+from isles import Budget
+from isles.brokers.core.state import State
+from isles.proto.errors import UsageError
+from isles.proto.messages import RaiseBudget
+from isles.proto.observability.logs import ListLogger
+from isles.workers.comm import run_end
+
+BUDGET = Budget(tokens=200)
+"""Twenty steps."""
+
+
+@pytest.fixture(autouse=True)
+def _quick_polls(monkeypatch):
+    monkeypatch.setattr(run_end, "POLL_SECONDS", 0.02)
+
+
+def tied_model_with_buffers():
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 1))
+    model[2].weight = model[0].weight
+    return model
+
+
+def holds_export(world, toy):
+    exported, own = world.parameters(toy.learner.record).tensors(), toy.model.state_dict()
+    assert exported.keys() == own.keys()
+    return all(own[name].dtype == one.dtype and torch.equal(own[name], one) for name, one in exported.items())
+
+
+def warnings_of(log):
+    return [(event, fields["text"]) for level, event, fields in log.records if level == "warning" and "text" in fields]
+
+
+def on_wait(monkeypatch):
+    """Return an event that is set once a drained learner has asked the broker whether the model is final."""
+    is_waiting, poll = Event(), run_end.PollRun
+    monkeypatch.setattr(run_end, "PollRun", lambda: is_waiting.set() or poll())
+    return is_waiting
+
+
+@pytest.mark.parametrize(
+    ("dtype", "sync"),
+    [(torch.float32, {}), (torch.bfloat16, {}), (torch.float32, {"apply_rule": "blend"})],
+)
+def test_all_learners_hold_the_export_bit_for_bit(make_world, dtype, sync):
+    world, log = make_world(**sync), ListLogger()
+    toys = [world.make(name, model=tied_model_with_buffers(), dtype=dtype, budget=BUDGET, log=log) for name in "ab"]
+    with toys[0], toys[1], ThreadPoolExecutor(2) as pool:
+        for toy in toys:
+            toy.model.register_forward_pre_hook(lambda _, inputs: inputs[0].to(dtype))
+        while not all(toy.learner.budget_reached for toy in toys):
+            for toy in toys:
+                toy.train()
+        assert all(pool.map(lambda toy: toy.learner.load_final_weights(), toys))
+    assert all(holds_export(world, toy) for toy in toys)
+    assert warnings_of(log) == []
+
+
+@pytest.mark.parametrize("is_old_broker", [False, True])
+def test_it_waits_for_the_last_work_of_a_slow_peer(make_world, monkeypatch, is_old_broker):
+    if is_old_broker:
+        monkeypatch.setattr(State, "run_state", None)
+    world, log, is_waiting = make_world(interval_steps=1000), ListLogger(), on_wait(monkeypatch)
+    with world.make("slow", budget=BUDGET) as slow, world.make(budget=BUDGET, log=log) as fast:
+        slow.train()
+        fast.train(20)
+        with ThreadPoolExecutor(1) as pool:
+            result = pool.submit(fast.learner.load_final_weights)
+            assert is_waiting.wait(WAIT_SECONDS)
+            slow.train(2)
+            assert slow.learner.drain()
+            assert result.result()
+    assert world.status().totals.tokens_merged == 230
+    assert holds_export(world, fast)
+    assert [event for event, _ in warnings_of(log)] == ["weights.unconfirmed"] * is_old_broker
+
+
+def test_a_learner_that_joins_a_finished_run_gets_its_weights(make_world):
+    world = make_world(is_deterministic=True, overlap_steps=2.0)
+    with world.make(budget=BUDGET) as first:
+        first.train(20)
+    assert not holds_export(world, first), "a drained model keeps its quantisation error"
+    with pytest.raises(UsageError, match="instead of drain"):
+        first.learner.load_final_weights()
+    with world.make("late", seed=5, budget=None) as late:
+        assert late.learner.load_final_weights()
+    assert late.learner.load_final_weights()
+    assert holds_export(world, late)
+
+
+def test_late_work_gives_one_warning_and_the_final_weights(make_world):
+    world, log = make_world(), ListLogger()
+    with world.make(budget=BUDGET) as first:
+        first.train(20)
+        assert first.learner.load_final_weights()
+    with world.make("late", log=log) as late:
+        late.train(9)
+        assert late.learner.load_final_weights()
+    assert torch.equal(late.values, first.values)
+    assert holds_export(world, late)
+    assert (log.events().count("work.unused"), log.events().count("learner.reset")) == (1, 0)
+
+
+def test_a_run_that_a_dead_peer_left_unfinished_is_reported(make_world):
+    world, log = make_world(interval_steps=1000), ListLogger()
+    with (
+        world.make("dead", budget=BUDGET) as dead,
+        world.make(budget=BUDGET, log=log, drain_timeout_seconds=3600) as toy,
+    ):
+        dead.train(10)
+        toy.train(10)
+        while not toy.learner.budget_reached:
+            toy.learner.flush(0.02)
+        dead.learner._running.comm_thread.stop(leave_seconds=WAIT_SECONDS)  # as when its lease expires
+        dead.learner.close()
+        assert not toy.learner.load_final_weights()
+    [(event, text)] = warnings_of(log)
+    assert event == "weights.not_final"
+    assert "only 50.0% of the budget of 200 tokens is merged" in text
+    assert holds_export(world, toy)
+
+
+@pytest.mark.parametrize("ending", ["stop", "timeout", "raised budget", "early"])
+def test_the_wait_for_a_peer_that_never_drains_ends(make_world, monkeypatch, ending):
+    world, log, stop, is_waiting = make_world(), ListLogger(), Event(), on_wait(monkeypatch)
+    toy = world.make(budget=BUDGET, log=log, should_stop=stop.is_set, drain_timeout_seconds=3600)
+    with world.make("hung", budget=BUDGET) as hung, toy, ThreadPoolExecutor(1) as pool:
+        hung.train()
+        toy.train(5 if ending == "early" else 20)
+        while not toy.learner.flush(0.02):
+            pass
+        result = pool.submit(toy.learner.load_final_weights, 0.3 if ending == "timeout" else None)
+        if ending in {"stop", "raised budget"}:
+            assert is_waiting.wait(WAIT_SECONDS)
+            stop.set() if ending == "stop" else world.ask(RaiseBudget(budget=Budget(tokens=400)))
+        assert result.result(WAIT_SECONDS) is False
+    expected = {"timeout": "the last work of the other", "raised budget": "of 400 tokens", "early": "only 25.0%"}
+    texts = [text for event, text in warnings_of(log) if event == "weights.not_final"]
+    assert [expected[ending] in text for text in texts] == [True] * (ending != "stop")
+
+
+def test_unmerged_work_stays_in_the_model(world):
+    log = ListLogger()
+    with world.make(budget=BUDGET, log=log) as toy:
+        toy.train(20)
+        trained = toy.values
+        assert not toy.learner.load_final_weights(timeout_seconds=0.0)
+    assert torch.equal(toy.values, trained)
+    assert "its own work was not merged" in warnings_of(log)[-1][1]
+
+
+def test_a_resumed_run_is_the_same_with_and_without_it(make_world, tmp_path):
+    histories = []
+    for ending in ("drain", "load_final_weights"):
+        world = make_world(is_deterministic=True, overlap_steps=2.0)
+        for tokens in (400, 600):
+            with world.make(budget=BUDGET, checkpoint_dir=tmp_path / ending) as toy:
+                toy.train(20)
+                assert getattr(toy.learner, ending)()
+            world.ask(RaiseBudget(budget=Budget(tokens=tokens)))
+        assert world.status().totals.tokens_merged == 400
+        histories.append([world.digests(0), world.digests(1)])
+    assert histories[0] == histories[1]

@@ -1,0 +1,30 @@
+"""The run's state from reordered replies, and the broker's silence."""
+
+from isles.proto.messages import RunState
+from isles.proto.run_record import Budget
+from isles.workers.comm.run_watch import RunWatch
+
+TRAINING = RunState(budget=Budget(tokens=100))
+FINAL = RunState(budget=Budget(tokens=100), is_finished=True, final_versions=(3, 4))
+RAISED = RunState(budget=Budget(tokens=200))
+
+
+def test_an_overtaken_state_is_ignored():
+    watch = RunWatch()
+    for state, expected in [(TRAINING, TRAINING), (FINAL, FINAL), (TRAINING, FINAL), (RAISED, RAISED), (FINAL, RAISED)]:
+        watch.see_state(state)
+        assert (watch.state, watch.budget) == (expected, expected.budget)
+
+
+def test_silence_counts_from_the_oldest_unanswered_heartbeat():
+    watch = RunWatch()
+    for since, now, expected in [(None, 0, 0), (3, 4, 1), (3, 9, 6), (9.5, 10, 0.5), (None, 11, 0)]:
+        watch.count_silence(since, now)
+        assert watch.silent_seconds == expected
+
+
+def test_a_suspended_process_does_not_count_its_sleep_as_silence():
+    watch = RunWatch()
+    for now in (0, 1, 7200, 7201):
+        watch.count_silence(0, now)
+    assert watch.silent_seconds == 2

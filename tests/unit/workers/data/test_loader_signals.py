@@ -1,0 +1,63 @@
+"""`DataLoader` workers under the signals that a scheduler or a terminal sends to a whole job."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from torch.utils.data import DataLoader
+
+from isles.workers.data import loader_signals
+from isles.workers.data.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
+
+pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
+
+
+@pytest.fixture(autouse=True)
+def _default_handlers(monkeypatch):
+    monkeypatch.setattr(loader_signals, "_OWNERS", {})
+    before = {number: signal.signal(number, signal.SIG_DFL) for number in STOP_SIGNALS}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+def loader_of(read, **options):
+    return DataLoader(range(9), num_workers=1, collate_fn=lambda _: read(), multiprocessing_context="fork", **options)
+
+
+def blocked_signals():
+    return signal.pthread_sigmask(signal.SIG_BLOCK, ()) & set(STOP_SIGNALS)
+
+
+@pytest.mark.parametrize("number", STOP_SIGNALS)
+def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):
+    signal.signal(number, lambda *_: None)
+    batches = iter(loader_of(os.getpid))
+    pid = next(batches)
+    subprocess.run([sys.executable, "-S", "-c", f"import os; os.kill({pid}, {int(number)})"], check=True)
+    assert [next(batches) for _ in range(5)] == [pid] * 5
+    [worker] = batches._workers
+    worker.terminate()
+    worker.join(30)
+    assert worker.exitcode == 0
+
+
+def test_only_handled_signals_are_filtered():
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    assert next(iter(loader_of(blocked_signals))) == set()
+    signal.signal(signal.SIGHUP, lambda *_: None)
+    assert next(iter(loader_of(blocked_signals))) == {signal.SIGHUP}
+    protect_loader_workers(object())
+    assert next(iter(loader_of(blocked_signals))) == {signal.SIGHUP, signal.SIGTERM}
+
+
+def test_a_worker_that_cannot_filter_signals_leaves_the_process_group(monkeypatch):
+    monkeypatch.delattr(signal, "sigtimedwait")
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    calls = []
+    loader = loader_of(lambda: (os.getpgrp() == os.getpid(), calls), worker_init_fn=calls.append)
+    shield_spawned_workers(loader)
+    shield_spawned_workers(loader)
+    assert next(iter(loader)) == (True, [0])
