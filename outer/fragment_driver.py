@@ -89,6 +89,7 @@ class FragmentDriver:
             features=record.features,
             bandwidth_mbit=record.bandwidth_mbit,
             num_values=manifest.fragments[fragment].num_values,
+            num_model_values=manifest.num_values,
         )
         self.timer_at: float | None = None
         self._fragment = fragment

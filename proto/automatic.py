@@ -16,6 +16,10 @@ AUTO_OUTER_STEP: Final = "auto-outer-step"
 """Feature: the outer chooses its merge rule, learning rate and momentum for each version."""
 AUTO_GRACE: Final = "auto-grace"
 """Feature: the grace window covers the measured latency."""
+AUTO_CODEC: Final = "auto-codec"
+"""Feature: the outer chooses one of CODECS for both directions, and learners read it from each version."""
+ADAPTIVE_WHITENING: Final = "adaptive-whitening"
+"""Feature: the deltas, not the tensors' names, decide how far the automatic outer step whitens."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {
@@ -34,9 +38,14 @@ FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
             }
         ),
         AUTO_GRACE: frozenset({"preset", "overlap_steps", "grace_share", "grace_max_seconds"}),
+        AUTO_CODEC: frozenset({"preset", "codec_up", "codec_down"}),
     }
 )
 """Feature -> the sync settings that switch it off. The values of an outer step only work together."""
+REQUIRES: Final[Mapping[str, str]] = MappingProxyType({AUTO_CODEC: AUTO_INTERVAL, ADAPTIVE_WHITENING: AUTO_OUTER_STEP})
+"""Feature -> the feature without which it is switched off."""
+AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING)
+"""The features of a new run without sync settings."""
 
 AUTO: Final = "auto"
 """The value of a setting that is left to isles. Giving it is the same as giving none."""
@@ -50,18 +59,22 @@ CHOSEN_KEYS: Final = frozenset(
         "sync.outer_learning_rate",
         "sync.outer_momentum",
         "sync.grace_max_seconds",
+        "sync.codec_up",
+        "sync.codec_down",
     }
 )
 """The settings whose stored value does not apply while their feature is on."""
 
 INTERVAL_MIN: Final = 5
-"""H at the start of a run. With the default codec, this sends under 1/100 of the bytes of fp32 data parallel."""
+"""H at the start of a run. With the coarsest of CODECS, this sends under 1/100 of the bytes of fp32 data parallel."""
 COSTLY_INTERVAL_MAX: Final = 500
 """Largest H that measured times can cause. DiLoCo was published with this value."""
 ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""
 TRANSFER_ROUND_TRIPS: Final = 2
 """Round trips that an upload or a download waits for, whatever its size."""
+CODECS: Final = ("step1.5", "step1.2", "step1", "step0.9", "step0.7", "step0.5")
+"""The automatic codecs, from 1.4 to 3 bits per value. The first is the one in the settings of such a run."""
 
 WHITENED: Final = "whitened"
 """The merge rule of an automatic outer step: `rda`, followed by whitening."""
@@ -77,7 +90,8 @@ def without_fixed(
 ) -> tuple[str, ...]:
     """Return the features that remain if the sync settings named in `explicit` are given."""
     timed = (AUTO_INTERVAL, AUTO_GRACE) if is_deterministic else ()
-    return tuple(one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit))
+    kept = [one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit)]
+    return tuple(one for one in kept if REQUIRES.get(one, one) in kept)
 
 
 def automatic_names(features: Iterable[str]) -> set[str]:

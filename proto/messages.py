@@ -35,6 +35,8 @@ PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 2
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
+CODEC_PROTOCOL: Final = (3, 2)
+"""The first protocol version in which a broker keeps the codec of a merge record."""
 
 HEADER_BYTES_MAX: Final = 8 << 20
 """Maximum header size. Fits a run record with a manifest of 50,000 tensors."""
@@ -270,6 +272,8 @@ class Recipe(Part):
     """Sync interval H that learners should use after this version. 0 means the one in the settings."""
     interval_limit: Annotated[str, Field(max_length=16)] = ""
     """The limit that decided `interval_steps`: `schedule`, `overhead`, `link`, `outer`, `budget` or `cap`."""
+    codec: Annotated[str, Field(max_length=16)] = ""
+    """Codec of this version's update, and of the deltas after it. Empty means those in the settings."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""
@@ -312,6 +316,11 @@ class VersionInfo(Part):
         """The sync interval that was chosen with this version, or 0 if none was."""
         return self.recipe.interval_steps if self.recipe else 0
 
+    @property
+    def codec(self) -> str:
+        """The codec that was chosen with this version, or an empty string if none was."""
+        return self.recipe.codec if self.recipe else ""
+
 
 class Head(Part):
     """Summary of a fragment's latest version."""
@@ -347,6 +356,8 @@ class SyncInfo(Part):
     outer_momentum: NotNegative
     grace_seconds: NotNegative
     bandwidth_mbit: NotNegative | None = None
+    codec: Annotated[str, Field(max_length=16)] = ""
+    """The newest automatic choice. Empty if the codecs are fixed."""
 
 
 class LearnerInfo(Part):

@@ -28,7 +28,7 @@ from isles.proto.automatic import (
     AUTO,
     AUTO_INTERVAL,
     AUTO_SETTINGS,
-    FIXED_BY,
+    AUTOMATIC,
     automatic_keys,
     automatic_names,
     is_auto,
@@ -98,7 +98,7 @@ ABSOLUTE_BUFFERS: Final = "absolute-buffers"
 """Feature: contributions carry the values of averaged buffers instead of their deltas."""
 SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
 """Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
-FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, *FIXED_BY)
+FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, *AUTOMATIC)
 """The features that this release implements. Protocol 3.0 has none."""
 
 Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
@@ -118,7 +118,7 @@ def _means_unset(name: str, value: Any) -> bool:
 class SyncSettings(BaseModel):
     """Synchronisation settings shared by all learners of a run.
 
-    A new run chooses its interval, outer step and grace window automatically, unless you set them or name a preset.
+    A new run chooses its interval, codec, outer step and grace window, unless you set them or name a preset.
     Such a setting is saved and shown as `"auto"`, which as input is the same as leaving it out. Its attribute holds the
     value that applies if that part is fixed. `accounting`, `max_staleness` and `sync_requests` are also accepted.
     """
@@ -148,8 +148,12 @@ class SyncSettings(BaseModel):
         description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn. If unset, a new "
         "run uses more above 268 million parameters (unless its budget is in rounds), and at most one per tensor.",
     )
-    codec_up: CodecName = Field(default="step1.5", description="Codec for the deltas that learners send.")
-    codec_down: CodecName = Field(default="step1.5", description="Codec for the updates that the outer publishes.")
+    codec_up: CodecName = Field(
+        default="step1.5", description="Codec for the deltas that learners send. Automatic if unset."
+    )
+    codec_down: CodecName = Field(
+        default="step1.5", description="Codec for the updates that the outer publishes. Automatic if unset."
+    )
     apply_rule: ApplyRule = Field(
         default="rebase", description="Rule by which a learner applies a new global version to its local parameters."
     )
@@ -276,7 +280,7 @@ class SyncSettings(BaseModel):
 
     def _automatic_values(self) -> dict[str, str]:
         """Return `auto` for each setting that isles chooses, or whose value would switch an automatic part off."""
-        features = without_fixed(FIXED_BY, self.model_fields_set, is_deterministic=self.is_deterministic)
+        features = without_fixed(AUTOMATIC, self.model_fields_set, is_deterministic=self.is_deterministic)
         return dict.fromkeys({"preset", "num_fragments", *automatic_names(features)} - self.model_fields_set, AUTO)
 
     @model_serializer(mode="wrap")

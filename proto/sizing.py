@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from isles.proto.automatic import AUTO_OUTER_STEP
+from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS
 from isles.proto.codec_names import step_hundredths
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
@@ -116,7 +116,8 @@ class ModelSize:
 
         `num_versions` is `outer.checkpoint_versions` plus `broker.versions_kept`. `features` are those of the run.
         """
-        version = num_learners * self.payload_bytes(sync.codec_up) + self.payload_bytes(sync.codec_down)
+        up, down = (CODECS[-1], CODECS[-1]) if AUTO_CODEC in features else (sync.codec_up, sync.codec_down)
+        version = num_learners * self.payload_bytes(up) + self.payload_bytes(down)
         return 2 * self.store_bytes_min(sync, features) - self.snapshot_bytes + num_versions * version
 
     def learner_memory_bytes(self, sync: SyncSettings) -> int:

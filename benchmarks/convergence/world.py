@@ -94,6 +94,8 @@ class Learner:
     opened: dict[int, Open] = field(default_factory=dict)
     arrived: dict[int, tuple[int, Vector, bool]] = field(default_factory=dict)
     """Fragment -> newest version, its values, whether the open contribution is in it."""
+    codecs: dict[int, str] = field(default_factory=dict)
+    """Fragment -> the codec that its newest version announced."""
     cues: set[int] = field(default_factory=set)
     num_drawn: int = 0
     life: int = 0
@@ -269,14 +271,15 @@ class World:
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         unmerged = learner.accounts[fragment].contribution(learner.theta[fragment])
-        payload = encode(self.sync.codec_up, unmerged)
+        codec = learner.codecs.get(fragment) or self.sync.codec_up
+        payload = encode(codec, unmerged)
         self.up.add(len(payload), unmerged.size)
         learner.num_drawn += 1
         contribution = Contribution(
             id=ContributionId(learner.name, fragment, "ab" * 8, learner.num_drawn),
             base_version=learner.bases[fragment],
             blob=BlobRef(digest="0" * 64, size_bytes=len(payload)),
-            codec=self.sync.codec_up,
+            codec=codec,
             tokens=learner.steps[fragment] * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time,
@@ -302,6 +305,7 @@ class World:
             is_in = was_in or (opened is not None and opened.contribution.id in ids)
             learner.arrived[fragment] = (version, values, is_in)
             learner.cues.discard(fragment)
+            learner.codecs[fragment] = recipe.codec if (recipe := self.rounds[fragment].recipe) else ""
             if self.interval.is_automatic:
                 learner.interval_steps = self.interval.steps
 
@@ -387,7 +391,9 @@ class World:
             recipe=one.recipe,
         )
         rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in merged), merged[0].decoded.size)
-        inputs = automatic.RoundInputs(self.sync, self.budget, head, contributions, infos, delta_rms=rms)
+        inputs = automatic.RoundInputs(
+            self.sync, self.budget, head, contributions, infos, None, rms, self.manifest.num_values
+        )
         recipe = one.recipe = inputs.complete(recipe)
         self.interval.follow(fragment, recipe.interval_steps)
         one.tokens += sum(contribution.tokens for contribution in contributions)
@@ -411,7 +417,7 @@ class World:
             last_seen_unix=0.0,
             tokens=1,
             steps=1,
-            costs=COSTS,
+            costs=COSTS.changed(cycle_bytes=self.manifest.num_values // 4),
             uses_muon=uses_muon([learner.optimizer]),
             tokens_per_second=rate,
             step_seconds=learner.step_time,

@@ -21,7 +21,7 @@ from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, FIXED, ISLES, LONGER, UNWHITENED, Trial
 from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.problems import PROBLEMS, ProblemTask
-from isles.proto.automatic import FIXED_BY, without_fixed
+from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from isles.workers.data.shards import NUM_SHARDS
@@ -98,7 +98,7 @@ def train(trial: Trial, sources: Sources) -> Run:
         loss = loss if math.isfinite(loss) else math.inf
         return Run(trial.key, trial.seed, loss, 32, 32, workload.num_steps, cpu_seconds=time.process_time() - begun)
     sync = SYNC[trial.method]
-    features = without_fixed((FIXED_ORDER_SUMS, *FIXED_BY), sync.model_fields_set)
+    features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), sync.model_fields_set)
     world = World(task, sync, spread=EVEN, features=features, **sizes)
     try:
         loss = world.run()

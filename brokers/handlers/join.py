@@ -16,7 +16,7 @@ from isles.brokers.core.events import (
 from isles.brokers.core.replies import joined_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
+from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -44,6 +44,8 @@ FEATURE_ROLES: Final = {
     AUTO_INTERVAL: ("outer",),  # older workers follow through sync requests, and the outer enforces the cap
     AUTO_OUTER_STEP: ("outer",),
     AUTO_GRACE: ("outer",),
+    AUTO_CODEC: ("outer",),  # older workers keep sending the coarsest codec, and decode any
+    ADAPTIVE_WHITENING: ("outer",),
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"

@@ -99,6 +99,7 @@ def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo 
         outer_momentum=sync.outer_momentum if newest.momentum is None else newest.momentum,
         grace_seconds=newest.grace_seconds,
         bandwidth_mbit=record.bandwidth_mbit,
+        codec=newest.codec,
     )
 
 

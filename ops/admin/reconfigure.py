@@ -14,7 +14,7 @@ from typing import Any, Final
 from isles.brokers.core.ledger import put_run_record, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
-from isles.proto.automatic import AUTO, AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
+from isles.proto.automatic import AUTO, AUTO_CODEC, AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override, RunSettings
@@ -57,7 +57,7 @@ def _check_automatic(record: RunRecord, asked: Config) -> None:
     """Raise ConfigError if `auto` is given for a value that the run has fixed, since it would have no effect."""
     is_deterministic = record.sync.is_deterministic
     for feature in without_fixed(FIXED_BY, asked.stated_in("sync"), is_deterministic=is_deterministic):
-        is_possible = feature != AUTO_INTERVAL or record.budget.rounds is None
+        is_possible = feature not in (AUTO_INTERVAL, AUTO_CODEC) or record.budget.rounds is None
         keys = sorted(asked.automatic & CHOSEN_KEYS & automatic_keys([feature]))
         if keys and is_possible and feature not in record.features:
             value = getattr(record.sync, keys[0].removeprefix("sync."))
@@ -106,7 +106,7 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     ):
         found |= {f"{section}.{name}": [before[name], after[name]] for name in after if before[name] != after[name]}
     for feature in (one for one in old.features if one not in new.features):
-        names = [name for name in sorted(FIXED_BY[feature]) if f"sync.{name}" in CHOSEN_KEYS]
+        names = [name for name in sorted(FIXED_BY.get(feature, ())) if f"sync.{name}" in CHOSEN_KEYS]
         found |= {f"sync.{name}": ["automatic", getattr(new.sync, name)] for name in names}
     if old.bandwidth_mbit != new.bandwidth_mbit:
         found["sync.bandwidth_mbit"] = [old.bandwidth_mbit or 0, new.bandwidth_mbit or 0]

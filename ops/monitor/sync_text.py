@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from isles.ops.terminal.format import brief, counted
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
+from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
 
 LIMITS: Final = {
@@ -28,7 +28,7 @@ class SyncPart(NamedTuple):
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:
-    """Return the interval, the outer step and the grace window, or nothing if they are unknown."""
+    """Return the interval, the outer step, the grace window and an automatic codec, or nothing if they are unknown."""
     if sync is None:
         return ()
 
@@ -42,4 +42,5 @@ def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:
         SyncPart("sync interval", counted(sync.interval_steps, "step") + cap, mode(AUTO_INTERVAL) + limit),
         SyncPart("outer step", step, mode(AUTO_OUTER_STEP)),
         SyncPart("grace window", brief(sync.grace_seconds), mode(AUTO_GRACE)),
+        *([SyncPart("codec", sync.codec, mode(AUTO_CODEC))] if sync.codec else []),
     )

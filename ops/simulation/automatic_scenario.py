@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from isles.proto.automatic import FIXED_BY
+from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import SyncCosts
 from isles.proto.run_record import RunRecord
 
@@ -27,7 +27,7 @@ def with_automatic_sync(record: RunRecord) -> RunRecord:
     if not is_automatic_seed(record.seed):
         return record
     cap = random.Random(f"cap of seed {record.seed}").choice(CAPS_MBIT)
-    return record.model_copy(update={"features": tuple(FIXED_BY), "bandwidth_mbit": cap})
+    return record.model_copy(update={"features": AUTOMATIC, "bandwidth_mbit": cap})
 
 
 def draw_costs(incarnation: str, num_steps: int) -> SyncCosts:

@@ -17,7 +17,7 @@ from isles.outer.optim.compiled_nesterov import finish_version
 from isles.outer.optim.nesterov import FragmentState, NewVersion, outer_gradient
 from isles.outer.screening.metadata import codec_error
 from isles.outer.screening.payload_cache import Payload
-from isles.proto.automatic import WHITENED
+from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED
 from isles.proto.codec import kernels
 from isles.proto.codec.compiled_codec import Levels, read_levels
 from isles.proto.codec.parallel import run_all
@@ -67,8 +67,8 @@ class CompiledMerge:
         self._flush()
         self._decoder.take_memory()
         total, rescales = self._sum.unscaled_result()
-        if self._recipe.merge_rule == WHITENED:
-            total = outer_gradient(rescaled(total, rescales), start, self._recipe, self._slices)
+        if self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
+            total = outer_gradient(rescaled(total, rescales), self._sum.agreements, start, self._recipe, self._slices)
             rescales = dict.fromkeys(rescales, 1.0)
         try:
             return finish_version(start, total, rescales, self._recipe, self._sync, self._slices, update=update)

@@ -76,9 +76,10 @@ class CompiledAccumulator(rules.NumpyAccumulator):
             lambda first, last: total[first:last],
         )
         factors = {(start, stop): 1.0 for start, stop, _ in self._regions}
-        for (start, stop, rule), radius in zip(self._regions, self._radii, strict=True):
+        for index, ((start, stop, rule), radius) in enumerate(zip(self._regions, self._radii, strict=True)):
             if rule == "rda":
                 norm = norms[start, stop]
+                self._note_agreement(index, norm)
                 if norm >= rules.DIRECTION_NORM_MIN and rules.fits_float32(radius / norm):
                     factors[start, stop] = radius / norm
                 else:

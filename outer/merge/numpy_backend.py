@@ -134,7 +134,7 @@ class TensorMerge(DeltaDecoder):
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
-        gradient = outer_gradient(self._merge.result(), start, self._recipe, self._slices)
+        gradient = outer_gradient(self._merge.result(), self._merge.agreements, start, self._recipe, self._slices)
         try:
             return finish_version(
                 start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update

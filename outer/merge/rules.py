@@ -5,10 +5,10 @@
 
 `rda`, radial-directional averaging (Decoupled DiLoCo, arXiv 2604.21428), averages norms and directions separately. The
 mean of dissimilar deltas has a small norm, which would shrink the outer step as learners are added. d_m is the decoded
-payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings always
-use the mean: a row's norm depends on its token's frequency, so a norm shared by all rows is meaningless.
+payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings use the
+mean, except in runs with `adaptive-whitening`, which treat all parameters alike.
 
-`whitened` is `rda`, followed by `whitening`.
+`whitened` is `rda`, followed by `adaptive_whitening` or, in runs without that feature, by `whitening`.
 
 For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`).
 
@@ -19,7 +19,7 @@ deltas are batched.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final, Literal, NamedTuple, Protocol
 
@@ -28,7 +28,7 @@ import numpy.typing as npt
 
 from isles.outer.merge.buffers import interpolate, is_absolute
 from isles.outer.rounds.weights import normalise_weights
-from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
+from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec.sums import sum_of_squares
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Recipe
@@ -75,6 +75,10 @@ class Accumulator(DeltaSink, Protocol):
     one read and write of the sum.
     """
 
+    @property
+    def agreements(self) -> Mapping[int, float]:
+        """After `result`, each `rda` tensor's offset -> the norm of the mean direction of its nonzero deltas."""
+
     def result(self) -> Vector:
         """Return the [n] float32 outer gradient, which is non-finite where a sum overflowed.
 
@@ -92,6 +96,8 @@ def _regions_of(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSetting
     merge_rule = recipe.merge_rule if AUTO_OUTER_STEP in recipe.features else sync.merge_rule
     for one in slices:
         rule: Rule = "absolute" if is_absolute(one, recipe) else tensor_rule(one, merge_rule)
+        if one.role == "embedding" and merge_rule != "mean" and ADAPTIVE_WHITENING in recipe.features:
+            rule = "rda"
         if regions and rule == regions[-1].rule != "rda":
             regions[-1] = regions[-1]._replace(stop=one.stop)
         else:
@@ -133,6 +139,9 @@ class NumpyAccumulator:
         self._vector: Vector = np.empty(regions[-1].stop, np.float32)
         self._radii = [0.0] * len(regions)
         """Running sum of s_m c_m |d_m| per region."""
+        self._shares = [0.0] * len(regions)
+        """Running sum of s_m over the nonzero deltas, per region."""
+        self.agreements: dict[int, float] = {}
 
     def add(self, *deltas: Vector) -> None:
         for delta in deltas:
@@ -181,7 +190,13 @@ class NumpyAccumulator:
         if region.rule == "mean":
             return weight * clip
         self._radii[index] += weight * clip * norm
+        self._shares[index] += weight if norm else 0.0
         return weight / norm if norm else 0.0
+
+    def _note_agreement(self, index: int, norm: float) -> None:
+        """Record the agreement in region `index`, whose u has this norm."""
+        share = self._shares[index]
+        self.agreements[self._regions[index].start] = norm / share if norm < share else 1.0
 
     def _check_complete(self) -> None:
         if self._num_added != len(self._parts):
@@ -192,10 +207,12 @@ class NumpyAccumulator:
         if not self._is_scaled:
             self._is_scaled = True
             with np.errstate(over="ignore", invalid="ignore"):
-                for region, radius in zip(self._regions, self._radii, strict=True):
+                for index, (region, radius) in enumerate(zip(self._regions, self._radii, strict=True)):
                     if region.rule == "rda":
                         values = self._vector[region.start : region.stop]
-                        set_norm(values, self._norm(values), radius)
+                        norm = self._norm(values)
+                        self._note_agreement(index, norm)
+                        set_norm(values, norm, radius)
         return self._vector
 
 

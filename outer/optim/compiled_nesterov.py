@@ -46,13 +46,13 @@ def finish_version(
         run_spans(partial(_advance, state.parameters, levels, wanted, total), total.size)
         return nesterov.parameters_digest(total), nesterov.optimizer_digest(new)
 
-    if update is None and (codec := packed_codec(sync.codec_down)):
+    if update is None and (codec := packed_codec(recipe.codec or sync.codec_down)):
         levels = quantise(codec, wanted)
         tasks: list[Callable[[], Any]] = [levels.compress, partial(advance, levels)]  # zstd occupies only one core
         encoded, digests = run_all(tasks)
         return NewVersion(new, encoded.payload, *digests)
     if update is None:
-        update = encode(sync.codec_down, wanted)
+        update = encode(recipe.codec or sync.codec_down, wanted)
     decode(update, num_values=total.size, out=total)
     return NewVersion(new, update, *advance(None))
 

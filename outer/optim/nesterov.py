@@ -14,10 +14,11 @@ from decimal import Context, Decimal
 import numpy as np
 import numpy.typing as npt
 
+from isles.outer.merge.adaptive_whitening import limit_lengthening, whiten_adaptively
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.outer.merge.whitening import whiten
-from isles.proto.automatic import WHITENED
+from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
@@ -64,13 +65,21 @@ def make_version(
     merge = start_merge(recipe, slices, sync)
     for delta in deltas:
         merge.add(delta)
-    return finish_version(state, outer_gradient(merge.result(), state, recipe, slices), recipe, sync, slices)
+    gradient = outer_gradient(merge.result(), merge.agreements, state, recipe, slices)
+    return finish_version(state, gradient, recipe, sync, slices)
 
 
-def outer_gradient(merged: Vector, state: FragmentState, recipe: Recipe, slices: Sequence[TensorSlice]) -> Vector:
-    """Return the merged delta, whitened in place if the merge record says so."""
-    if recipe.merge_rule == WHITENED:
-        whiten(merged, slices, state.momentum)
+def outer_gradient(
+    merged: Vector, agreements: Mapping[int, float], state: FragmentState, recipe: Recipe, slices: Sequence[TensorSlice]
+) -> Vector:
+    """Return the merged delta, whitened or shortened in place if the merge record says so."""
+    if ADAPTIVE_WHITENING not in recipe.features:
+        if recipe.merge_rule == WHITENED:
+            whiten(merged, slices, state.momentum)
+    elif recipe.merge_rule == WHITENED:
+        whiten_adaptively(merged, slices, state.momentum, agreements)
+    elif recipe.merge_rule == "rda" and recipe.learning_rate and recipe.momentum:  # buffers have no momentum
+        limit_lengthening(merged, slices, agreements, recipe.learning_rate, recipe.momentum)
     return merged
 
 
@@ -111,7 +120,8 @@ def finish_version(
     for span, move in zip(absolute, moves, strict=True):
         wanted[span] = move  # without the downlink residual, which could carry a value out of its range
     if update is None:
-        update = encode(codecs_of(slices[0], sync).down, wanted, is_fixed_order=FIXED_ORDER_SUMS in recipe.features)
+        codec = recipe.codec or codecs_of(slices[0], sync).down
+        update = encode(codec, wanted, is_fixed_order=FIXED_ORDER_SUMS in recipe.features)
     parameters, remainder = advance(state, wanted, decode(update, num_values=wanted.size, out=for_decoded))
     new_state = FragmentState(parameters, momentum, remainder)
     return NewVersion(new_state, update, parameters_digest(parameters), optimizer_digest(new_state))

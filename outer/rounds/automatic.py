@@ -1,4 +1,4 @@
-"""The rules of automatic synchronisation: the grace window, the sync interval and the outer step of a round. No I/O.
+"""The rules of automatic synchronisation: the grace window, sync interval, codec and outer step of a round. No I/O.
 
 All inputs come from one listing and the head's moving averages. The results go into the merge record, so replay never
 evaluates these rules, and a later release may change them.
@@ -16,8 +16,11 @@ from typing import Final
 from isles.outer.optim.schedule import fragment_progress
 from isles.outer.rounds.weights import median_of_known
 from isles.proto.automatic import (
+    ADAPTIVE_WHITENING,
+    AUTO_CODEC,
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
+    CODECS,
     COSTLY_INTERVAL_MAX,
     INTERVAL_MIN,
     ROUNDS_MIN,
@@ -26,6 +29,7 @@ from isles.proto.automatic import (
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
+from isles.proto.sizing import bits_of
 
 FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""
@@ -40,6 +44,10 @@ STRAGGLER_SECONDS: Final = 10.0
 """A slow link counts with at most this multiple of the median, or this time if that is more."""
 JITTER_SECONDS: Final = 0.1
 """Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
+BITS_PER_STEP: Final = 0.29
+"""Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
+MOMENTUM_MIN: Final = 0.05
+"""Adaptive whitening compares each delta with the momentum, so it needs some."""
 MOMENTUM_MAX: Final = 0.7
 MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
@@ -85,6 +93,8 @@ class RoundInputs:
     bandwidth_mbit: float | None = None
     delta_rms: float = math.inf
     """Root mean square of the median contribution; infinite if unmeasured."""
+    num_model_values: int = 1
+    """Values of all fragments."""
 
     def complete(self, recipe: Recipe) -> Recipe:
         """Add the choices for the automatic features of `recipe`."""
@@ -92,8 +102,11 @@ class RoundInputs:
         if AUTO_INTERVAL in recipe.features:
             interval, limit = self._interval(recipe.averages)
             recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
+        if AUTO_CODEC in recipe.features:
+            recipe = recipe.changed(codec=self._codec(interval, recipe.averages))
         if AUTO_OUTER_STEP in recipe.features:
-            rule, rate, momentum = self._outer_step(interval)
+            momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in recipe.features else 0.0
+            rule, rate, momentum = self._outer_step(interval, momentum_min)
             recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
         return recipe
 
@@ -135,35 +148,72 @@ class RoundInputs:
         """Seconds on the links from a round's first delta to its version: two uploads in turn, then a download."""
         return _slowest(self.learners, lambda costs: 2 * costs.upload_seconds + costs.download_seconds)
 
-    def _interval(self, averages: Averages) -> tuple[int, str]:
-        """Return H, and the name of the limit that decided it."""
+    @property
+    def _longest(self) -> int:
+        """The largest H that leaves the run enough rounds."""
+        return max(1, int(self._run_steps / ROUNDS_MIN))
+
+    def _bounds(self, averages: Averages) -> dict[str, float]:
+        """Return the smallest H that each limit allows."""
         sync, step = self.sync, self._step_seconds
-        longest = max(1, int(self._run_steps / ROUNDS_MIN))
         overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
         transfer = _slowest(self.learners, _transfer_seconds)
-        bounds = {
+        return {
             "schedule": min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(self._progress * self._run_steps) / 2)),
             "overhead": (0.5 + self._progress) * overhead / OVERHEAD_MAX / step,
             "link": HEADROOM * max(self._link_latency(), sync.num_fragments * transfer) / step,
             "outer": HEADROOM * sync.num_fragments * averages.sync_seconds / step,
         }
+
+    def _interval(self, averages: Averages) -> tuple[int, str]:
+        """Return H, and the name of the limit that decided it."""
+        bounds = self._bounds(averages)
         limit = max(bounds, key=bounds.__getitem__)
-        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (longest, "budget"))
-        capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / step
+        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._longest, "budget"))
+        capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / self._step_seconds
         interval, limit = max((interval, limit), (capped, "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
 
-    def _outer_step(self, interval: int) -> tuple[str, float, float]:
+    def _codec(self, interval: int, averages: Averages) -> str:
+        """Return the finest codec that keeps the run within BITS_PER_STEP, and whose bytes do not lengthen H.
+
+        Measured times are divided by the measured bytes, so the result does not depend on the previous codec.
+        """
+        sizes = [one.costs.cycle_bytes for one in self.learners if one.is_live and one.costs and one.costs.cycle_bytes]
+        if not sizes:
+            return CODECS[0]
+        step, transfer = self._step_seconds, _slowest(self.learners, _transfer_seconds)
+        bounds = self._bounds(averages) | {"link": HEADROOM * (self._link_latency() - 3 * transfer) / step}
+        unloaded = math.ceil(min(interval, max(bounds.values())))  # H if payloads took no time
+        mean = min(self._longest, max((bounds | {"schedule": _mean_scheduled(self._run_steps)}).values()))
+        loaded = max(
+            HEADROOM * max(3, self.sync.num_fragments) * transfer,
+            CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit),
+        )
+        steps_per_bit = loaded / step / (8 * statistics.median(sizes) / self.num_model_values)
+        fitting = [
+            one for one in CODECS if bits_of(one) <= BITS_PER_STEP * mean and bits_of(one) * steps_per_bit <= unloaded
+        ]
+        return fitting[-1] if fitting else CODECS[0]
+
+    def _outer_step(self, interval: int, momentum_min: float) -> tuple[str, float, float]:
         """Return the merge rule, the learning rate and the momentum."""
         num_learners, rounds = len(self._active), max(MOMENTUM_ROUNDS_MIN, self._run_steps / interval)
         if num_learners == 1:  # the run then follows the learner's own loop
             return "mean", 1.0, 0.0
         rule = "rda" if self._is_early else WHITENED
         if 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= num_learners:
-            return rule, 1.0, 0.0
-        momentum = round(min(MOMENTUM_MAX, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds)), 2)
+            return rule, 1 - momentum_min, momentum_min
+        momentum = round(min(MOMENTUM_MAX, max(momentum_min, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds))), 2)
         gain = min(GAIN_MAX, math.sqrt(num_learners))
         return rule, round(min(1.0, gain * (1 - momentum)), 2), momentum
+
+
+def _mean_scheduled(run_steps: float) -> float:
+    """Return the mean H of a run that the schedule alone limits. Early rounds need precision most, so they borrow."""
+    first, last = (min(run_steps, (2 * interval) ** 2) for interval in (INTERVAL_MIN, FREE_INTERVAL_MAX))
+    rounds = first / INTERVAL_MIN + 4 * (math.sqrt(last) - math.sqrt(first)) + (run_steps - last) / FREE_INTERVAL_MAX
+    return run_steps / rounds if rounds else INTERVAL_MIN
 
 
 def _transfer_seconds(costs: SyncCosts) -> float:

@@ -17,7 +17,7 @@ from isles.outer.rounds.weights import (
     token_weight,
 )
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
+from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
 from isles.proto.run_record import FEATURES, Features, SyncSettings
@@ -123,6 +123,8 @@ def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
         return f"the merge record was computed under other settings (digest {recipe.settings_digest[:12]})"
     if unknown := [feature for feature in recipe.features if feature not in FEATURES]:
         return f"the merge record uses the feature {unknown[0]!r}, which this release lacks: upgrade isles"
+    if recipe.codec and (AUTO_CODEC not in recipe.features or recipe.codec not in CODECS):
+        return f"the merge record uses the codec {recipe.codec!r}, which this run cannot choose"
     if recipe.fraction == 0:
         return "the merge record is invalid: its step fraction is 0"
     return None

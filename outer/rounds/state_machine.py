@@ -169,6 +169,7 @@ class RoundStateMachine:
         features: Features = (),
         bandwidth_mbit: float | None = None,
         num_values: int = 1,
+        num_model_values: int = 1,
         list_seconds: float = LIST_SECONDS,
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
@@ -180,7 +181,7 @@ class RoundStateMachine:
         self.is_buffers = is_buffers
         self._features = features
         self._bandwidth_mbit = bandwidth_mbit
-        self._num_values = num_values
+        self._num_values, self._num_model_values = num_values, num_model_values
         self._merged_at = -math.inf
         """When this outer began the merge that it last committed."""
         self.state = State.STANDBY
@@ -483,7 +484,14 @@ class RoundStateMachine:
             norms = (one.norm for one in self._results.candidates(contributions, self._learners))
             delta_rms = automatic.delta_rms(norms, self._num_values)
             recipe = automatic.RoundInputs(
-                self.sync, self.budget, self._head, contributions, self._learners, self._bandwidth_mbit, delta_rms
+                self.sync,
+                self.budget,
+                self._head,
+                contributions,
+                self._learners,
+                self._bandwidth_mbit,
+                delta_rms,
+                self._num_model_values,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from isles.outer.screening.outliers import reason_of
+from isles.proto.automatic import CODECS
 from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import Contribution
 from isles.proto.run_record import SyncSettings
@@ -38,8 +39,12 @@ def screen_metadata(
 def codec_error(
     what: str, codec: str, slices: Sequence[TensorSlice], sync: SyncSettings, past: Sequence[SyncSettings]
 ) -> str:
-    """Return an error message about `what` if the fragment does not accept `codec`, otherwise an empty string."""
+    """Return an error message about `what` if the fragment does not accept `codec`, otherwise an empty string.
+
+    Settings with the first automatic codec admit the others, also after `isles change` has ended the automatic choice.
+    """
     codecs = list(dict.fromkeys(codecs_of(slices[0], one).up for one in (sync, *reversed(past))))
     before = f" (previously {' or '.join(codecs[1:])})" if codecs[1:] else ""
     setting = "" if slices[0].is_buffers else "; see sync.codec_up"
-    return "" if codec in codecs else f"{what} uses codec {codec}, but the run uses {codecs[0]}{before}{setting}"
+    is_accepted = codec in codecs or (CODECS[0] in codecs and codec in CODECS)
+    return "" if is_accepted else f"{what} uses codec {codec}, but the run uses {codecs[0]}{before}{setting}"

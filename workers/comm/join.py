@@ -7,11 +7,19 @@ never replace an existing run's parameters.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, automatic_keys, without_fixed
+from isles.proto.automatic import (
+    ADAPTIVE_WHITENING,
+    AUTO_CODEC,
+    AUTO_GRACE,
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    automatic_keys,
+    without_fixed,
+)
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
@@ -28,6 +36,7 @@ from isles.proto.errors import (
 )
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
+    CODEC_PROTOCOL,
     COUNT_MAX,
     AskStatus,
     BlobRef,
@@ -82,6 +91,8 @@ class NewRun:
     task: str = ""
     task_settings: dict[str, Scalar] = field(default_factory=dict)
     corpus_digest: str = ""
+    broker_protocol: tuple[int, int] = CODEC_PROTOCOL
+    """The protocol version of the broker that will store the run."""
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
@@ -102,6 +113,8 @@ class NewRun:
             AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
             AUTO_OUTER_STEP: True,
             AUTO_GRACE: True,
+            AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
+            ADAPTIVE_WHITENING: True,
         }
         used = (feature for feature in is_used if is_used[feature])
         return RunRecord(
@@ -206,7 +219,7 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                fault = self._start_run(self._new_run)
+                fault = self._start_run(replace(self._new_run, broker_protocol=welcome.protocol))
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)

@@ -20,6 +20,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
+from isles.proto.automatic import AUTO_CODEC, CODECS
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
 from isles.proto.errors import IslesError, NonFiniteError, RangeError, RefusedError, refusal_error
@@ -130,6 +131,8 @@ class CommThread:
         self.watch = RunWatch()
         self.costs = CostMeter(sync.num_fragments, shares_cpu=shares_cpu)
         self._features = features
+        self._codecs: dict[int, str] = {}
+        """Fragment -> the automatic codec of its newest version."""
         self._timed_report: tuple[Progress, float] | None = None
         self._work_seconds = 0.0
         """CPU time of the worker thread that no sample in `costs` includes yet."""
@@ -297,8 +300,10 @@ class CommThread:
             self._offer(encoded.contribution, encoded.payload)
 
     def _make_payload(self, command: Encode) -> Encoded | None:
+        codec = self._codecs.get(command.take.fragment)
+        sync = self._sync if codec is None else self._sync.model_copy(update={"codec_up": codec})
         try:
-            return encode_delta(command, self._flat, self._sync)
+            return encode_delta(command, self._flat, sync)
         finally:
             self._deltas.release(command.take.id)
 
@@ -340,6 +345,8 @@ class CommThread:
         """Advance the anchor, subtract this learner's contribution if it was merged, and post the version."""
         self._run_commands()  # encoding a queued delta releases its buffers for reuse
         fragment, held, row, own = built.fragment, built.held, built.row, None
+        if AUTO_CODEC in self._features and built.codec in CODECS:
+            self._codecs[fragment] = built.codec
         if row is not None and row.state != "pending":
             self._settled[fragment] = row.id
             own = row.id if row.state == "merged" else None

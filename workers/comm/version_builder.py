@@ -72,6 +72,7 @@ class BuiltVersion:
     """Mean size of the updates that were downloaded; 0 if there were none."""
     chain_bytes: int = 0
     """Size of all those updates, and of the snapshot before them if there was one."""
+    codec: str = ""
 
 
 @dataclass
@@ -305,7 +306,9 @@ class VersionBuilder:
         head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
-        return [BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes)]
+        return [
+            BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec)
+        ]
 
 
 def _check(values: torch.Tensor, fragment: int, version: int, digest: str) -> None:

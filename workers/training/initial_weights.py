@@ -49,7 +49,8 @@ def start_run(
         UnreachableError: If the broker does not answer in time.
     """
     welcome_seconds = min(WELCOME_SECONDS, timeout_seconds)
-    if connection.wait_for_welcome(welcome_seconds, address=address).welcome.run_record is not None:
+    welcome = connection.wait_for_welcome(welcome_seconds, address=address).welcome
+    if welcome.run_record is not None:
         raise RefusedError(f"The broker at {address} has a run already. Use a broker with an empty store.")
     run = config.section("run", RunSettings)
     task = make_task(None, run.task, own_task_settings(config))
@@ -64,6 +65,7 @@ def start_run(
         run.task,
         shared_task_settings(task),
         task.corpus_digest,
+        welcome.protocol,
     )
     tensors, log = describe(model), make_logger("operator", "init")
     manifest, traffic = new_run.manifest(tensors), connection.client.traffic

@@ -10,9 +10,9 @@ from typing import Final
 import numpy as np
 
 from isles.ops.planning.capacity.settings import Rates
+from isles.outer.merge.adaptive_whitening import whiten_adaptively
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.interface import PARTS
-from isles.outer.merge.whitening import whiten
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
@@ -52,7 +52,7 @@ class _Fragment:
             update = self._merge(payload, blob, NUM_CONTRIBUTIONS)
         gradient = self._anchor - self._live
         with self._timing("whiten"):
-            whiten(gradient, self._slices)
+            whiten_adaptively(gradient, self._slices, self._live, {one.start: 1.0 for one in self._slices})
         with self._timing("checkpoint"):
             for name in PARTS:
                 if (part := getattr(self._state, name)) is not None:
