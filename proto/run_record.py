@@ -98,7 +98,9 @@ ABSOLUTE_BUFFERS: Final = "absolute-buffers"
 """Feature: contributions carry the values of averaged buffers instead of their deltas."""
 SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
 """Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
-FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, *AUTOMATIC)
+BOUNDED_INFLUENCE: Final = "bounded-influence"
+"""Feature: the run has or had `sync.bounded_influence`. Without it, a process cannot read those settings."""
+FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, BOUNDED_INFLUENCE, *AUTOMATIC)
 """The features that this release implements. Protocol 3.0 has none."""
 
 Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
@@ -189,6 +191,11 @@ class SyncSettings(BaseModel):
     staleness_exponent: Annotated[float, Field(ge=0, le=4, allow_inf_nan=False)] = Field(
         default=0.0,
         description="Exponent a in the staleness weight (1 + versions behind)^-a. 0 disables down-weighting.",
+    )
+    bounded_influence: bool = Field(
+        default=False,
+        description="For learners that are not fully trusted: limit each one's weight and norm per tensor to the "
+        "round's median, and wait for a majority. Merging pauses below three live learners.",
     )
     outer_learning_rate: Positive = Field(
         default=0.7, description="Peak learning rate of the outer optimizer. Automatic if unset."
@@ -289,6 +296,8 @@ class SyncSettings(BaseModel):
         values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
         if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
             del values["bandwidth_mbit"]
+        if not self.bounded_influence:
+            del values["bounded_influence"]
         return values if info.context is _FIXED_VALUES else values | self._automatic_values()
 
     def __iter__(self) -> Generator[tuple[str, Any], None, None]:  # noqa: PYI058 - as in BaseModel
@@ -468,7 +477,11 @@ class RunRecord(BaseModel):
                 "Set the cap to 0, or leave those out."
             )
         stored = self._marked(sync.model_copy(update={"bandwidth_mbit": None}))
-        return self.model_copy(update={"sync": stored, "bandwidth_mbit": sync.bandwidth_mbit or None})
+        is_added = sync.bounded_influence and BOUNDED_INFLUENCE not in self.features
+        features = (*self.features, BOUNDED_INFLUENCE) if is_added else self.features
+        return self.model_copy(
+            update={"sync": stored, "features": features, "bandwidth_mbit": sync.bandwidth_mbit or None}
+        )
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:
@@ -493,6 +506,7 @@ class RunRecord(BaseModel):
         """
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
+        mine["sync"]["bounded_influence"] = self.sync.bounded_influence
         past = [(f"budget.{one.unit}", one.amount) for one in self.past_budgets]
         for key in sorted(key for key in stated if (key, stated[key]) not in past):
             if key.startswith("sync.") and _means_unset(key.removeprefix("sync."), stated[key]):

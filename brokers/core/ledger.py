@@ -369,7 +369,7 @@ def _write_version(
     index: Index, message: Commit, head: VersionInfo, rows: Mapping[str, StoredRow], unix: float
 ) -> None:
     version, ingredients = head.version + 1, message.recipe.ingredients
-    tokens = sum(row.contribution.tokens for row in rows.values())
+    tokens = sum(min(one.tokens, rows[one.id.learner].contribution.tokens) for one in ingredients)
     index.put_merged(rows, message.fragment, version)
     index.reset_rejections(*rows)
     owners = [_row_owner(learner, message.fragment) for learner in rows]

@@ -47,6 +47,8 @@ def record_overrides(record: RunRecord, asked: Config) -> list[Override]:
         sync = {"num_fragments": sync["num_fragments"]}
     if record.bandwidth_mbit:
         sync["bandwidth_mbit"] = record.bandwidth_mbit
+    if record.sync.bounded_influence:
+        sync["bounded_influence"] = True
     kept = {f"sync.{name}": value for name, value in sync.items()}
     if not {"run.tokens", "run.rounds", "run.epochs"} & asked.stated.keys():
         kept |= {f"run.{kind}": value for kind, value in record.budget.model_dump().items() if value is not None}
@@ -100,8 +102,9 @@ def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Col
 def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     """Return the budget and sync settings that differ, as dotted key -> [old, new]."""
     found: dict[str, list[Any]] = {}
+    unbounded = {"bounded_influence": False}  # a record omits it
     for section, before, after in (
-        ("sync", old.sync.fixed_values("json"), new.sync.fixed_values("json")),
+        ("sync", unbounded | old.sync.fixed_values("json"), unbounded | new.sync.fixed_values("json")),
         ("run", old.budget.model_dump(), new.budget.model_dump()),
     ):
         found |= {f"{section}.{name}": [before[name], after[name]] for name in after if before[name] != after[name]}

@@ -50,14 +50,14 @@ class CompiledAccumulator(rules.NumpyAccumulator):
     @property
     def rda_tensors(self) -> list[Range]:
         """The tensors whose norms the merge needs."""
-        return [(start, stop) for start, stop, rule in self._regions if rule == "rda"]
+        return [(start, stop) for start, stop, rule in self._regions if rule in rules.NORMALISED]
 
     def add_packed(self, deltas: Sequence[PackedDelta]) -> None:
         """Add the next 1 to `kernels.TERMS` deltas in one pass over the sum."""
         number, terms = self._count(len(deltas)), [delta.levels for delta in deltas]
         tasks = []
         for index, (start, stop, rule) in enumerate(self._regions):
-            norms = [delta.norms[start, stop] if rule == "rda" else 0.0 for delta in deltas]
+            norms = [delta.norms[start, stop] if rule in rules.NORMALISED else 0.0 for delta in deltas]
             factors = [self._factor(index, number + place, norm) for place, norm in enumerate(norms)]
             add = accumulate if all(map(rules.fits_float32, factors)) else _accumulate_in_numpy
             tasks += [
@@ -76,10 +76,9 @@ class CompiledAccumulator(rules.NumpyAccumulator):
             lambda first, last: total[first:last],
         )
         factors = {(start, stop): 1.0 for start, stop, _ in self._regions}
-        for index, ((start, stop, rule), radius) in enumerate(zip(self._regions, self._radii, strict=True)):
-            if rule == "rda":
-                norm = norms[start, stop]
-                self._note_agreement(index, norm)
+        for index, (start, stop, rule) in enumerate(self._regions):
+            if rule in rules.NORMALISED:
+                norm, radius = self._divisor(index, norms[start, stop]), self._radius(index)
                 if norm >= rules.DIRECTION_NORM_MIN and rules.fits_float32(radius / norm):
                     factors[start, stop] = radius / norm
                 else:

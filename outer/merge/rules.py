@@ -10,6 +10,11 @@ mean, except in runs with `adaptive-whitening`, which treat all parameters alike
 
 `whitened` is `rda`, followed by `adaptive_whitening` or, in runs without that feature, by `whitening`.
 
+With `sync.bounded_influence`, every delta counts as if it had the round's median norm r, tensor by tensor:
+
+    mean   D = r u                                                          r = lower median of c_m |d_m|
+    rda    D = r u / |u|
+
 For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`).
 
 Sums use one float32 vector for any number of deltas. The same order gives bit-identical results regardless of how the
@@ -21,6 +26,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
+from statistics import median_low
 from typing import Final, Literal, NamedTuple, Protocol
 
 import numpy as np
@@ -35,7 +41,9 @@ from isles.proto.messages import Recipe
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 Vector = npt.NDArray[np.float32]
-Rule = Literal["mean", "rda", "advance", "absolute"]
+Rule = Literal["mean", "bounded mean", "rda", "advance", "absolute"]
+NORMALISED: Final = ("bounded mean", "rda")
+"""The rules that sum unit vectors, and so need the norm of each tensor."""
 
 CHUNK_VALUES: Final = 1 << 16
 """Values processed per chunk. 256 KiB of float32 and its scratch space fit in an L2 cache."""
@@ -98,7 +106,9 @@ def _regions_of(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSetting
         rule: Rule = "absolute" if is_absolute(one, recipe) else tensor_rule(one, merge_rule)
         if one.role == "embedding" and merge_rule != "mean" and ADAPTIVE_WHITENING in recipe.features:
             rule = "rda"
-        if regions and rule == regions[-1].rule != "rda":
+        if rule == "mean" and sync.bounded_influence and not one.is_buffers:
+            rule = "bounded mean"
+        if regions and rule == regions[-1].rule and rule not in NORMALISED:
             regions[-1] = regions[-1]._replace(stop=one.stop)
         else:
             regions.append(_Region(one.start, one.stop, rule))
@@ -113,7 +123,7 @@ def tensor_rule(one: TensorSlice, merge_rule: str) -> Rule:
 
 
 class _Region(NamedTuple):
-    """A range merged as a unit: one tensor under `rda`, or adjacent tensors that share another rule."""
+    """A range merged as a unit: one tensor under a NORMALISED rule, or adjacent tensors that share another rule."""
 
     start: int
     stop: int
@@ -139,6 +149,9 @@ class NumpyAccumulator:
         self._vector: Vector = np.empty(regions[-1].stop, np.float32)
         self._radii = [0.0] * len(regions)
         """Running sum of s_m c_m |d_m| per region."""
+        self._norms: list[list[float]] = [[] for _ in regions]
+        """Each c_m |d_m| per region, if influence is bounded."""
+        self._is_bounded = sync.bounded_influence
         self._shares = [0.0] * len(regions)
         """Running sum of s_m over the nonzero deltas, per region."""
         self.agreements: dict[int, float] = {}
@@ -164,7 +177,7 @@ class NumpyAccumulator:
                     for number, part in enumerate(parts, first):
                         self._add_to_mean(running, number, part)
                 else:
-                    norms = [self._norm(part) if region.rule == "rda" else 0.0 for part in parts]
+                    norms = [self._norm(part) if region.rule in NORMALISED else 0.0 for part in parts]
                     factors = [self._factor(index, number, norm) for number, norm in enumerate(norms, first)]
                     add_scaled(running, parts, factors, is_first=first == 0)
 
@@ -191,12 +204,21 @@ class NumpyAccumulator:
             return weight * clip
         self._radii[index] += weight * clip * norm
         self._shares[index] += weight if norm else 0.0
+        if self._is_bounded:
+            self._norms[index].append(clip * norm)
         return weight / norm if norm else 0.0
 
-    def _note_agreement(self, index: int, norm: float) -> None:
-        """Record the agreement in region `index`, whose u has this norm."""
-        share = self._shares[index]
-        self.agreements[self._regions[index].start] = norm / share if norm < share else 1.0
+    def _radius(self, index: int) -> float:
+        """Return the norm that a unit vector in region `index` stands for."""
+        return median_low(self._norms[index]) if self._is_bounded else self._radii[index]
+
+    def _divisor(self, index: int, norm: float) -> float:
+        """Return what u is divided by, given its norm. Under `rda`, also record the agreement in region `index`."""
+        region, share = self._regions[index], self._shares[index]
+        if region.rule != "rda":
+            return 1.0
+        self.agreements[region.start] = norm / share if norm < share else 1.0
+        return norm
 
     def _check_complete(self) -> None:
         if self._num_added != len(self._parts):
@@ -207,12 +229,10 @@ class NumpyAccumulator:
         if not self._is_scaled:
             self._is_scaled = True
             with np.errstate(over="ignore", invalid="ignore"):
-                for index, (region, radius) in enumerate(zip(self._regions, self._radii, strict=True)):
-                    if region.rule == "rda":
+                for index, region in enumerate(self._regions):
+                    if region.rule in NORMALISED:
                         values = self._vector[region.start : region.stop]
-                        norm = self._norm(values)
-                        self._note_agreement(index, norm)
-                        set_norm(values, norm, radius)
+                        set_norm(values, self._divisor(index, self._norm(values)), self._radius(index))
         return self._vector
 
 

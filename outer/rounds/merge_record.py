@@ -42,7 +42,7 @@ def make_merge_record(
     """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
     Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
-    constant. `decision` supplies the weight limits, the clip factors and the next round's screening statistics.
+    constant. `decision` supplies the limits, the clip factors and the next round's screening statistics.
 
     Buffers always scale the step by the fraction of learners in the round. With full steps, the last or stalest
     learner would replace the statistics of all others.
@@ -68,6 +68,7 @@ def make_merge_record(
             contribution,
             weight * discount,
             clip=decision.clips.get(contribution.id, 1.0),
+            tokens=min(contribution.tokens, decision.tokens_max),
         )
         for contribution, weight, discount in zip(merged, weights, discounts, strict=True)
     )
@@ -79,7 +80,7 @@ def make_merge_record(
     part *= mean_discount(weights, discounts)
     return Recipe(
         ingredients=ingredients,
-        fraction=part if sync.has_fractional_steps or is_buffers else 1.0,
+        fraction=min(part if sync.has_fractional_steps or is_buffers else 1.0, decision.fraction_max),
         merge_rule=sync.merge_rule,
         settings_digest=sync.digest,
         learning_rate=learning_rate,
@@ -91,12 +92,12 @@ def make_merge_record(
     )
 
 
-def _merge_input(contribution: Contribution, weight: float, *, clip: float) -> Ingredient:
+def _merge_input(contribution: Contribution, weight: float, *, clip: float, tokens: int) -> Ingredient:
     return Ingredient(
         id=contribution.id,
         digest=contribution.blob.digest,
         base_version=contribution.base_version,
-        tokens=contribution.tokens,
+        tokens=tokens,
         steps=contribution.steps,
         weight=weight,
         clip=clip,

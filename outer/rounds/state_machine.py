@@ -49,6 +49,7 @@ from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds,
 from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
+from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.proto.automatic import AUTO_GRACE
 from isles.proto.ids import ContributionId
@@ -190,7 +191,7 @@ class RoundStateMachine:
         self._limits = limits
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
-        self._num_required = num_required
+        self._num_required = max(num_required, LEARNERS_MIN if sync.bounded_influence else 0)
         self._is_short = False
         """Whether too few learners are live."""
         self._reset()
@@ -334,8 +335,10 @@ class RoundStateMachine:
             return []
         if not self._is_short:
             return [Log("info", "learners.complete", {"live": live, "required": required})]
+        is_implied = self.sync.bounded_influence and required == LEARNERS_MIN
+        setting = "sync.bounded_influence" if is_implied else "outer.require_learners"
         text = (
-            f"{live} of {required} required learners are live (outer.require_learners). Merging is paused "
+            f"{live} of {required} required learners are live ({setting}). Merging is paused "
             "until the others join. Submitted contributions remain in the store"
         )
         return [Log("warning", "learners.missing", {"live": live, "required": required, "text": text})]
@@ -362,7 +365,8 @@ class RoundStateMachine:
         if not self._pending.keys() - self._rejecting:
             return [*out, *self._close_empty()]
         contributors = {contribution.id.learner for contribution in self._results.passed(self._pending)}
-        if self.state is State.GRACE and (not contributors or self._is_short):
+        has_lost_majority = self.sync.bounded_influence and not self._has_quorum(contributors)
+        if self.state is State.GRACE and (not contributors or self._is_short or has_lost_majority):
             self.state = State.COLLECTING
         if self._is_short:
             self._opened_at = now  # exclude the wait for required learners from the quorum time
@@ -397,7 +401,8 @@ class RoundStateMachine:
 
     def _has_quorum(self, contributors: set[str]) -> bool:
         able = able_learners(self._expected(contributors), contributors)
-        return has_quorum(contributors, able, self.sync.quorum)
+        quorum = max(self.sync.quorum, majority(len(able)) if self.sync.bounded_influence else 1)
+        return has_quorum(contributors, able, quorum)
 
     def _expected(self, contributors: set[str]) -> tuple[LearnerInfo, ...]:
         gone = self._dismissed - contributors
@@ -456,6 +461,8 @@ class RoundStateMachine:
             candidates, self._head, self._learners, self._limits, is_buffers=self.is_buffers
         )
         if not decision.faults:
+            if self.sync.bounded_influence:
+                decision = bound_influence(decision, candidates, self._head.recipe)
             return self._merge(contributions, decision, now)
         self._results.reject(decision.rejections)
         if not self._has_quorum({one.id.learner for one in self._results.passed(self._pending)}):

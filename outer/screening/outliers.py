@@ -141,6 +141,10 @@ class OutlierDecision:
     """Cap on a contribution's weight."""
     rate_factor: float = math.inf
     """Cap on a learner's throughput in the step fraction, as a multiple of the median."""
+    tokens_max: int = COUNT_MAX
+    """Cap on the tokens of a contribution that count toward the budget."""
+    fraction_max: float = 1.0
+    """Cap on the step fraction."""
     conduct: Conduct = EMPTY_STATS
     """Screening statistics for the next round, valid if all candidates are merged."""
 

@@ -28,6 +28,8 @@ from isles.proto.run_record import FEATURES, SyncSettings
 
 GOLDEN = "5be12a08b0652b2e085f40a8dbf34535ca5e9e8efc9608a4c173fe7b3045b5b8"
 """Digest of versions with `fixed-order-sums`. Never changed."""
+BOUNDED_GOLDEN = "be2dc2c94cc9b85fdd3d7203808bdabd06b517c4ed6c1e38a195516c98fa77e5"
+"""The same with `sync.bounded_influence`."""
 
 
 def boundary_blocks():
@@ -66,6 +68,14 @@ def digest_of_versions():
     return digest_of("".join(one.parameters_digest + one.optimizer_digest for one in versions).encode())
 
 
+def digest_of_bounded_version():
+    sync, half = SyncSettings(bounded_influence=True), DELTA.size // 2
+    slices = (TensorSlice("a", 0, half, (half,)), TensorSlice("b", half, DELTA.size, (half,), "embedding"))
+    recipe, deltas = recipe_of(("fixed-order-sums",), sync), [np.roll(DELTA, n) * n for n in (1, 3, 7, 500)]
+    made = make_version(START, deltas, recipe.changed(ingredients=4 * recipe.ingredients), sync, slices)
+    return digest_of((made.parameters_digest + made.optimizer_digest).encode())
+
+
 def use_another_blas(monkeypatch):
     monkeypatch.setattr(np, "vecdot", lambda left, right: (left * right)[:, ::-1].cumsum(axis=1)[:, -1])
 
@@ -74,12 +84,13 @@ def test_new_versions_have_fixed_bits_and_use_no_dot_product(monkeypatch):
     for name in ("vecdot", "dot", "einsum"):
         monkeypatch.delattr(np, name)
     assert digest_of_versions() == GOLDEN
+    assert digest_of_bounded_version() == BOUNDED_GOLDEN
 
 
 def test_new_versions_have_the_same_bits_with_the_kernels_of_an_old_processor():
     found = np.show_config(mode="dicts")["SIMD Extensions"].get("found", [])
     old = os.environ | {"OPENBLAS_CORETYPE": "Nehalem", "NPY_DISABLE_CPU_FEATURES": " ".join(found)}
-    assert subprocess.check_output([sys.executable, __file__], env=old, text=True).strip() == GOLDEN
+    assert subprocess.check_output([sys.executable, __file__], env=old, text=True).split() == [GOLDEN, BOUNDED_GOLDEN]
 
 
 def test_sums_follow_their_stated_order():
@@ -132,4 +143,4 @@ def test_a_lost_update_is_encoded_again_and_a_deferred_one_is_retried(monkeypatc
 
 
 if __name__ == "__main__":
-    sys.stdout.write(digest_of_versions())
+    sys.stdout.write(f"{digest_of_versions()} {digest_of_bounded_version()}")

@@ -52,7 +52,7 @@ GOLDEN: dict[str, dict[str, Any]] = {
 }
 """Digest -> the settings of a run. Lines are added, never changed."""
 
-NEUTRAL: dict[str, Any] = {"bandwidth_mbit": None}
+NEUTRAL: dict[str, Any] = {"bandwidth_mbit": None, "bounded_influence": False}
 """Each other setting -> its default, under which a run does what it did without it. Lines are added, never changed."""
 
 

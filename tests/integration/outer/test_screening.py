@@ -30,8 +30,9 @@ USUAL_LENGTH = 0.2
 
 @pytest.fixture
 def sync(request: pytest.FixtureRequest) -> SyncSettings:
-    rule = getattr(request, "param", "mean")
-    return SyncSettings(num_fragments=2, codec_up="fp32", codec_down="int4", grace_max_seconds=0.1, merge_rule=rule)
+    given = getattr(request, "param", "mean")
+    settings = {"merge_rule": given} if isinstance(given, str) else given
+    return SyncSettings(num_fragments=2, codec_up="fp32", codec_down="int4", grace_max_seconds=0.1, **settings)
 
 
 BOTH_RULES = pytest.mark.parametrize("sync", ["mean", "rda"], indirect=True)
@@ -242,6 +243,22 @@ def test_versions_with_clipped_deltas_replay_to_the_bit(world: Any, hostile: Any
     tape = LiveTape(hostile)
     replayed = Replay(tape, world.record).run(find_replay_range(tape, 0))
     assert (replayed.last, replayed.difference) == (4, None)
+
+
+@pytest.mark.parametrize("sync", [{"bounded_influence": True, "outer_momentum": 0.0}], indirect=True)
+def test_a_bounded_version_counts_credited_tokens_and_replays_to_the_bit(world: Any, hostile: Any) -> None:
+    world.outer("first")
+
+    def contribute() -> None:
+        contribute_honestly(world)
+        hostile.contribute(world.delta(7) * np.float32(10), tokens=3000, steps=300, seconds=30.0)
+
+    a_round(world, contribute)
+    assert hostile.history()[-1].tokens_total == 4 * 100 + 125
+    assert moved(world) < 1.5 * USUAL_LENGTH
+    tape = LiveTape(hostile)
+    replayed = Replay(tape, world.record).run(find_replay_range(tape, 0))
+    assert (replayed.last, replayed.difference) == (1, None)
 
 
 def recipe_clips(info: VersionInfo) -> dict[str, float]:

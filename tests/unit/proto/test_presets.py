@@ -62,4 +62,5 @@ def test_a_record_holds_the_resolved_values_on_the_wire_and_in_the_store(preset:
     init = Init(run_record=record, versions=())
     assert unpack(pack(init)) == init
     assert RunRecord.model_validate_json(record.model_dump_json()) == record
-    assert sync.model_dump(exclude_defaults=True).keys() == SyncSettings.model_fields.keys() - {"bandwidth_mbit"}
+    omitted = {"bandwidth_mbit", "bounded_influence"}
+    assert sync.model_dump(exclude_defaults=True).keys() == SyncSettings.model_fields.keys() - omitted

@@ -302,7 +302,12 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: BrokerHa
 
 @pytest.mark.parametrize("role", ["worker", "outer", "relay", "evaluator", "operator"])
 @pytest.mark.parametrize(
-    ("feature", "roles"), [("fixed-order-sums", {"outer"}), ("absolute-buffers", {"outer", "worker", "relay"})]
+    ("feature", "roles"),
+    [
+        ("fixed-order-sums", {"outer"}),
+        ("absolute-buffers", {"outer", "worker", "relay"}),
+        ("bounded-influence", {"outer", "worker", "relay", "evaluator", "operator"}),
+    ],
 )
 def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_stage, first_init, initialise, feature, roles, role):
     founder = empty_stage.member("worker", "founder")

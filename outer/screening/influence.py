@@ -1,0 +1,59 @@
+"""The limits of `sync.bounded_influence` on one round. No I/O.
+
+    quorum    more than half of the learners, so a minority cannot make versions, however often it contributes
+    weight    at most the round's median, so one of n contributions has a share of at most 2 / (n + 1)
+    rate      at most the median, in the step fraction
+    tokens    at most TOKENS_FACTOR times the round's median count toward the budget
+    norm      the round's median, tensor by tensor (see `isles.outer.merge.rules`)
+
+A median is the lower of the two middle values, so that one of two contributions cannot raise it.
+
+A learner is alone in a round only when the others are leaving. Its delta is then clipped to the median of the recently
+merged ones and gets one learner's share of a step. Each such round in a row gets half as much, which bounds their sum.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import median_low
+from typing import Final
+
+from isles.outer.rounds.weights import FRACTION_MIN, median_of_known
+from isles.outer.screening.outliers import PEERS_MIN, Candidate, OutlierDecision
+from isles.proto.messages import Recipe
+
+LEARNERS_MIN: Final = PEERS_MIN
+"""Live learners without which merging pauses. Fewer have no majority that excludes one of them."""
+
+TOKENS_FACTOR: Final = 1.25
+"""Counts honest learners of similar speed in full. One of eight that lies shortens the run by about 3 %."""
+
+
+def majority(num_learners: int) -> int:
+    """Return the smallest number that is more than half."""
+    return num_learners // 2 + 1
+
+
+def bound_influence(
+    decision: OutlierDecision, candidates: Sequence[Candidate], previous: Recipe | None
+) -> OutlierDecision:
+    """Tighten the decision on a round's candidates. `previous` is the head's merge record."""
+    decision = replace(
+        decision,
+        weight_max=median_low(one.weight for one in candidates),
+        rate_factor=1.0,
+        tokens_max=math.ceil(TOKENS_FACTOR * median_low(one.contribution.tokens for one in candidates)),
+    )
+    if len(candidates) > 1 or previous is None:
+        return decision
+    (alone,), recent = candidates, previous.conduct.habits
+    norm_max = median_of_known(one.norm for one in recent)
+    fraction_max = previous.fraction / 2 if len(previous.ingredients) == 1 else 1 / max(1, len(recent))
+    return replace(
+        decision,
+        clips={alone.contribution.id: norm_max / alone.norm} if alone.norm and 0 < norm_max < alone.norm else {},
+        tokens_max=median_low(one.tokens for one in previous.ingredients),
+        fraction_max=max(FRACTION_MIN, fraction_max),
+    )
