@@ -25,8 +25,9 @@ from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.outer.optim.schedule import outer_rate
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds
-from isles.outer.rounds.merge_record import make_merge_record
+from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
+from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
@@ -368,7 +369,7 @@ class World:
         if self.rounds[fragment].version == version:
             self.merge(now, fragment)
 
-    def merge(self, now: float, fragment: int) -> None:
+    def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:
         one = self.rounds[fragment]
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
         contributions, infos = [opened.contribution for opened in merged], list(map(self.info_of, self.learners))
@@ -382,6 +383,7 @@ class World:
             averages=AVERAGES,
             grace_seconds=self.grace,
             waited_seconds=0.0,
+            decision=decision,
         )
         head = VersionInfo(
             fragment=fragment,
@@ -396,7 +398,7 @@ class World:
         )
         recipe = one.recipe = inputs.complete(recipe)
         self.interval.follow(fragment, recipe.interval_steps)
-        one.tokens += sum(contribution.tokens for contribution in contributions)
+        one.tokens += sum(merge_input.tokens for merge_input in recipe.ingredients)
         deltas = (opened.decoded for opened in merged)
         made = make_version(self.states[fragment], deltas, recipe, self.sync, self.manifest.slices(fragment))
         self.states[fragment] = made.state
