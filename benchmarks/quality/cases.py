@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from benchmarks.convergence.results import Results
@@ -28,7 +30,7 @@ class Workload:
     data: str
     """One of the names that `run.py` describes."""
     rate: float
-    """Centre of the learning-rate sweep."""
+    """Data parallel's best learning rate, as far as it is known, and the centre of the sweep."""
     optimizer: str = "adamw"
     num_learners: int = 4
     num_steps: int = 600
@@ -51,15 +53,17 @@ class Workload:
 
 
 def problem(data: str, rate: float, optimizer: str = "adamw") -> Workload:
-    return Workload(data, rate, optimizer, num_steps=300, methods=(DATA_PARALLEL, ISLES, FIXED, UNWHITENED), is_swept=False)
+    return Workload(
+        data, rate, optimizer, num_steps=300, methods=(DATA_PARALLEL, ISLES, FIXED, UNWHITENED), is_swept=False
+    )
 
 
 FOR_CHOOSING: Final = (
     Workload("gpt", 0.004, methods=(DATA_PARALLEL, ISLES, FIXED)),
     Workload("gpt", 0.016, "muon"),
     Workload("code", 0.008),
-    Workload("code", 0.008, num_learners=16),
-    Workload("wide", 0.002, seeds=(2,)),
+    Workload("code", 0.008, num_learners=16, seeds=(2,), is_swept=False),
+    Workload("wide", 0.002, seeds=(2,), is_swept=False),
     Workload("images", 0.008),
     problem("low-rank", 0.6, "sgd"),
     problem("sine", 0.02),
@@ -69,7 +73,7 @@ FOR_CHOOSING: Final = (
 """The workloads on which the automatic rules may be tuned."""
 HELD_OUT: Final = (
     Workload("gpt", 0.008, num_learners=2),
-    Workload("code", 0.008, num_learners=32, seeds=(2,)),
+    Workload("code", 0.008, num_learners=32, seeds=(2,), is_swept=False),
     Workload("skewed", 0.004, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
     Workload("adapters", 0.008, methods=(DATA_PARALLEL, ISLES, UNWHITENED)),
     Workload("lora", 0.004, num_steps=64, seeds=(2,)),
@@ -80,7 +84,15 @@ HELD_OUT: Final = (
     problem("experts", 0.01),
 )
 """The workloads that run only once the rules are fixed."""
-WORKLOADS: Final = (*FOR_CHOOSING, *HELD_OUT)
+ALONE: Final = (
+    Workload("code", 0.004, num_learners=1, seeds=(2,), is_swept=False),
+    *(
+        Workload("code", 0.004, num_learners=1, num_steps=steps, methods=(DATA_PARALLEL,), seeds=(2,), is_swept=False)
+        for steps in (1500, 4000, 12000)
+    ),
+)
+"""One machine, for ever more steps. Speed-ups are read from its losses."""
+WORKLOADS: Final = (*FOR_CHOOSING, *HELD_OUT, *ALONE)
 
 
 class Trial(NamedTuple):
@@ -121,6 +133,14 @@ def compared(workload: Workload, best: dict[str, float]) -> list[tuple[str, floa
     unchanged = [(ISLES, best[DATA_PARALLEL])] if best and workload.num_learners == 4 else []
     longer = [(LONGER, best[ISLES])] if best and workload.name == "gpt-adamw-4" else []
     return list(dict.fromkeys([*best.items(), *unchanged, *longer]))
+
+
+def steps_to_reach(loss: float, curve: Sequence[tuple[int, float]]) -> float | None:
+    """Interpolate the steps for `loss` between (steps, loss) pairs, on logarithmic axes. None if it is outside them."""
+    for (fewer, higher), (more, lower) in pairwise(curve):
+        if lower <= loss <= higher and lower < higher:
+            return float(fewer * (more / fewer) ** (math.log(higher / loss) / math.log(higher / lower)))
+    return None
 
 
 def missing(workload: Workload, results: Results) -> Iterator[Trial]:

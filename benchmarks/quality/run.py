@@ -3,10 +3,14 @@
     .venv/bin/python -P benchmarks/quality/run.py --text FILE --fine-tuning-text FILE --json PATH [--jobs 2]
 
 gpt       a byte-level GPT from scratch, with AdamW or Muon
-lora      a LoRA fine-tune of a pretrained language model
+code      the same on Python's standard library, with 1 to 32 learners
+wide      `code` at width 256
+adapters  a long LoRA fine-tune of `code` on the text of `gpt`
+lora      a short LoRA fine-tune of a pretrained language model
 full      a short fine-tune of all its weights, at the trainer's default rate and without a sweep
 images    a convolutional classifier on Fashion-MNIST, dealt to the learners at random
 skewed    the same with 90 % of the images dealt by label
+others    the synthetic problems of `problems.py`
 
 All methods of a workload try the same learning rates on one seed. They are then compared at their best rates on other
 seeds, paired. The learners run in one process on a virtual clock, with the production rules, codecs and merges;
@@ -16,6 +20,7 @@ seeds, paired. The learners run in one process on a virtual clock, with the prod
 from __future__ import annotations
 
 import argparse
+import math
 import multiprocessing
 import statistics
 import sys
@@ -28,7 +33,17 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 from benchmarks.convergence.results import Results, Run, difference
 from benchmarks.measure.host import announce, commit
-from benchmarks.quality.cases import DATA_PARALLEL, WORKLOADS, Trial, Workload, compared, missing, sweep
+from benchmarks.quality.cases import (
+    ALONE,
+    DATA_PARALLEL,
+    WORKLOADS,
+    Trial,
+    Workload,
+    compared,
+    missing,
+    steps_to_reach,
+    sweep,
+)
 from isles.proto.digests import digest_of
 
 
@@ -46,6 +61,7 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--only", action="append", default=[], help="part of a workload's name, such as gpt-muon-4")
     parser.add_argument("--jobs", type=int, default=1, help="number of single-threaded processes")
+    parser.add_argument("--no-sweep", action="store_true", help="give all methods data parallel's known best rate")
     parser.add_argument("--no-runs", action="store_true", help="show saved results without training")
     parser.add_argument("--short", action="store_true", help="smoke test: few steps, one seed")
     arguments = parser.parse_args()
@@ -55,6 +71,8 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
         if any(text in one.name for text in arguments.only or [""])
         and (not one.is_fine_tuning or arguments.fine_tuning_text)
     ]
+    if arguments.no_sweep:
+        workloads = [replace(one, is_swept=False) for one in workloads]
     if not workloads:
         parser.error(f"choose from {', '.join(one.name for one in WORKLOADS)}; two need --fine-tuning-text")
     for path in filter(None, (arguments.text, arguments.fine_tuning_text)):
@@ -94,16 +112,29 @@ def rows(workload: Workload, results: Results) -> Iterator[str]:
         gap = difference(losses, results.losses(Trial(workload, DATA_PARALLEL, best[DATA_PARALLEL]).key))
         bits = statistics.fmean((run.bits_up or 0) + (run.bits_down or 0) for run in runs)
         cells = (
-            workload.name,
+            workload.name + (f", {workload.num_steps} steps" if workload in ALONE else ""),
             method + ("" if rate == best.get(method, rate) else ", unchanged rate"),
             f"{rate:g}" + (" (edge)" if rate in rates[:1] + rates[-1:] else ""),
             len(runs),
-            f"{statistics.fmean(losses.values()):.4f}",
+            f"{statistics.fmean(losses.values()):#.4g}",
             "" if method == DATA_PARALLEL else gap,
             f"1/{64 / bits:.0f}",
             f"{statistics.fmean(run.cpu_seconds for run in runs):.0f}",
         )
         yield f"| {' | '.join(map(str, cells))} |"
+
+
+def speed_ups(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
+    """Yield the steps that one machine needs for each loss on `code`, as a multiple of each learner's steps."""
+
+    def loss(workload: Workload, method: str) -> float:
+        return results.losses(Trial(workload, method, workload.rate).key).get(ALONE[0].seeds[0], math.inf)
+
+    curve = [(one.num_steps, loss(one, DATA_PARALLEL)) for one in ALONE if loss(one, DATA_PARALLEL) < math.inf]
+    for workload in workloads:
+        for method in workload.methods if workload.data == "code" and workload not in ALONE[1:] else ():
+            if steps := steps_to_reach(loss(workload, method), curve):
+                yield f"{workload.name}, {method}: {steps / workload.num_steps:.1f} times as fast as one machine"
 
 
 def main() -> int:
@@ -116,6 +147,7 @@ def main() -> int:
     print("\n| Workload | Method | Rate | Seeds | Loss | Against data parallel | Bytes | CPU s |\n" + "|---" * 8 + "|")
     for workload in workloads:
         print(*rows(workload, results), sep="\n")
+    print("", *speed_ups(workloads, results), sep="\n")
     print(f"\n{len(results.runs)} runs took {sum(run.cpu_seconds for run in results.runs) / 60:.0f} CPU minutes")
     return 0
 
