@@ -28,6 +28,7 @@ from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
 from isles.proto.errors import (
     ConfigError,
+    ConfigError,
     FencedError,
     ManifestError,
     ManifestMismatchError,
@@ -77,6 +78,9 @@ RUN_POLL_SECONDS: Final = 2.0
 FIRST_VERSION_TRIES_MAX: Final = 3
 """INIT attempts before the broker's error is raised."""
 
+BOUNDED_PROTOCOL: Final = (3, 2)
+"""The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
+
 Flatten = Callable[[ModelTensors, Manifest], FlatModel]
 
 
@@ -104,6 +108,11 @@ class NewRun:
 
     def record(self, manifest: Manifest) -> RunRecord:
         """Build the run record for a model with this manifest. Raises ConfigError for conflicting settings."""
+        if self.sync.bounded_influence and self.broker_protocol < BOUNDED_PROTOCOL:
+            major, minor = self.broker_protocol
+            raise ConfigError(
+                f"The broker speaks protocol {major}.{minor}, which lacks sync.bounded_influence. Upgrade isles there."
+            )
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments
         is_used = {

@@ -1,8 +1,11 @@
 """How `sync.bounded_influence` enters the run record."""
 
+import pytest
+
 from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
+from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.run_record import BOUNDED_INFLUENCE, Budget, RunRecord, SyncSettings
 from isles.workers.comm.join import NewRun
@@ -28,6 +31,11 @@ def test_the_setting_adds_its_feature_and_leaves_the_run_automatic():
     assert record.sync.bounded_influence
     assert record.features == (*create().features, BOUNDED_INFLUENCE)
     assert record.first_difference({"sync.bounded_influence": True}) is None
+
+
+def test_an_older_broker_is_named_before_anything_is_uploaded():
+    with pytest.raises(ConfigError, match=r"protocol 3\.1, which lacks sync\.bounded_influence"):
+        NewRun("main", SyncSettings(bounded_influence=True), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
 
 
 def test_each_version_keeps_its_rule_when_the_setting_changes():
