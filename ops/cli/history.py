@@ -155,6 +155,7 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
         "momentum": None if recipe is None or is_buffers else _momentum(record, recipe),
         "interval_steps": None if recipe is None else _interval_steps(record, recipe),
         "interval_limit": None if recipe is None else recipe.interval_limit,
+        "codec": None if recipe is None else recipe.codec,
         "automatic": [] if recipe is None else [one for one in recipe.features if one in FIXED_BY],
         "epoch": info.epoch,
         "parameters_digest": info.parameters_digest,
@@ -267,7 +268,7 @@ def _sync_text(one: Mapping[str, Any]) -> str:
         return ""
     limit = f" ({LIMITS.get(name, name)})" if (name := one["interval_limit"]) else ""
     step = f"{one['merge_rule']}, lr {one['learning_rate']:.3g}, momentum {one['momentum']:.3g}"
-    return printable(f"H {one['interval_steps']}{limit}, {step}")
+    return printable(f"H {one['interval_steps']}{limit}, {step}" + (f", {one['codec']}" if one.get("codec") else ""))
 
 
 def _table(versions: Iterable[dict[str, Any]], all_learners: set[str], has_changed: bool, has_days: bool) -> Table:

@@ -27,7 +27,7 @@ def test_a_capped_run_survives_a_crash_stays_automatic_and_replays_exactly(small
     sync = small_run.ask("status", small_run.run_dir)["sync"]
     process.send_signal(signal.SIGINT)
     process.communicate()
-    assert (len(sync["automatic"]), sync["bandwidth_mbit"], sync["merge_rule"]) == (3, 0.02, "whitened")
+    assert (len(sync["automatic"]), sync["bandwidth_mbit"], sync["merge_rule"]) == (4, 0.02, "whitened")
     history = small_run.ask("history", small_run.run_dir)
     versions = [one for part in history["fragments"] for one in part["versions"][1:]]
     assert {one["settings_epoch"] for one in versions} == {0}

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from isles import SyncSettings
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -49,6 +51,41 @@ def test_a_skewed_split_deals_every_image_once_and_most_by_label():
     assert sorted(torch.cat(parts).tolist()) == list(range(4000))
     own = statistics.fmean((labels[part] == number).float().mean() for number, part in enumerate(parts))
     assert own == pytest.approx(0.925, abs=0.02)
+
+
+def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
+    from benchmarks.quality.cases import steps_to_reach
+
+    curve = [(100, 4.0), (400, 1.0), (1600, 0.5)]
+    assert [steps_to_reach(loss, curve) for loss in (5.0, 2.0, 0.5, 0.4)] == [None, pytest.approx(200), 1600, None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "data", ["low-rank", "full-rank", "converged", "masked", "sine", "factorisation", "table", "experts"]
+)
+def test_the_defaults_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
+    from benchmarks.quality.cases import FIXED, ISLES, WORKLOADS, Trial
+    from benchmarks.quality.training import train
+
+    workload = next(one for one in WORKLOADS if one.data == data)
+    isles, fixed = (train(Trial(workload, method, workload.rate, 2), None).loss for method in (ISLES, FIXED))
+    assert isles < 1.1 * fixed < math.inf
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sync", "loss_max"),
+    [({}, 1.1e-4), ({"interval_steps": 20}, 1e-3), ({"has_cues": False, "grace_max_seconds": 0}, 2e-4)],
+    ids=["defaults", "few rounds", "one contribution per round"],
+)
+def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sync, loss_max):
+    from benchmarks.quality.cases import ISLES, WORKLOADS, Trial
+    from benchmarks.quality.training import SYNC, train
+
+    monkeypatch.setitem(SYNC, ISLES, SyncSettings(**sync))
+    workload = next(one for one in WORKLOADS if one.data == "low-rank")
+    assert train(Trial(workload, ISLES, workload.rate, 2), None).loss < loss_max  # the floor is 1e-4
 
 
 @pytest.mark.long

@@ -3,7 +3,7 @@
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import FIXED_BY
+from isles.proto.automatic import AUTOMATIC
 
 WITH_CAP = 74
 
@@ -26,7 +26,7 @@ def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
     assert "H automatic, cap" in str(simulator.scenario)
     assert not simulator.run().fault
     assert any(costs)
-    assert all(one.features == tuple(FIXED_BY) and one.momentum is not None for one in recipes)
+    assert all(one.features == AUTOMATIC and one.momentum is not None for one in recipes)
     followed = used - {simulator.scenario.record.sync.interval_steps}
     assert len(followed) > 1
     assert followed <= {one.interval_steps for one in recipes}

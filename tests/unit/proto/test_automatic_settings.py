@@ -6,7 +6,7 @@ from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import plan_script
 from isles.ops.settings import section_models
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
 from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
@@ -26,13 +26,15 @@ def create(budget=TOKENS, **settings):
     ("settings", "fixed"),
     [
         ({}, set()),
-        ({"codec_up": "int4", "num_fragments": 4, "quorum": 2, "grace_min_seconds": 1}, set()),
-        ({"interval_steps": 48}, {AUTO_INTERVAL}),
-        ({"budget": Budget(rounds=8)}, {AUTO_INTERVAL}),
+        ({"num_fragments": 4, "quorum": 2, "grace_min_seconds": 1}, set()),
+        ({"codec_up": "int4"}, {AUTO_CODEC}),
+        ({"codec_down": "step1.5"}, {AUTO_CODEC}),
+        ({"interval_steps": 48}, {AUTO_INTERVAL, AUTO_CODEC}),
+        ({"budget": Budget(rounds=8)}, {AUTO_INTERVAL, AUTO_CODEC}),
         ({"outer_momentum": 0.5}, {AUTO_OUTER_STEP}),
         ({"outer_schedule": "cosine"}, {AUTO_OUTER_STEP}),
         ({"grace_max_seconds": 0}, {AUTO_GRACE}),
-        ({"is_deterministic": True}, {AUTO_INTERVAL, AUTO_GRACE}),
+        ({"is_deterministic": True}, {AUTO_INTERVAL, AUTO_CODEC, AUTO_GRACE}),
         ({"preset": "decoupled"}, set(FIXED_BY)),
         ({"preset": "streaming"}, set(FIXED_BY)),
     ],
@@ -41,6 +43,7 @@ def test_explicit_settings_win_even_at_their_default(settings, fixed):
     record = create(**settings)
     stated = {f"sync.{name}": value for name, value in settings.items() if name != "budget"}
     assert FIXED_BY.keys() - record.features == fixed
+    assert (ADAPTIVE_WHITENING in record.features) == (AUTO_OUTER_STEP in record.features)
     assert record.first_difference(stated) is None
 
 
@@ -72,8 +75,17 @@ def test_a_change_fixes_only_its_part():
     old = create()
     assert changed(old, old.sync, TOKENS) == old
     new = changed(old, old.sync, TOKENS, ["interval_steps"])
-    assert set(old.features) - set(new.features) == {AUTO_INTERVAL}
-    assert differences(old, new) == {"sync.interval_steps": ["automatic", 9]}
+    assert set(old.features) - set(new.features) == {AUTO_INTERVAL, AUTO_CODEC}
+    codecs = {f"sync.codec_{way}": ["automatic", "step1.5"] for way in ("up", "down")}
+    assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
+    assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
+    new = changed(old, old.sync, TOKENS, ["merge_rule"])
+    assert set(old.features) - set(new.features) == {AUTO_OUTER_STEP, ADAPTIVE_WHITENING}
+
+
+def test_a_run_on_a_broker_that_would_drop_the_chosen_codec_has_fixed_codecs():
+    record = NewRun("main", SyncSettings(), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
+    assert set(create().features) - set(record.features) == {AUTO_CODEC}
 
 
 def test_a_cap_can_be_lifted():

@@ -84,13 +84,14 @@ def test_the_status_of_a_stopped_run_has_its_last_choices(store, view, capsys):
     assert json.loads(capsys.readouterr().out)["sync"] == {
         "automatic": list(FIXED_BY), "interval_steps": 24, "interval_limit": "link", "bandwidth_mbit": 20,
         "merge_rule": "whitened", "outer_learning_rate": 0.9, "outer_momentum": 0.6, "grace_seconds": 0.25,
+        "codec": "",
     }  # fmt: skip
 
 
 def test_the_history_has_the_choices_of_each_version(store, capsys):
     assert main.run(["history", str(store)]) == 0
     text = capsys.readouterr().out
-    assert "automatic: interval, outer step, grace; cap 20 Mbit/s\n" in text
+    assert "automatic: interval, outer step, grace, codec; cap 20 Mbit/s\n" in text
     assert "versions 1-2: H 6 (the bandwidth cap), mean, lr 1, momentum 0\n" in text
     assert "version 3: H 24 (link speed), whitened, lr 0.9, momentum 0.6\n" in text
 

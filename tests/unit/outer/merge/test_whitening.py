@@ -1,4 +1,4 @@
-"""Whitening equals its SVD definition, keeps masked weights still, and has the same bits everywhere."""
+"""Whitening by names, as stored runs have it, equals its SVD definition and has the same bits everywhere."""
 
 import math
 import os
@@ -12,12 +12,12 @@ from isles.outer.merge import whitening
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.optim.nesterov import FragmentState, make_version
-from isles.proto.automatic import WHITENED
+from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from tests.support.kernels import KINDS, compiled, draw, recipe_of
 
 GOLDEN = "6bba941be86b8efa8b9086a0ad0868050a548a9628946ec81d8ebd1b880fb2a4"
@@ -38,7 +38,8 @@ def low_rank(rows, columns, rank):
 
 
 def recipe(count):
-    return recipe_of(count, SYNC).changed(merge_rule=WHITENED, learning_rate=0.8, momentum=0.6)
+    features = (FIXED_ORDER_SUMS, AUTO_OUTER_STEP)
+    return recipe_of(count, SYNC, features).changed(merge_rule=WHITENED, learning_rate=0.8, momentum=0.6)
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])

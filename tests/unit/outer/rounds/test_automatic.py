@@ -5,9 +5,10 @@ import pytest
 from isles.outer.rounds.events import LeaseGranted, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.automatic import AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, AUTOMATIC, FIXED_BY
 from isles.proto.messages import Committed, SyncCosts
 from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.sizing import bits_of
 
 SYNC = SyncSettings()
 FAR = SyncCosts(round_trip_seconds=0.25, upload_seconds=0.5, download_seconds=0.5)
@@ -81,6 +82,53 @@ def test_a_slower_link_never_shortens_the_interval(choose, count):
     assert intervals[-1] >= 40
 
 
+def link(mbit, bits=1.35, round_trip=0.0):
+    """Return the situation of a model of a million values in four fragments, measured with payloads of `bits`."""
+    seconds = 2 * round_trip + bits / 4 / mbit
+    costs = SyncCosts(round_trip_seconds=round_trip, upload_seconds=seconds, download_seconds=seconds)
+    return {"every": {"costs": costs.changed(cycle_bytes=round(bits * 10**6 / 8))}, "num_model_values": 10**6}
+
+
+@pytest.mark.parametrize("bits", [1.35, 3.07])
+@pytest.mark.parametrize(
+    ("mbit", "round_trip", "situation", "codec"),
+    [
+        (1000, 0, {}, "step0.5"),
+        (1000, 0, {"steps": 600, "progress": 0}, "step0.9"),
+        (1000, 0, {"steps": 60}, "step1.5"),
+        (1000, 1, {"steps": 600}, "step0.5"),
+        (0.9, 0, {}, "step1"),
+        (0.1, 0, {}, "step1.5"),
+        (1000, 0, {"bandwidth_mbit": 0.1}, "step1.5"),
+        (1000, 0, {"bandwidth_mbit": 100}, "step0.5"),
+        (1000, 0, {"is_buffers": True}, ""),
+        (1000, 0, {"features": tuple(one for one in FIXED_BY if one != AUTO_CODEC)}, ""),
+    ],
+)
+def test_the_codec_follows_the_run_and_the_link_whichever_was_measured(
+    choose, bits, mbit, round_trip, situation, codec
+):
+    assert choose(**{"progress": 0.9} | link(mbit, bits, round_trip) | situation).codec == codec
+
+
+def test_an_unmeasured_link_gets_the_fewest_bits(choose):
+    assert choose().codec == "step1.5"
+
+
+@pytest.mark.parametrize("steps", [50, 150, 300, 600, 1000, 3000])
+def test_a_run_stays_within_a_hundredth_of_the_bytes_of_data_parallel(choose, steps):
+    done = bits = 0
+    while done < steps:
+        recipe = choose(steps=steps, progress=done / steps, **link(1000))
+        done, bits = done + recipe.interval_steps, bits + bits_of(recipe.codec)
+    assert 32 / 200 < bits / done < 32 / 100
+
+
+def test_a_record_with_a_codec_that_the_run_cannot_choose_is_refused(choose):
+    assert "codec 'int4'" in merge_record_error(choose().changed(codec="int4"), SYNC)
+    assert "codec 'step1'" in merge_record_error(choose(features=()).changed(codec="step1"), SYNC)
+
+
 def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
     bench = start()
     commit(bench, rows, learners, seconds=2)
@@ -100,6 +148,8 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
         ({"sync": SyncSettings(interval_steps=400), "features": (AUTO_OUTER_STEP,)}, ("whitened", 1.0, 0.4)),
         ({"every": {"uses_muon": True}}, ("whitened", 1.0, 0.0)),
         ({"last": {"uses_muon": True}}, ("whitened", 0.6, 0.7)),
+        ({"every": {"uses_muon": True}, "features": AUTOMATIC}, ("whitened", 0.95, 0.05)),
+        ({"steps": 5, "features": AUTOMATIC}, ("whitened", 1.0, 0.05)),
         ({"features": ()}, ("rda", None, None)),
         ({"is_buffers": True}, ("rda", 1.0, None)),
     ],

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.numpy_backend import screen_payload
-from isles.outer.screening.metadata import screen_metadata
+from isles.outer.screening.metadata import codec_error, screen_metadata
+from isles.proto.automatic import CODECS
 from isles.proto.codec import encode
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
@@ -116,3 +117,11 @@ def test_a_codec_that_the_run_never_had_names_those_that_it_had(contribution: Co
     reason = screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason
     assert "its payload uses codec fp32, but the run uses int4 (previously int8)" in reason
     assert "it uses codec fp32" in screen_metadata(contribution, head_version=3, slices=SLICES, sync=sync, past=past)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_every_automatic_codec_stays_accepted_also_after_the_codec_was_fixed(codec):
+    automatic, fixed = SyncSettings(), SyncSettings(codec_up="int8")
+    assert codec_error("it", codec, SLICES, automatic, ()) == ""
+    assert codec_error("it", codec, SLICES, fixed, [automatic]) == ""
+    assert f"uses codec {codec}" in codec_error("it", codec, SLICES, fixed, ())
