@@ -28,7 +28,6 @@ from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
 from isles.proto.errors import (
     ConfigError,
-    ConfigError,
     FencedError,
     ManifestError,
     ManifestMismatchError,
