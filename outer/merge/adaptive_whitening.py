@@ -32,6 +32,8 @@ from isles.proto.manifest import TensorSlice
 CORRELATION_OFF: Final = -0.35
 CORRELATION_FULL: Final = -0.15
 """The strength rises from 0 to 1 between these. A GPT is near 0, and a regression of low rank near -0.35."""
+SAMPLE_ROWS: Final = 1024
+"""Rows of a tile from which the correlation is measured. All rows would double the cost of whitening."""
 SINE_SQUARED_MIN: Final = 1e-6
 """Two tiles at a smaller angle count as parallel."""
 
@@ -65,18 +67,19 @@ def limit_lengthening(
 
 
 def _adapt_tile(tile: Vector, momentum: Vector | None, agreement: float) -> None:
-    plain = np.array(tile, order="C")
-    white = plain.copy()
-    whiten_tile(white, plain)  # a weight that no learner moved gets no share
+    plain = tile.copy(order="K")
+    whiten_tile(tile, plain)  # a weight that no learner moved gets no share
     with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
-        correlation = 0.0 if momentum is None else _partial_correlation(white, momentum, plain)
+        correlation = 0.0 if momentum is None else _partial_correlation(tile, momentum, plain)
         strength = min(1.0, max(0.0, (correlation - CORRELATION_OFF) / (CORRELATION_FULL - CORRELATION_OFF)))
-        tile[:] = white if strength == 1 else white * np.float32(strength) + plain * np.float32((1 - strength) * agreement)
+        if strength < 1:
+            tile[:] = tile * np.float32(strength) + plain * np.float32((1 - strength) * agreement)
 
 
 def _partial_correlation(first: Vector, second: Vector, given: Vector) -> float:
     """Return the cosine between the parts of two tiles that are orthogonal to a third, or 0 if there is none."""
-    x, y, z = (np.array(one, np.float64, order="C") for one in (first, second, given))
+    stride = math.ceil(len(given) / SAMPLE_ROWS)
+    x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (first, second, given))
     xx, yy, zz, xz, yz = _dot(x, x), _dot(y, y), _dot(z, z), _dot(x, z), _dot(y, z)
     if not all(0 < one < math.inf for one in (xx, yy, zz)):
         return 0.0

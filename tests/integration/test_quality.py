@@ -73,19 +73,30 @@ def test_the_defaults_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
     assert isles < 1.1 * fixed < math.inf
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("sync", "loss_max"),
-    [({}, 1.1e-4), ({"interval_steps": 20}, 1e-3), ({"has_cues": False, "grace_max_seconds": 0}, 2e-4)],
-    ids=["defaults", "few rounds", "one contribution per round"],
-)
-def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sync, loss_max):
+def low_rank_loss(monkeypatch, **sync):
     from benchmarks.quality.cases import ISLES, WORKLOADS, Trial
     from benchmarks.quality.training import SYNC, train
 
     monkeypatch.setitem(SYNC, ISLES, SyncSettings(**sync))
     workload = next(one for one in WORKLOADS if one.data == "low-rank")
-    assert train(Trial(workload, ISLES, workload.rate, 2), None).loss < loss_max  # the floor is 1e-4
+    return train(Trial(workload, ISLES, workload.rate, 2), None).loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sync", "factor"),
+    [({}, 1.1), ({"has_cues": False, "grace_max_seconds": 0}, 2)],
+    ids=["defaults", "one contribution per round"],
+)
+def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sync, factor):
+    assert low_rank_loss(monkeypatch, **sync) < factor * 0.01**2
+
+
+@pytest.mark.slow
+def test_in_fifteen_rounds_it_ends_no_worse_than_without_whitening(monkeypatch):
+    assert low_rank_loss(monkeypatch, interval_steps=20) < low_rank_loss(
+        monkeypatch, interval_steps=20, merge_rule="rda"
+    )
 
 
 @pytest.mark.long
