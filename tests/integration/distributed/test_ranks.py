@@ -491,9 +491,11 @@ def lose_the_broker(folder):
             learner._broker_timeout_seconds = 0.2
             with pytest.raises(BrokerLostError):
                 job.train(10**6)
-    with run(folder, is_deterministic=False) as arguments:
-        with Job("fsdp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint")) as again:
-            return learner.num_steps, again.num_steps
+    with (
+        run(folder, is_deterministic=False) as arguments,
+        Job("fsdp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint")) as again,
+    ):
+        return learner.num_steps, again.num_steps
 
 
 def test_all_ranks_checkpoint_and_stop_without_a_broker(ranks, tmp_path):
