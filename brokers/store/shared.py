@@ -111,6 +111,9 @@ class SharedStore:
     def claims(self) -> Claims:
         return Claims(self.url, self._run, self._bucket())
 
+    def is_replica(self) -> bool:
+        return bool(self._run("SELECT pg_is_in_recovery()")[0][0])
+
     def object_names(self) -> dict[str, str]:
         """Return the name of each blob's object by digest. It is empty for a blob that a copy had to leave out."""
         return dict(self._run("SELECT digest, COALESCE(name, '') FROM blobs LEFT JOIN objects USING (digest)"))

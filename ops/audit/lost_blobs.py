@@ -71,6 +71,8 @@ def check_bucket(url: IndexUrl) -> Finding:
             try:
                 shared.claims().check()
             except IndexBehindError as error:
+                if shared.is_replica():
+                    return Finding(PROMISE, "unknown", "this replica lags behind the bucket: check on the primary")
                 return Finding(PROMISE, "broken", str(error))
             except IndexMismatchError:
                 note = "; a broker would need `isles store adopt` to use this database or address"

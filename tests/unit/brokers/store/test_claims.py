@@ -252,6 +252,7 @@ def test_replicas_clones_and_failovers(cluster, s3, closed):
                 assert len(reader.index.blobs()) == 1
             work(standby := cluster(run.blobs, url(lagging, primary)), b"new", pruned=[b"old"])
             before = contents(s3, run)
+            assert check_bucket(IndexUrl.parse(url(lagging))).verdict == "unknown"
             with Clone(primary, is_replica=True) as current:
                 primary.stop()
                 lagging.promote()
