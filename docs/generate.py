@@ -34,7 +34,7 @@ from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.cli.spellings import RENAMED
 from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, ids, messages, run_record
-from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, public_key, variable_name
+from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, may_be_auto, public_key, variable_name
 from isles.proto.observability import events
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -103,6 +103,8 @@ The old names still work as TOML keys, variables, flags and with `--set`. Python
 
 def shown_default(model: type[BaseModel], name: str) -> str:
     """Format a setting's default as it would appear in TOML."""
+    if may_be_auto(model, name):
+        return code('"auto"')
     field = model.model_fields[name]
     default = field.get_default(call_default_factory=True) if not field.is_required() else PydanticUndefined
     if default is PydanticUndefined:

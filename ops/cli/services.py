@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import importlib
 import os
 import secrets
@@ -11,8 +12,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import version
@@ -69,20 +70,32 @@ def _serve_outer(config: Config, logger: Logger, should_stop: threading.Event) -
 
 def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) -> int:
     check_task(config.section("run", RunSettings).task)
-    from isles.workers.training.worker import serve
+    with _without_garbage_collection():
+        from isles.workers.training.worker import serve
 
-    # Every torch optimizer imports this, which takes as long as torch itself. Count it as import time.
-    importlib.import_module("torch._dynamo")
+        # Every torch optimizer imports this, which takes as long as torch itself. Count it as import time.
+        importlib.import_module("torch._dynamo")
     _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
 
 
 def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Event) -> int:
     check_task(config.section("run", RunSettings).task)
-    from isles.workers.training.evaluator import serve
-
+    with _without_garbage_collection():
+        from isles.workers.training.evaluator import serve
     _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Speed up large imports. Their objects live until the exit, so later collections skip them too."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _log_loaded(logger: Logger) -> None:
