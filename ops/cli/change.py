@@ -44,8 +44,8 @@ BUDGETS: Final = ("run.tokens", "run.rounds")
 NAMES_SHOWN: Final = 10
 TEXT: Final = """Raise the budget of a run, or change the sync settings of a stopped one.
 
-With --broker or --run-dir, this raises the budget while the run goes on, and reopens a finished run. Running processes
-follow it. Start again those that have exited.
+With --broker, or the folder RUN of a running `isles up`, this raises the budget while the run goes on, and reopens a
+finished run. Running processes follow it. Start again those that have exited.
 
 With --store, stop all processes first and restart them afterwards; they read the settings from the broker. Every sync
 setting can change except the number of fragments. Pending contributions are still merged, workers resume from their

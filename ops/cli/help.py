@@ -64,8 +64,8 @@ SHORT_HELP: Final = {
     "doctor": ShortHelp("isles doctor --broker broker.example.com:7700 --key keys/operator.key"),
     "history": ShortHelp("isles history runs/demo --fragment 0 --last 20"),
     "change": ShortHelp(
-        "isles change --store store --tokens 10M --sync.interval-steps 96",
-        "--store --tokens --rounds --sync.interval-steps --sync.quorum --sync.max-staleness --config --set",
+        "isles change --broker tcp://127.0.0.1:7700 --tokens 10M",
+        "--broker --key --store --tokens --rounds --sync.interval-steps --config --set",
     ),
     "store": ShortHelp("isles store copy runs/demo backups/demo"),
     "store copy": ShortHelp("isles store copy runs/demo postgresql://isles@db/runs --blobs s3://runs/demo"),

@@ -69,7 +69,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "dashboard": _Entry("isles.ops.cli.dashboard", "Serve a web page and Prometheus metrics for a run."),
         "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
-        "change": _Entry("isles.ops.cli.change", "Change the budget or sync settings of a stopped run."),
+        "change": _Entry("isles.ops.cli.change", "Raise a run's budget, or change its sync settings."),
         "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
         "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),
     },

@@ -1,5 +1,6 @@
 """Sync settings that are saved and loaded again behave the same, and keep their bytes in a run record."""
 
+import ast
 import copy
 import json
 import tomllib
@@ -43,6 +44,11 @@ def flags(models=MODELS, **values):
     return resolve(models, flags=[Override(f"sync.{name}", value, "a flag") for name, value in values.items()])
 
 
+def from_repr(sync):
+    call = ast.parse(repr(sync), mode="eval").body
+    return SyncSettings(**{one.arg: ast.literal_eval(one.value) for one in call.keywords})
+
+
 def unpickled(sync):
     loaded = SyncSettings.__new__(SyncSettings)
     loaded.__setstate__(copy.deepcopy(sync.__getstate__()))
@@ -64,7 +70,7 @@ def test_saved_settings_create_the_same_run(given, tmp_path):
         "json": SyncSettings.model_validate_json(sync.model_dump_json()),
         "toml": through_file(sync, tmp_path / "run.toml"),
         "flags": flags(**{name: str(value) for name, value in sync.model_dump().items()}).sections["sync"],
-        "repr": eval(repr(sync)),
+        "repr": from_repr(sync),
         "copy": copy.deepcopy(sync.model_copy()),
         "pickle": unpickled(sync),
     }
