@@ -209,14 +209,14 @@ class _TokenCounter:
             args.include_num_input_tokens_seen = "non_padding"
         self._steps_per_generation: int = math.ceil(num_repeats / args.gradient_accumulation_steps)
         self._seen: int = state.num_input_tokens_seen
-        self._counted = self._seen
+        self._counted: int = self._seen
         self._steps_left = 0
 
     def take_step(self, seen: int) -> int:
         """Return the tokens of the step that has just ended, given the trainer's counter."""
         if seen != self._seen:
             self._seen, self._steps_left = seen, self._steps_per_generation
-        share = (seen - self._counted) // max(1, self._steps_left)
+        share: int = (seen - self._counted) // max(1, self._steps_left)
         self._counted += share
         self._steps_left -= 1
         return share

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Weighte
 from isles import Budget
 from isles.ops.launcher.run_dir import choose_address
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.proto.messages import AskStatus
+from isles.proto.messages import AskStatus, RaiseBudget
 
 pytestmark = [
     pytest.mark.long,
@@ -91,6 +91,23 @@ def test_a_late_learner_continues_the_data_and_the_schedule(script, make_world):
             late = script(world, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
         assert late.learner.num_steps == 0
         assert torch.equal(late.net.layers[0].weight, final_weight(world, late))
+
+
+def test_the_schedule_stretches_over_a_raised_budget(scripts, make_world, tmp_path):
+    world, script = make_world(), partial(scripts.TransformersScript, tmp_path, size=80)
+    with leaves_early():
+        script(world, stop_at=10).train()
+    second = script(world, "eu-0")
+
+    def double_budget(*_):
+        while second.learner.record.budget.tokens == 240:
+            world.ask(RaiseBudget(budget=Budget(tokens=480)))
+            second.learner.flush(0.01)
+
+    second.net.register_forward_pre_hook(double_budget)
+    with leaves_early():  # at the script's own limit of 20 steps
+        second.train()
+    assert second.rates[-1] == script(None).train().rates[29 // 2]
 
 
 def test_the_loss_and_logged_values_are_reported(script, scripts, make_world, monkeypatch):
@@ -337,7 +354,7 @@ def test_lightning_validates_and_saves_the_final_weights_once(
     last.train(epochs=4, check_val_every_n_epoch=validation_epochs)
     assert last.trainer.global_step == 7
     assert len(list(tmp_path.glob("saved/*.ckpt"))) == 1 + ("save_last" in options)
-    saved = torch.load(saver.best_model_path, weights_only=True)["state_dict"]
+    saved = last.trainer.strategy.load_checkpoint(saver.best_model_path)["state_dict"]
     assert_final(world, last, *last.validated, flatten(last, saved, "net."))
     assert len(last.validated) == 1
 
