@@ -109,8 +109,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         num_required=state.num_required,
         relays=state.relays.infos(state.now),
     )
-    totals = status.totals.changed(unused=state.index.counter(ledger.UNUSED_COUNTER))
-    status = status.changed(totals=totals, run_state=state.run_state)
+    status = status.changed(run_state=state.run_state)
     if message.telemetry_after is not None:
         status = status.changed(
             telemetry=state.recorder.page(state.store, *message.telemetry_after),
