@@ -19,6 +19,8 @@ POLL_SECONDS: Final = 0.2
 """Interval between questions to the broker, which does not announce that the model is final."""
 QUIET_SECONDS: Final = 2.0
 """Time without peers' work or a new version after which none is expected; enough to merge a submitted contribution."""
+PEER_STEP_SECONDS_MAX: Final = 1800.0
+"""Longest wait for one step of a live peer. The broker usually marks a hung peer as stalled sooner."""
 
 OLD_BROKER: Final = (
     "The broker, or a relay, is too old to say when the model is final. This learner takes the newest weights, which a "
@@ -45,14 +47,21 @@ class RunEnd:
     ) -> bool:
         """Call `apply` until the final versions are held (True), or cannot be expected. Warns unless it was stopped.
 
-        It gives up after `stall_seconds` without progress, or when the clock reaches `deadline`.
+        It gives up after `stall_seconds` without progress, or when the clock reaches `deadline`. A peer that is in the
+        middle of a long step counts as progress.
         """
         was_drained = self._session.is_drained
         if not was_drained:
             return not should_stop() and self._give_up(is_timeout=True)
         comm_thread, clock = self._comm_thread, self._clock
         moved = comm_thread.traffic.meter(2 * blob_bytes_bound(comm_thread.num_values))
-        timer = StallTimer(stall_seconds, clock.now, lambda: (self._activity(), moved()))
+        step_timer = StallTimer(PEER_STEP_SECONDS_MAX, clock.now, self._activity)
+
+        def progress() -> object:
+            is_stepping = step_timer.left() > 0 and self._is_peer_training
+            return self._activity(), moved(), clock.now() if is_stepping else None
+
+        timer = StallTimer(stall_seconds, clock.now, progress)
         poll_at = clock.now()
         # A fragment whose delta was all zeros is encoded again after each new version, and is not drained meanwhile.
         while not (self._session.is_drained and self._holds_final()):
@@ -76,6 +85,12 @@ class RunEnd:
     def _workload(self) -> Workload:
         estimate = self._comm_thread.estimate
         return Workload() if estimate is None else estimate.workload
+
+    @property
+    def _is_peer_training(self) -> bool:
+        """Whether a peer is live and has not drained. In a deterministic run it may merely be waiting for a version."""
+        is_known = self._comm_thread.is_connected and not self._session.sync.is_deterministic
+        return is_known and self._workload.num_training > 0
 
     def _activity(self) -> object:
         """Return a value that changes whenever a peer trains, drains or has work merged."""
@@ -115,10 +130,7 @@ class RunEnd:
                 "learners, or another start of this one, can finish the run"
             )
         else:
-            cause = (
-                "the last work of the other learners was not merged in time. Check that the outer is running, and "
-                "raise drain_timeout_seconds if their steps are long"
-            )
+            cause = "the last work of the other learners was not merged in time. Check that they and the outer run"
         text = (
             f"Learner {self._session.learner} leaves without the final weights: {cause}. Use `isles export` once the "
             "run has finished."

@@ -379,6 +379,8 @@ class CommThread:
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
+                # With a round trip above the heartbeat interval, each heartbeat is replaced before it is answered.
+                self._unanswered_since, self.is_connected = None, True
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():

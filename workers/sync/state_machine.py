@@ -100,8 +100,8 @@ class SyncStateMachine:
         """Fragment -> the checkpoint's anchor version. Newer than the base if it was not applied yet."""
         self._is_joined = False
         self._is_exact_drain = False
-        self._is_too_late = False
-        """Whether work was settled as unused, and none was merged since. All fragments share one warning."""
+        self._unused_at: int | None = None
+        """The step at which work was reported as unused. That is not repeated until later work has been merged."""
         self._num_contributions = 0
         count = sync.num_fragments + has_buffers
         self._is_staggered = is_staggered
@@ -390,7 +390,8 @@ class SyncStateMachine:
         instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
             state.subtract(closed)
-            self._is_too_late = False
+            if self._unused_at is not None and closed.taken_at > self._unused_at:
+                self._unused_at = None
             instructions += self._close(state)
             instructions.append(log_merged(closed.id, arrival.version))
         if self.sync.apply_rule == "overwrite" and self.sync.books == "published":
@@ -429,7 +430,9 @@ class SyncStateMachine:
         pending.non_finite = None
         logs = [log_reset(self.learner, state.fragment, state.tokens, reason)]
         if reason == UNUSED_REASON:
-            logs, self._is_too_late = [] if self._is_too_late else [log_unused(self.learner)], True
+            logs = []
+            if self._unused_at is None:
+                logs, self._unused_at = [log_unused(self.learner)], self._num_steps
         if state.open is not None:
             state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False)
         state.forget_work()

@@ -1,7 +1,7 @@
 """`Learner.load_final_weights` and late work, against a real broker and outer."""
 
 from concurrent.futures import ThreadPoolExecutor
-from threading import Event
+from threading import Event, Semaphore
 
 import pytest
 import torch
@@ -13,6 +13,8 @@ from isles.brokers.core.state import State
 from isles.proto.errors import UsageError
 from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import SystemClock
+from isles.workers import learner
 from isles.workers.comm import run_end
 
 BUDGET = Budget(tokens=200)
@@ -22,6 +24,14 @@ BUDGET = Budget(tokens=200)
 @pytest.fixture(autouse=True)
 def _quick_polls(monkeypatch):
     monkeypatch.setattr(run_end, "POLL_SECONDS", 0.02)
+
+
+class SkippingClock(SystemClock):
+    skipped = step = 0
+
+    def now(self):
+        self.skipped += self.step
+        return super().now() + self.skipped
 
 
 def tied_model_with_buffers():
@@ -82,6 +92,28 @@ def test_it_waits_for_the_last_work_of_a_slow_peer(make_world, monkeypatch, is_o
     assert world.status().totals.tokens_merged == 230
     assert holds_export(world, fast)
     assert [event for event, _ in warnings_of(log)] == ["weights.unconfirmed"] * is_old_broker
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_world, monkeypatch, is_hung):
+    world, polls, poll = make_world(interval_steps=1000), Semaphore(0), run_end.PollRun
+    clock = SkippingClock()
+    monkeypatch.setattr(run_end, "PollRun", lambda: polls.release() or poll())
+    monkeypatch.setattr(learner, "RunEnd", lambda *parts: run_end.RunEnd(*parts[:3], clock, parts[4]))
+    with world.make("slow", budget=BUDGET) as slow, world.make(budget=BUDGET) as fast, ThreadPoolExecutor(1) as pool:
+        slow.train()
+        fast.train(20)
+        result = pool.submit(fast.learner.load_final_weights)
+        assert polls.acquire(timeout=WAIT_SECONDS)
+        clock.skipped = 2000 if is_hung else 600
+        if is_hung:
+            clock.step = 100  # the drain timeout follows
+        else:
+            while polls.acquire(blocking=False):
+                pass
+            assert all(polls.acquire(timeout=WAIT_SECONDS) for _ in range(2))
+            slow.learner.drain()
+        assert result.result(WAIT_SECONDS) is not is_hung
 
 
 def test_a_learner_that_joins_a_finished_run_gets_its_weights(make_world):

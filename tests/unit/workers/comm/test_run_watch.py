@@ -1,6 +1,6 @@
 """The run's state from reordered replies, and the broker's silence."""
 
-from isles.proto.messages import RunState
+from isles.proto.messages import AskHeads, Heads, RunState
 from isles.proto.run_record import Budget
 from isles.workers.comm.run_watch import RunWatch
 
@@ -28,3 +28,10 @@ def test_a_suspended_process_does_not_count_its_sleep_as_silence():
     for now in (0, 1, 7200, 7201):
         watch.count_silence(0, now)
     assert watch.silent_seconds == 2
+
+
+def test_heads_end_the_silence_when_heartbeats_are_replaced_before_their_answers(harness):
+    harness.pass_time(1)
+    assert harness.comm_thread._unanswered_since is not None
+    harness.answer(AskHeads(), Heads(broker_incarnation="bbbbbbbb", seq=1, heads=()))
+    assert harness.comm_thread._unanswered_since is None

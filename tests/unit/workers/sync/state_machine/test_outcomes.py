@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from isles.proto.messages import Expired, Fenced, Merged, Rejected
+from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected
 from isles.workers.sync.events import (
     ApplyVersion,
     AskVersion,
@@ -204,3 +204,15 @@ def test_overwrite_with_published_books_loses_the_tokens_of_the_work_it_loses(ki
     kit.take_step(session)
     kit.arrive(session, 1, None)
     assert session.fragments[0].tokens == 0
+
+
+def test_unused_work_is_reported_again_only_after_later_work_was_merged(kit):
+    session, events = kit.make_started(), []
+    for version, is_unused in enumerate([True, True, False, True], 1):
+        taken = kit.contribute(session)
+        if is_unused:
+            session.handle(Rejected(id=taken.id, reason=UNUSED_REASON), 0.0)
+            events.append([one.event for one in kit.take_step(session) if isinstance(one, Log)])
+        else:
+            kit.arrive(session, version, kit.row_of(taken.id, "merged", version))
+    assert events == [["work.unused"], [], ["work.unused"]]
