@@ -104,7 +104,7 @@ class StandbyLoop:
         return epoch
 
     def _beat(self) -> None:
-        self._shared.standbys.beat()
+        self._shared.standbys.beat(has_seen_run=self._has_seen_run)
         before, self._seconds_left, self._beat_at = (
             self._seconds_left,
             self._shared.lease().seconds_left,

@@ -17,6 +17,8 @@ QUERY_SECONDS: Final = 1.0
 """Interval between the checks that query the index."""
 HAND_OVER_SECONDS: Final = 60.0
 """Outage of S3 after which a standby gets its turn, since the cause may be this broker's credentials or network."""
+RETRY_HAND_OVER_SECONDS: Final = 300.0
+"""The same for a broker that has not reached S3 since its takeover. It slows the turns in a long outage."""
 
 
 class StoreWatch:
@@ -44,10 +46,10 @@ class StoreWatch:
         if remote is not None:
             bucket = remote.condition
             logs += state.alerts.record_shared(SharedCondition(bucket, self._standbys), unix)
-            # A broker that has never reached S3 stays, or two brokers would take turns throughout an outage.
-            if not (bucket.outage and bucket.has_worked):
+            seconds_max = HAND_OVER_SECONDS if bucket.has_worked else RETRY_HAND_OVER_SECONDS
+            if not bucket.outage:
                 self._available_at = now
-            elif now - self._available_at >= HAND_OVER_SECONDS and self._standbys.num_live:
+            elif now - self._available_at >= seconds_max and self._standbys.num_live:
                 raise StoreUnavailableError(f"{bucket.outage} A standby takes over, in case it can reach S3.")
         state.recorder.observe(logs, unix)
         return logs

@@ -105,8 +105,10 @@ class SharedStore:
         bucket = self._bucket()
         bucket.check()
         self._run("UPDATE bucket SET url = ?", str(bucket.url))  # commands follow a changed endpoint
-        self.claims().check()
-        self._is_known_address = True
+        claims = self.claims()
+        self._is_known_address = claims.check()
+        if self._is_known_address:
+            claims.record_hosts()
 
     def claims(self) -> Claims:
         return Claims(self.url, self._run, self._bucket())
@@ -142,6 +144,7 @@ class SharedStore:
         broker and a copy claim the bucket and write to it.
         """
         claims, holder = self.claims(), None
+        claims.bucket.own_epoch = epoch
         with ExitStack() as undo:
             lock = None if folder is None else StoreLock(folder)
             if lock is not None:

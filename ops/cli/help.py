@@ -68,6 +68,7 @@ SHORT_HELP: Final = {
         "--broker --key --store --tokens --rounds --sync.interval-steps --config --set",
     ),
     "store": ShortHelp("isles store copy runs/demo backups/demo"),
+    "store adopt": ShortHelp("isles store adopt postgresql://isles@new-db/runs"),
     "store copy": ShortHelp("isles store copy runs/demo postgresql://isles@db/runs --blobs s3://runs/demo"),
     "unquarantine": ShortHelp("isles unquarantine us-0 runs/demo"),
     "check": ShortHelp("isles check runs/demo"),

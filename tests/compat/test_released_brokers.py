@@ -99,13 +99,14 @@ def test_the_first_start_on_a_released_store_deletes_no_unknown_object(run):
     run.release_works("put kept", "put pruned", "upload orphan")
     assert run.work(b"pruned", orphan_seconds=0).num_kept == 1
     assert [run.has(data) for data in (b"kept", b"pruned", b"orphan")] == [True, False, True]
-    run.work(b"kept")
+    assert run.work(orphan_seconds=0).num_kept == 1
     assert run.has(b"orphan")
 
 
-def test_objects_of_a_released_store_are_deleted_only_after_the_delay(run):
+def test_objects_of_a_released_store_are_deleted_only_after_an_adoption_and_the_delay(run):
     run.release_works("put pruned", "upload orphan")
     run.work(b"pruned")
+    adopt_store(IndexUrl.parse(run.index))
     assert (run.work().num_kept, run.has(b"pruned"), run.has(b"orphan")) == (2, True, True)
     assert (run.work(orphan_seconds=0).num_swept, run.has(b"pruned"), run.has(b"orphan")) == (2, False, False)
 
@@ -119,6 +120,8 @@ def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is
         run.work()
     [of_earlier_epoch] = run.release_works("put old", dump)
     [of_same_epoch] = run.release_works("put a", dump, "put b", "prune a")
+    with closing(SharedStore(IndexUrl.parse(run.index))) as shared:
+        shared.claims().bucket.mark()  # as if uploaded again
     before = run.s3.keys(run.blobs)
     for stale, cause in ((of_earlier_epoch, "broker epoch"), (of_same_epoch, "have been pruned")):
         with pytest.raises(IndexBehindError, match=cause):

@@ -65,6 +65,7 @@ class Bucket:
     def __init__(self, url: BlobsUrl, store_id: str) -> None:
         self.url = url
         self.store_id = store_id
+        self.own_epoch: int | None = None
         self._prefix = f"{url.prefix}/{store_id}".lstrip("/")
 
     @cached_property
@@ -83,11 +84,15 @@ class Bucket:
         self.put_bytes(MARKER, b"The objects in this folder belong to one isles run.\n")
 
     def check(self) -> None:
-        """Raise BucketRefusedError unless this is the store's bucket. Any object below its random ID proves that."""
+        """Raise BucketRefusedError unless this is the store's bucket.
+
+        Without the marker, any object below the store's random ID proves that, except this process's own uploads.
+        """
         if self.get(MARKER) is not None:
             return
+        own = f".{self.own_epoch}."
         with self._errors():
-            if any(self._store.list(chunk_size=1)):
+            if any(own not in one["path"] for page in self._store.list(chunk_size=1000) for one in page):
                 return
         raise BucketRefusedError(
             f"{self.url} does not hold the blobs of this run: it has nothing below {self.store_id}/. Check the bucket "

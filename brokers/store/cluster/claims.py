@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
-from isles.brokers.store.cluster.bucket import MARKER, Bucket, blob_objects
+from isles.brokers.store.cluster.bucket import Bucket, blob_objects
 from isles.brokers.store.cluster.connection import fenced, hosts_of
 from isles.brokers.store.cluster.schema import LOCAL
 from isles.brokers.store.errors import BUCKET_ERRORS, IndexBehindError, IndexMismatchError, StoreUnavailableError
@@ -37,6 +37,12 @@ OLD_CLAIMS_KEPT: Final = 16
 """Replaced claims that the index remembers, for a process that read the bucket just before some takeovers."""
 HOSTS_KEPT: Final = 16
 """Addresses of the database that a claim remembers."""
+SKEW_SECONDS: Final = 900.0
+"""The largest difference between the clocks of a client and S3. Beyond it, S3 refuses requests."""
+HOSTS: Final = f"{LOCAL}host/"
+"""Prefix of the values that name further addresses under which brokers have reached this database."""
+FIRST_OBJECTS: Final = "SELECT name FROM objects JOIN refs USING (digest) WHERE owner ~ '^(state|version)/[0-9]+/0$'"
+"""The objects of version 0, which pruning keeps and an expiry rule removes first."""
 TABLE: Final = "(SELECT oid FROM pg_database WHERE datname = current_database()) || '/' || 'meta'::regclass::oid"
 """SQL for a value that a dump and its restore do not preserve, and that replication does."""
 STARTED: Final = "EXTRACT(EPOCH FROM pg_postmaster_start_time())::text"
@@ -73,7 +79,9 @@ class ClaimHistory(BaseModel):
     sweep_unix: float = 0.0
     """Orphans of epochs before `sweep_epoch` may be deleted a delay after this time."""
     is_inherited: bool = False
-    """Whether no claim vouches for those epochs. The delay then applies to their pruned blobs too."""
+    """Whether another database may be using those epochs. The delay then applies to their pruned blobs too."""
+    unclaimed_epoch: int = 0
+    """Orphans of epochs before this one are kept until an adoption: they may be work that this index lacks."""
 
     def covers(self, claim: Claim | None) -> bool:
         return claim is None or self.counts.get(claim.name, -1) >= claim.count
@@ -88,46 +96,58 @@ class Claims:
         self.bucket = bucket
         self.key = f"{LOCAL}claims/{bucket.store_id}"
 
-    def check(self, *, is_known_address: bool = False) -> None:
-        """Raise IndexMismatchError unless the index is the current one, also judging by a listing of all objects."""
+    def check(self) -> bool:
+        """Raise IndexMismatchError unless the index is the current one, also judging by a listing of all objects.
+
+        Return False if only its address shows that the server is not a clone.
+        """
         claim = self.newest()
         self.check_progress(claim, self.history()[0])
         self._check_objects(claim)
-        self.check_database(claim, self.database(), is_known_address=is_known_address)
+        return self.check_database(claim, self.database(), is_known_address=False)
+
+    def record_hosts(self) -> None:
+        """Remember this broker's address for the database, since other brokers may use another."""
+        for host in hosts_of(self.url):
+            self.run("INSERT INTO meta VALUES (?, '') ON CONFLICT DO NOTHING", HOSTS + host)
 
     def check_progress(self, claim: Claim | None, history: ClaimHistory) -> None:
         if not history.covers(claim):
             raise self.behind("the run went on after this database's last record")
 
-    def check_database(self, claim: Claim | None, mine: Database, *, is_known_address: bool) -> None:
+    def check_database(self, claim: Claim | None, mine: Database, *, is_known_address: bool) -> bool:
+        """Raise and return like `check`."""
         if claim is None:
-            return
+            return True
         known = claim.database
-        is_same_server = (
-            is_known_address or mine.started == known.started or not set(mine.hosts).isdisjoint(known.hosts)
-        )
-        if mine.identity != known.identity or not is_same_server:
+        is_same_server = is_known_address or mine.started == known.started
+        recorded = self.run("SELECT key FROM meta WHERE starts_with(key, ?)", HOSTS)
+        hosts = {*known.hosts, *(key.removeprefix(HOSTS) for (key,) in recorded)}
+        if mine.identity != known.identity or (not is_same_server and hosts.isdisjoint(mine.hosts)):
             raise IndexMismatchError(
                 f"The index {self.url} is a copy of the one that last used {self.bucket.url} (at "
                 f"{', '.join(known.hosts)}), or its server has a new address. If it is a clone, start no broker on "
                 "it: use `isles store copy` to make an independent run. If the database has moved or was restored, "
                 f"stop the brokers of the old one and run `{self.command}`. No object was deleted."
             )
+        return is_same_server
 
     def _check_objects(self, claim: Claim | None) -> None:
         """Look for later work by isles 0.2.0, whose brokers write no claim."""
         before, listing, after = self._indexed(), self.bucket.listing(), self._indexed()
-        [(epoch,)] = self.run("SELECT epoch FROM broker_lease")
+        [(epoch, end_unix)] = self.run("SELECT epoch, EXTRACT(EPOCH FROM expires)::float8 FROM broker_lease")
         objects = blob_objects(listing)
         if (newest := max((one.epoch for one in objects), default=0)) > epoch:
             raise self.behind(f"the bucket has objects of broker epoch {newest}, and the index ends at {epoch}")
-        # Pruning removes objects and adds newer ones. An expiry rule would have removed the marker first.
         gone, indexed = (before & after) - listing.keys(), before | after
         last_unix = max((one.unix for one in objects if one.name in indexed), default=0.0)
         unclaimed = [one for one in objects if one.name not in indexed and one.epoch > (claim.epoch if claim else 0)]
-        has_first_marker = MARKER in listing and all(listing[MARKER].unix <= one.unix for one in objects)
-        if gone and has_first_marker and any(one.unix >= last_unix for one in unclaimed):
-            raise self.behind(f"{len(gone)} of its objects have been pruned, and newer ones added")
+        # A crash leaves only uploads that were in progress. A copied bucket has new times on all of its objects.
+        if any(one.unix > max(last_unix, end_unix) + SKEW_SECONDS for one in unclaimed):
+            raise self.behind("objects were added long after this database's last broker had stopped")
+        has_expired = not gone.isdisjoint(name for (name,) in self.run(FIRST_OBJECTS))
+        if gone and unclaimed and not has_expired:
+            raise self.behind(f"{len(gone)} of its objects have been pruned, and others added")
 
     def _indexed(self) -> set[str]:
         return {name for (name,) in self.run("SELECT name FROM objects")}
@@ -193,8 +213,6 @@ class OwnClaim:
         self._stored: bytes | None = None
         self.history = ClaimHistory()
         self.is_published = False
-        self.is_first = False
-        """Whether the bucket had no claim."""
 
     def advance(self) -> Sequence[str]:
         """Record in the bucket that the index has all its commits so far, and return the names of older claims.
@@ -202,6 +220,7 @@ class OwnClaim:
         Raises IndexMismatchError, StoreFencedError, or the errors of an outage. After one of S3, call it again.
         """
         claims = self._claims
+        claims.bucket.check()  # or the claim would make a wrong server look like the right one
         self._claim = claim = self._claim or self._begin()
         claim.count += 1
         self.history.counts[claim.name] = claim.count
@@ -225,18 +244,22 @@ class OwnClaim:
 
     def _begin(self) -> Claim:
         claims, holder = self._claims, self._holder
-        if (last := claims.newest()) is None:
-            claims.bucket.check()
+        last, is_same_server = claims.newest(), False
         (history, self._stored), database = claims.history(), claims.database()
         if not holder.is_adopting:
             try:
                 claims.check_progress(last, history)
-                claims.check_database(last, database, is_known_address=holder.is_known_address)
+                is_same_server = claims.check_database(last, database, is_known_address=holder.is_known_address)
             except IndexMismatchError:
                 claims.run("SELECT check_epoch(?, false)", holder.epoch)  # a replaced broker only steps down
                 raise
-        if last is None or holder.is_adopting:
+        if last is None or not is_same_server:
             history.sweep_epoch, history.sweep_unix, history.is_inherited = holder.epoch, time.time(), True
+        if holder.is_adopting:
+            history.unclaimed_epoch = 0
+            claims.run("DELETE FROM meta WHERE starts_with(key, ?)", HOSTS)
+        elif last is None:
+            history.unclaimed_epoch = holder.epoch
         else:
             database.hosts = tuple(dict.fromkeys(database.hosts + last.database.hosts))[:HOSTS_KEPT]
         last_name = "" if last is None else last.name
@@ -245,7 +268,7 @@ class OwnClaim:
         number = max(
             (int(found["number"]) for found in map(NAME.match, [last_name, *history.counts]) if found), default=0
         )
-        self.history, self.is_first = history, last is None
+        self.history = history
         return Claim(name=f"{FOLDER}/{number + 1:010}.{secrets.token_hex(8)}", epoch=holder.epoch, database=database)
 
     def _save(self) -> None:

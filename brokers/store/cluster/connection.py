@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -40,7 +41,6 @@ REFUSED: Final = re.compile(r"authentication failed|no password supplied|does no
 """Connection failures that waiting does not fix. libpq reports no SQLSTATE for them."""
 READ_ONLY: Final = "session is read-only"
 """libpq's words for a server that does not accept writes."""
-HOST_PORT: Final = ("host", "port")
 
 
 class _TimedConnection(psycopg.Connection[Any]):
@@ -145,8 +145,14 @@ def _connect(url: IndexUrl, *, is_writing: bool) -> _TimedConnection:
 def hosts_of(url: IndexUrl) -> tuple[str, ...]:
     """Return the addresses that the URL or the environment gives for the database, as HOST:PORT."""
     stated = conninfo_to_dict(url.conninfo)
-    hosts, ports = (str(stated.get(name) or os.environ.get(f"PG{name.upper()}", "")).split(",") for name in HOST_PORT)
-    return tuple(f"{host}:{port or 5432}" for host, port in zip(hosts, itertools.cycle(ports)))
+
+    def option(name: str) -> str:
+        return str(stated.get(name) or os.environ.get(f"PG{name.upper()}", ""))
+
+    hosts, ports = (option("hostaddr") or option("host")).split(","), option("port").split(",")
+    service = option("service") and f"service={option('service')}/"
+    default = "" if service else f"{socket.gethostname()}/socket"
+    return tuple(f"{service}{host or default}:{port or 5432}" for host, port in zip(hosts, itertools.cycle(ports)))
 
 
 def fenced(url: IndexUrl) -> StoreFencedError:

@@ -31,7 +31,7 @@ def count_standbys(periods: Sequence[Period], now: float) -> Standbys:
     num_live = sum(one.expires > now for one in periods)
     overlaps = (sum(other.first <= one.first <= other.last for other in periods) for one in periods)
     num_expected = max(overlaps, default=0)
-    return Standbys(min(num_live, num_expected), num_expected)
+    return Standbys(num_live, num_expected)
 
 
 class StandbyList:
@@ -42,12 +42,16 @@ class StandbyList:
         self._key = ""
         self._period: Period | None = None
 
-    def beat(self) -> None:
-        """Record that this broker stands by."""
+    def beat(self, *, has_seen_run: bool) -> None:
+        """Record that this broker stands by.
+
+        Its period starts only once it has seen an active broker. Until then it may be waiting for its own old lease.
+        """
         [(now,)] = self._run(f"SELECT {NOW}")
         if self._period is None:
             self._key = PREFIX + secrets.token_hex(8)
-        self._period = Period(now if self._period is None else self._period.first, now, now + SILENT_SECONDS)
+        first = self._period.first if self._period is not None and has_seen_run else now
+        self._period = Period(first, now, now + SILENT_SECONDS)
         self._write(self._period)
 
     def leave(self) -> None:

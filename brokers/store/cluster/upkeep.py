@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from isles.brokers.store.cluster.bucket import MARKER, BlobObject, blob_objects, epoch_of
-from isles.brokers.store.cluster.claims import Claims, Holder, OwnClaim
+from isles.brokers.store.cluster.claims import SKEW_SECONDS, Claims, Holder, OwnClaim
 from isles.brokers.store.condition import BucketCondition, Survey
 from isles.brokers.store.errors import BUCKET_ERRORS, BucketRefusedError, BucketUnavailableError
 from isles.proto.errors import StoreError
@@ -25,8 +25,6 @@ IDLE_SECONDS: Final = 10.0
 """Maximum interval, so that an idle run also outdates its clones and notices an outage."""
 SURVEY_SECONDS: Final = 3600.0
 """Interval between listings of the bucket."""
-SKEW_SECONDS: Final = 900.0
-"""The largest difference between the clocks of a broker and S3. Beyond it, S3 refuses requests."""
 DELETIONS_MAX: Final = 1000
 """Objects per request, which is the limit of S3."""
 DELETE_TRIES: Final = 3
@@ -176,6 +174,7 @@ class Upkeep:
         before, listing, after = self._objects.copy(), self._bucket.listing(), self._objects.copy()
         self._take_released()
         if MARKER not in listing:
+            self._bucket.check()
             self._bucket.mark()
         missing = {
             digest for digest, names in after.items() if names[-1] not in listing and names == before.get(digest)
@@ -187,7 +186,7 @@ class Upkeep:
         sizes = [sum(one.size_bytes for one in some) for some in (kept, swept)]
         self._surveys.put(Survey(frozenset(missing), len(kept), sizes[0], len(swept), sizes[1]))
         due_unix = self._own.history.sweep_unix + self._orphan_seconds
-        is_waiting = bool(self._held or (kept and not self._own.is_first))
+        is_waiting = bool(self._held or any(one.epoch >= self._own.history.unclaimed_epoch for one in kept))
         self._survey_unix = min(time.time() + SURVEY_SECONDS, due_unix if is_waiting else math.inf)
 
     def _sweep(self, orphans: Mapping[str, BlobObject]) -> list[BlobObject]:
@@ -198,7 +197,7 @@ class Upkeep:
             raise self._claims.behind("a broker with another database is still adding objects")
         if time.time() < history.sweep_unix + self._orphan_seconds:
             return []
-        swept = [one for one in old if one.name in self._held or not self._own.is_first]
+        swept = [one for one in old if one.name in self._held or one.epoch >= history.unclaimed_epoch]
         history.sweep_epoch, history.sweep_unix, history.is_inherited = self._epoch, time.time(), False
         self._due |= dict.fromkeys([*self._held, *(one.name for one in swept)])
         self._held.clear()

@@ -8,7 +8,9 @@ import pytest
 from isles.brokers.store.cluster import upkeep
 from isles.brokers.store.cluster.bucket import BLOB_OBJECT, Bucket
 from isles.brokers.store.cluster.claims import SESSION, Holder, OwnClaim
+from isles.brokers.store.cluster.connection import hosts_of
 from isles.brokers.store.errors import (
+    BucketRefusedError,
     BucketUnavailableError,
     IndexBehindError,
     IndexMismatchError,
@@ -263,6 +265,50 @@ def test_replicas_clones_and_failovers(cluster, s3, closed):
                     cluster(run.blobs, url(current))
                 assert contents(s3, run) == before
                 work(cluster(run.blobs, url(primary, current)), b"after a failover")
+
+
+def test_after_a_restart_a_standbys_address_is_accepted_and_deletions_wait(cluster, s3):
+    with UnsyncedPostgres() as server:
+        work(run := cluster(index=server.url("run")), b"old")
+        other = server.url("run").replace("127.0.0.1", "localhost")
+        cluster(run.blobs, other)
+        server.restart()
+        work(cluster(run.blobs, other), pruned=[b"old"])
+        assert [key for key in s3.keys(run.blobs) if blob_of(b"old").digest in key]
+
+
+@pytest.mark.parametrize("name", ["service", "hostaddr", "host"])
+def test_different_servers_have_different_addresses(postgres, monkeypatch, name):
+    def addresses(query=""):
+        return hosts_of(IndexUrl.parse(f"postgresql:///runs{query}"))
+
+    found = [addresses(), addresses(f"?{name}=127.0.0.1"), addresses(f"?{name}=127.0.0.2")]
+    monkeypatch.setenv(f"PG{name.upper()}", "127.0.0.3")
+    assert len({*found, addresses()}) == 4
+
+
+def test_a_server_with_an_empty_bucket_gets_no_claim(run, s3):
+    claim = own_claim(run.shared)
+    claim.advance()
+    s3.client(run.blobs).delete(s3.keys(run.blobs))
+    bucket = claim._claims.bucket
+    bucket.own_epoch = 1
+    bucket.put_bytes(upload := f"{'0' * 64}.1.{'0' * 16}", b"")
+    for request in (claim.advance, lambda: bucket.read("other", 0, 1)):
+        with pytest.raises(BucketRefusedError, match="does not hold the blobs"):
+            request()
+    assert list(bucket.listing()) == [upload]
+
+
+def test_an_expired_store_with_an_orphan_is_not_taken_for_a_stale_one(run, s3, stage, monkeypatch):
+    first = stage.index.version(0, 0).parameters.digest
+    stage.store.close()
+    s3.client(run.blobs).delete([key for key in s3.keys(run.blobs) if first in key or "/claims/" in key])
+    run.shared.claims().bucket.put_bytes(f"{'0' * 64}.1.{'0' * 16}", b"")
+    run.shared.prepare()
+    monkeypatch.setattr("isles.brokers.store.cluster.claims.SKEW_SECONDS", -3600)
+    with pytest.raises(IndexBehindError, match="added long after"):
+        run.shared.prepare()
 
 
 def test_a_deletion_does_not_outlive_the_server_that_committed_it(cluster, s3):

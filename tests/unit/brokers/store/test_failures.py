@@ -170,7 +170,7 @@ def test_a_lost_standby_is_an_alert_until_it_is_replaced(start):
     assert [one for one in ask(alone).warnings if one.name == "standby.lost"] == []
 
 
-def test_a_broker_that_loses_s3_hands_over_once(start, proxy, monkeypatch):
+def test_a_broker_that_loses_s3_hands_over(start, proxy, monkeypatch):
     monkeypatch.setattr("isles.brokers.store_watch.HAND_OVER_SECONDS", 0.0)
     start()
     second = start()
