@@ -105,11 +105,16 @@ class SharedStore:
         bucket = self._bucket()
         bucket.check()
         self._run("UPDATE bucket SET url = ?", str(bucket.url))  # commands follow a changed endpoint
-        self.claims().check()
-        self._is_known_address = True
+        claims = self.claims()
+        self._is_known_address = claims.check()
+        if self._is_known_address:
+            claims.record_hosts()
 
     def claims(self) -> Claims:
         return Claims(self.url, self._run, self._bucket())
+
+    def is_replica(self) -> bool:
+        return bool(self._run("SELECT pg_is_in_recovery()")[0][0])
 
     def object_names(self) -> dict[str, str]:
         """Return the name of each blob's object by digest. It is empty for a blob that a copy had to leave out."""
@@ -139,6 +144,7 @@ class SharedStore:
         broker and a copy claim the bucket and write to it.
         """
         claims, holder = self.claims(), None
+        claims.bucket.own_epoch = epoch
         with ExitStack() as undo:
             lock = None if folder is None else StoreLock(folder)
             if lock is not None:
