@@ -75,5 +75,5 @@ def test_the_schema_and_the_reference_name_every_codec() -> None:
     schema = TypeAdapter(CodecName).json_schema()
     assert schema["anyOf"][0]["enum"] == ["fp32", "bf16", "int8", "int4"]
     assert allowed_values(SyncSettings, "codec_up") == (
-        "one of fp32, bf16, int8, int4, or step and a number from 0.5 to 2.5 in steps of 0.01, such as step1.5"
+        "one of fp32, bf16, int8, int4, or step and a number from 0.5 to 2.5 in steps of 0.01, such as step1.5, or auto"
     )
