@@ -55,6 +55,8 @@ GAIN_MAX: Final = 2.0
 """Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
+SHORT_RUN_ROUNDS: Final = 20
+"""A run of so few rounds cannot afford to whiten its first, which has no momentum to test the whitening against."""
 EARLY_ROUNDS_MAX: Final = 50
 """Rounds after which it begins anyway, since a fragment of sparse embeddings moves little on average."""
 
@@ -201,7 +203,8 @@ class RoundInputs:
         num_learners, rounds = len(self._active), max(MOMENTUM_ROUNDS_MIN, self._run_steps / interval)
         if num_learners == 1:  # the run then follows the learner's own loop
             return "mean", 1.0, 0.0
-        rule = "rda" if self._is_early else WHITENED
+        is_untested = momentum_min and self.head.version == 0 and rounds <= SHORT_RUN_ROUNDS
+        rule = "rda" if self._is_early or is_untested else WHITENED
         if 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= num_learners:
             return rule, 1 - momentum_min, momentum_min
         momentum = round(min(MOMENTUM_MAX, max(momentum_min, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds))), 2)

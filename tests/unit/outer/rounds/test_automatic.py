@@ -149,7 +149,7 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
         ({"every": {"uses_muon": True}}, ("whitened", 1.0, 0.0)),
         ({"last": {"uses_muon": True}}, ("whitened", 0.6, 0.7)),
         ({"every": {"uses_muon": True}, "features": AUTOMATIC}, ("whitened", 0.95, 0.05)),
-        ({"steps": 5, "features": AUTOMATIC}, ("whitened", 1.0, 0.05)),
+        ({"steps": 5, "features": AUTOMATIC}, ("rda", 1.0, 0.05)),
         ({"features": ()}, ("rda", None, None)),
         ({"is_buffers": True}, ("rda", 1.0, None)),
     ],
