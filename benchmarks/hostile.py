@@ -71,7 +71,7 @@ from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.ids import ContributionId
-from isles.proto.messages import LearnerInfo
+from isles.proto.messages import LearnerInfo, VersionInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from isles.workers.tasks.base import Task
 from isles.workers.tasks.discovery import load_task
@@ -205,7 +205,15 @@ class HostileWorld(World):
             conduct = next_screening_stats(past, candidates, decision, version=one.version + 1, unix=unix)
             decision = replace(decision, conduct=conduct)
             if self.sync.bounded_influence:
-                decision = bound_influence(decision, candidates, one.recipe)
+                head = VersionInfo(
+                    fragment=fragment,
+                    version=one.version,
+                    parameters_digest="0" * 64,
+                    tokens_total=one.tokens,
+                    num_participants=len(one.recipe.ingredients) if one.recipe else 0,
+                    recipe=one.recipe,
+                )
+                decision = bound_influence(decision, candidates, head)
             self.clipped.update(name.learner for name in decision.clips)
             super().merge(now, fragment, decision)
             assert one.recipe is not None

@@ -19,6 +19,7 @@ from isles.outer.context import SharedResources, StateStore, Unavailable
 from isles.outer.fragment_driver import FragmentDriver
 from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
+from isles.outer.screening.influence import required_learners
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
 from isles.outer.state.preflight import check_resources
@@ -299,9 +300,10 @@ class Outer:
             for fragment, driver in enumerate(self._drivers)
             if fragment != released and (driver.is_busy or not self._is_stopping)
         )
-        lease = Lease(
-            fragments=fragments, num_required=self._settings.require_learners, can_share=not self._is_stopping
-        )
+        num_required = self._settings.require_learners
+        if self._record is not None:
+            num_required = required_learners(self._record.sync, num_required)
+        lease = Lease(fragments=fragments, num_required=num_required, can_share=not self._is_stopping)
         self.ask(lease, self._handle_lease)
 
     def _release_surplus(self) -> int | None:

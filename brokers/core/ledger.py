@@ -101,6 +101,8 @@ def run_record(index: Index) -> RunRecord | None:
 def put_run_record(index: Index, record: RunRecord) -> None:
     """Store the run record."""
     index.put_value(RUN_RECORD, record.model_dump_json().encode())
+    if record.features:
+        index.require_features(record.features)
 
 
 def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Message:
@@ -115,8 +117,6 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
     put_run_record(index, record)
-    if record.features:
-        index.require_features()
     index.put_value(INITIALISER, initialiser.encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())
     for info in message.versions:

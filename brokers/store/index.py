@@ -10,6 +10,7 @@ from typing import Final, Protocol
 from isles.proto.errors import StoreError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
+from isles.proto.run_record import Features
 
 ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""
@@ -129,8 +130,8 @@ class Index(Protocol):
     def close(self) -> None:
         """Close the index. Idempotent."""
 
-    def require_features(self) -> None:
-        """Make releases that know no run features refuse this index."""
+    def require_features(self, features: Features) -> None:
+        """Make releases that cannot store a run with these features refuse this index."""
 
     # small values
 

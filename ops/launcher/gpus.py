@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Final
 
 from isles.ops.settings import WORKERS_MAX, UpSettings
+from isles.outer.screening.influence import required_learners
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import Config
+from isles.proto.run_record import SyncSettings
 from isles.workers.settings import WorkerSettings, parse_device
 
 GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
@@ -34,13 +36,19 @@ def visible_gpus() -> list[str]:
     return [str(index) for index in range(count_gpus())]
 
 
+def num_required(config: Config) -> int:
+    """Return the live learners that the run needs for merging; 0 if it has no minimum."""
+    stated = config.section("outer", OuterSettings).require_learners
+    return required_learners(config.section("sync", SyncSettings), stated)
+
+
 def default_workers(config: Config) -> str:
     """Return `up.workers` for a run that does not set it: as many as have their own GPUs, if it trains on GPUs."""
     kind, _, index = parse_device(config.section("worker", WorkerSettings).device).partition(":")
     if kind not in ("auto", "cuda") or not (num_gpus := count_gpus()):
         return UpSettings().workers
     count = 1 if index else num_gpus // config.section("up", UpSettings).ranks
-    required = min(config.section("outer", OuterSettings).require_learners, len(UpSettings().worker_ids))
+    required = min(num_required(config), len(UpSettings().worker_ids))
     return str(min(max(1, count, required), WORKERS_MAX))
 
 

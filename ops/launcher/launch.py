@@ -15,6 +15,7 @@ import click
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.launcher.child_process import child_environment
+from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
@@ -29,7 +30,6 @@ from isles.ops.monitor.status_poller import StatusPoller, watch
 from isles.ops.settings import LogSettings, UpSettings
 from isles.ops.terminal.format import make_console
 from isles.ops.terminal.live import View, make_display
-from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, RunSettings, flag_name
@@ -142,7 +142,7 @@ class Launch:
             stall_seconds=settings.stall_seconds,
             has_script=self.script is not None,
             num_load_turns=settings.ranks if settings.parallel == "fsdp" else 1,
-            num_required=self.config.section("outer", OuterSettings).require_learners,
+            num_required=num_required(self.config),
         )
         lines = {name: line for name, (_, line) in children.items()}
         chaos = self._chaos_session(lines, supervision)

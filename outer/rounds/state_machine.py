@@ -49,7 +49,7 @@ from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds,
 from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
-from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority
+from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.proto.automatic import AUTO_GRACE
 from isles.proto.ids import ContributionId
@@ -191,7 +191,7 @@ class RoundStateMachine:
         self._limits = limits
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
-        self._num_required = max(num_required, LEARNERS_MIN if sync.bounded_influence else 0)
+        self._num_required = required_learners(sync, num_required)
         self._is_short = False
         """Whether too few learners are live."""
         self._reset()
@@ -462,7 +462,7 @@ class RoundStateMachine:
         )
         if not decision.faults:
             if self.sync.bounded_influence:
-                decision = bound_influence(decision, candidates, self._head.recipe)
+                decision = bound_influence(decision, candidates, self._head)
             return self._merge(contributions, decision, now)
         self._results.reject(decision.rejections)
         if not self._has_quorum({one.id.learner for one in self._results.passed(self._pending)}):

@@ -8,8 +8,9 @@
 
 A median is the lower of the two middle values, so that one of two contributions cannot raise it.
 
-A learner is alone in a round only when the others are leaving. Its delta is then clipped to the median of the recently
+A learner is alone in a round only when the others are draining. Its delta is then clipped to the median of the recently
 merged ones and gets one learner's share of a step. Each such round in a row gets half as much, which bounds their sum.
+Its tokens count up to those of an average round.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from typing import Final
 
 from isles.outer.rounds.weights import FRACTION_MIN, median_of_known
 from isles.outer.screening.outliers import PEERS_MIN, Candidate, OutlierDecision
-from isles.proto.messages import Recipe
+from isles.proto.messages import VersionInfo
+from isles.proto.run_record import SyncSettings
 
 LEARNERS_MIN: Final = PEERS_MIN
 """Live learners without which merging pauses. Fewer have no majority that excludes one of them."""
@@ -36,24 +38,27 @@ def majority(num_learners: int) -> int:
     return num_learners // 2 + 1
 
 
-def bound_influence(
-    decision: OutlierDecision, candidates: Sequence[Candidate], previous: Recipe | None
-) -> OutlierDecision:
-    """Tighten the decision on a round's candidates. `previous` is the head's merge record."""
+def required_learners(sync: SyncSettings, stated: int) -> int:
+    """Return the live learners without which merging pauses, if `outer.require_learners` is `stated`."""
+    return max(stated, LEARNERS_MIN if sync.bounded_influence else 0)
+
+
+def bound_influence(decision: OutlierDecision, candidates: Sequence[Candidate], head: VersionInfo) -> OutlierDecision:
+    """Tighten the decision on a round's candidates. The broker sends `head` without the inputs of its merge."""
     decision = replace(
         decision,
         weight_max=median_low(one.weight for one in candidates),
         rate_factor=1.0,
         tokens_max=math.ceil(TOKENS_FACTOR * median_low(one.contribution.tokens for one in candidates)),
     )
-    if len(candidates) > 1 or previous is None:
+    if len(candidates) > 1 or (previous := head.recipe) is None:
         return decision
     (alone,), recent = candidates, previous.conduct.habits
     norm_max = median_of_known(one.norm for one in recent)
-    fraction_max = previous.fraction / 2 if len(previous.ingredients) == 1 else 1 / max(1, len(recent))
+    fraction_max = previous.fraction / 2 if head.num_participants == 1 else 1 / max(1, len(recent))
     return replace(
         decision,
         clips={alone.contribution.id: norm_max / alone.norm} if alone.norm and 0 < norm_max < alone.norm else {},
-        tokens_max=median_low(one.tokens for one in previous.ingredients),
+        tokens_max=math.ceil(head.tokens_total / head.version),
         fraction_max=max(FRACTION_MIN, fraction_max),
     )

@@ -56,7 +56,8 @@ class RunProgress:
 
     @property
     def budget_reached(self) -> bool:
-        is_reached = self._estimate() >= 1.0
+        # Bounded influence may count fewer tokens than were trained, so unmerged work says too little.
+        is_reached = (self.merged_progress if self._record.sync.bounded_influence else self._estimate()) >= 1.0
         self.has_reached_budget |= is_reached
         return is_reached
 

@@ -8,9 +8,10 @@ from typing import Any
 from isles.brokers.store.index import CommitStats, RunTotals, StoredLease, StoredRow
 from isles.brokers.store.sql.encoding import BLOBS, blob_ref, decode, decode_version, encode, encode_version
 from isles.brokers.store.sql.learners import LearnerTables
-from isles.brokers.store.sql.schema import FORMAT_WITH_FEATURES, tables
+from isles.brokers.store.sql.schema import FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, NEW_FIELD_FEATURES, tables
 from isles.brokers.store.sql.transactions import Database, Transactions
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, VersionInfo
+from isles.proto.run_record import Features
 
 
 class SqlIndex(LearnerTables):
@@ -21,8 +22,9 @@ class SqlIndex(LearnerTables):
         self._current: set[tuple[str, str, str]] = set()
         """Cache of incarnations known to be current, since every message is checked."""
 
-    def require_features(self) -> None:
-        self.put_value("format", str(FORMAT_WITH_FEATURES).encode())
+    def require_features(self, features: Features) -> None:
+        needed = FORMAT_WITH_FEATURES if NEW_FIELD_FEATURES.isdisjoint(features) else FORMAT_WITH_NEW_FIELDS
+        self.put_value("format", str(max(needed, int(self.value("format") or 0))).encode())
 
     def load(self, source: SqlIndex) -> None:
         """Replace all rows with those of another index. Small values that only this index has are kept."""

@@ -7,13 +7,19 @@ from contextlib import closing
 from functools import cache
 from typing import Final, NamedTuple
 
+from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
+from isles.proto.run_record import BOUNDED_INFLUENCE
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
 FORMAT_WITH_FEATURES: Final = 6
 """The same schema, for a run with features. Releases that would ignore them refuse this format."""
-FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES)
+FORMAT_WITH_NEW_FIELDS: Final = 7
+"""The same schema, for a run with one of NEW_FIELD_FEATURES."""
+NEW_FIELD_FEATURES: Final = frozenset({AUTO_CODEC, BOUNDED_INFLUENCE})
+"""Features that add fields to merge records or settings, which a broker of protocol 3.1 would drop."""
+FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS)
 
 META: Final = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;"
 SCHEMA: Final = """
@@ -106,7 +112,7 @@ def check_format(value: bytes, place: object) -> None:
     found = int(value) if value.isdigit() else -1
     if found not in FORMATS:
         raise StoreError(
-            f"The index {place} has format {found}, but this build of isles supports only {FORMAT} and "
-            f"{FORMAT_WITH_FEATURES}. Use the build that started the run, or start a new run in an empty folder. "
+            f"The index {place} has format {found}, but this build of isles supports only {FORMAT} to "
+            f"{FORMATS[-1]}. Use the build that started the run, or start a new run in an empty folder. "
             "The index was not changed."
         )

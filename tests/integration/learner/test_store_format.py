@@ -1,4 +1,4 @@
-"""The store's format keeps releases that know no features out of a run that has some."""
+"""The store's format keeps releases out of a run whose features they cannot store."""
 
 from contextlib import closing
 
@@ -9,8 +9,16 @@ from isles.proto.run_record import RunRecord
 from isles.workers.comm import join
 
 
-@pytest.mark.parametrize(("changes", "expected"), [({}, b"6"), ({"features": ()}, b"5")])
-def test_only_a_run_with_features_has_format_6(world, monkeypatch, changes, expected):
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"features": ()}, b"5"),
+        ({"features": ("fixed-order-sums",)}, b"6"),
+        ({"features": ("fixed-order-sums", "auto-interval", "auto-codec")}, b"7"),
+        ({"features": ("fixed-order-sums", "bounded-influence")}, b"7"),
+    ],
+)
+def test_the_format_is_the_lowest_that_holds_the_features(world, monkeypatch, changes, expected):
     monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | changes))
     with world.make():
         pass

@@ -27,7 +27,11 @@ def rows(make_contribution):
 def recipe_of(make_bench):
     def run(rows, learners, norm=1.0, previous=None):
         bench = make_bench(bounded_influence=True)
-        bench.look(rows, learners, recipe=previous)
+        head = {}
+        if previous is not None:  # as the broker sends it
+            stored, count = previous.changed(ingredients=()), len(previous.ingredients)
+            head = {"version": 1, "recipe": stored, "num_participants": count, "tokens_total": 2000}
+        bench.look(rows, learners, **head)
         for row in rows:
             bench.tell(PayloadScreened(row.id, norm=norm))
         if not bench.has(Merge):
@@ -84,7 +88,7 @@ def test_a_learner_that_stays_behind_alone_gets_less_than_two_shares_in_all(reci
     fractions = []
     for _ in range(20):
         recipe = recipe_of([rows[0].changed(tokens=3000)], leaving, norm=8.0, previous=recipe)
-        assert (recipe.ingredients[0].clip, recipe.ingredients[0].tokens) == (1 / 8, 1000)
+        assert (recipe.ingredients[0].clip, recipe.ingredients[0].tokens) == (1 / 8, 2000)
         fractions.append(recipe.fraction)
     assert fractions[0] == 1 / 8
     assert sum(fractions) < 2 / 8

@@ -1,0 +1,48 @@
+"""Runs with `sync.bounded_influence`, against a real broker and outer."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from isles import Budget
+from isles.proto.messages import AskHistory
+
+
+@pytest.fixture
+def world(make_world):
+    return make_world(num_fragments=1, bounded_influence=True)
+
+
+@pytest.fixture
+def three(world):
+    with ExitStack() as stack:
+        yield [stack.enter_context(world.make(f"us-{n}", budget=Budget(tokens=2400))) for n in range(3)]
+
+
+def test_unequal_learners_finish_the_budget_with_the_documented_loop(world, three):
+    while not all(one.learner.budget_reached for one in three):
+        for one, num_steps in zip(three, (1, 1, 3), strict=True):
+            one.train(num_steps)
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(lambda one: one.learner.load_final_weights(), three))
+    status = world.status()
+    assert status.num_required == 3
+    assert 2400 <= status.totals.tokens_merged < sum(one.num_tokens for one in three)
+
+
+def merge_all(learners):
+    while False in [one.learner.flush(0.01) for one in learners]:
+        pass
+
+
+def test_rounds_of_the_last_learner_are_merged_with_shrinking_steps(world, three):
+    for one in three:
+        one.train(4)
+    merge_all(three)
+    for _ in range(2):
+        three[0].train(2)
+        merge_all(three)
+    *_, before, last = world.ask(AskHistory(fragment=0, first=1, num_max=99)).versions
+    assert (before.num_participants, last.num_participants) == (1, 1)
+    assert last.recipe.fraction == before.recipe.fraction / 2 <= 1 / 6
