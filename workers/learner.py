@@ -914,6 +914,10 @@ class Learner:
 
     # -------------------------------------------------------------------------------------------------------- starting
 
+    def _wanted_budget(self, own: Budget, _record: RunRecord, /) -> Budget:
+        """Return the budget that the run would need for this learner's purpose. The callbacks override it."""
+        return own
+
     def _acquire_identity(self) -> None:
         """Choose the learner ID and checkpoint folder, and set up the objects that depend on them."""
         name, root = self._requested_name, self._checkpoint_root
@@ -972,7 +976,8 @@ class Learner:
             own = {"join_timeout": self._join_timeout_seconds, "drain_timeout": self._drain_timeout_seconds}
             check_learner_times(joined, {**own, "checkpoint": self._checkpoint_seconds}, self._log)
             if self._new_run is not None:
-                warn_if_ignored(self._new_run.budget, joined.record, self._route.broker, self._log)
+                wanted = self._wanted_budget(self._new_run.budget, joined.record)
+                warn_if_ignored(wanted, joined.record, self._route.broker, self._log)
             self._reporter = Reporter(self._model, self._name, self._log, self._clock.now())
             self._started = started = self._begin(connection, joined)
         except BaseException:

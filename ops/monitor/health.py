@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from isles.ops.monitor.series import Trends
@@ -144,8 +145,10 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         text, stop, remedy = alert.text.partition(". ")
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) == 1
         subjects = (alert.subject,) if alert.subject else ()
-        level = "critical" if alert.name in BLOCKING_ALERTS else "info" if is_expected else "warning"
-        yield Finding(alert.name, level, text + stop.strip(), remedy, subjects, alert.since_unix)
+        finding = Finding(alert.name, "warning", text + stop.strip(), remedy, subjects, alert.since_unix)
+        if alert.name in BLOCKING_ALERTS:
+            finding = replace(finding, level="critical")
+        yield replace(finding, level="info") if is_expected else finding
 
 
 def _few(names: Sequence[str]) -> str:

@@ -138,7 +138,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     # evaluator
     "model.unsaved": ("text",),
     "model.saved": ("path", "tokens"),
-    "validation.diverged": ("alert", "text"),
+    "validation.not_finite": ("text",),
+    "validation.rising": ("text",),
     "validation.recovered": (),
     "loss.evaluated": ("value", "versions", "tokens"),
     # up, change

@@ -14,7 +14,8 @@ from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Budget, Scalar
+from isles.proto.run_record import Budget, RunRecord, Scalar
+from isles.workers.comm.run_end import PEER_STEP_SECONDS_MAX
 from isles.workers.data.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
 from isles.workers.integrations.epoch_sampler import EpochSampler
@@ -51,6 +52,21 @@ def own_folder(folder: str) -> str:
     return f"{folder.rstrip('/')}/{name}" if name and Path(folder).name != name else folder
 
 
+class _ScriptLearner(Learner):
+    """A learner whose budget may come from a script, and then covers only the steps that the script has left."""
+
+    script_examples = 0
+    """The examples of the whole script, or 0 if the budget was given."""
+
+    def _wanted_budget(self, own: Budget, record: RunRecord, /) -> Budget:
+        settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
+        tokens, start = int(settings.get(EXAMPLE_TOKENS) or 0), float(settings.get(START_FRACTION) or 0)
+        if not (self.script_examples and tokens and first.tokens and start < 1):
+            return own
+        tokens_before_run = round(first.tokens * start / (1 - start))
+        return Budget(tokens=max(1, self.script_examples * tokens - tokens_before_run))
+
+
 class Session:
     """One call of a framework's training loop, as a learner. The constructor joins the run. Collective.
 
@@ -74,6 +90,7 @@ class Session:
                 "which a callback cannot tell from training. Use another optimizer, or a Learner in your own loop."
             )
         self._script = script
+        is_derived = "budget" not in options and default_budget() is None
         options = _with_new_run(script, options, count_tokens)
         self._has_own_stop = "should_stop" in options
         should_stop = options.get("should_stop", lambda: False)
@@ -83,7 +100,10 @@ class Session:
             options.setdefault("process_group", distributed.group.WORLD)
         default_timeout = inspect.signature(Learner).parameters["drain_timeout_seconds"].default
         self._timeout_seconds: float = options.get("drain_timeout_seconds", default_timeout)
-        self.learner = learner = Learner(script.model, script.optimizer, **options)
+        self._process_group = options.get("process_group")
+        learner = _ScriptLearner(script.model, script.optimizer, **options)
+        learner.script_examples = script.work_in(script.num_steps) if is_derived else 0
+        self.learner: Learner = learner
         learner.start()
         self.is_over = False
         """Whether the learner has left the run, so that the framework must stop."""
@@ -145,12 +165,12 @@ class Session:
         learner = self.learner
         try:
             is_ending = learner.budget_reached and not is_stalled and not learner.stop_requested
-            if learner.stop_requested:
-                self.is_terminated = not self._has_own_stop or learner.broadcast(self._is_terminated())
             if is_ending:
                 learner.load_final_weights()  # logs a warning if it cannot
             else:
                 learner.drain(0.0 if is_stalled and not learner.is_connected else None)  # an upload may be under way
+            if learner.stop_requested:  # which may have happened during that wait
+                self.is_terminated = not self._has_own_stop or self._on_any_rank(self._is_terminated())
         finally:
             self.close()
         if not is_ending and not learner.stop_requested:
@@ -168,6 +188,14 @@ class Session:
             for scheduler in self._script.schedulers:
                 scheduler.detach()
             self.learner.close()
+
+    def _on_any_rank(self, is_true: bool) -> bool:
+        if self._process_group is None:
+            return is_true
+        has_gloo = "gloo" in distributed.get_backend_config(self._process_group)
+        flag = torch.tensor(int(is_true), device="cpu" if has_gloo else torch.accelerator.current_accelerator())
+        distributed.all_reduce(flag, group=self._process_group)
+        return bool(flag)
 
     def _divide(self, data: ScriptData) -> None:
         learner, size = self.learner, dataset_size(data.loader)
@@ -190,14 +218,19 @@ class Session:
     def _follow_run(self, step_min: int) -> None:
         """Leave if the run is over, else set the learning rate of the next step."""
         learner = self.learner
-        deadline = time.monotonic() + self._timeout_seconds
+        merged_at = active_at = time.monotonic()
         # Wait for the peers' last work: the script saves the model next, and work that is lost must be replaced.
         while learner.budget_reached and not learner.is_finished and not learner.stop_requested:
             merged = learner.merged_progress
             learner.flush(FLUSH_SECONDS)
+            now, workload = time.monotonic(), learner.workload
             if learner.merged_progress > merged:
-                deadline = time.monotonic() + self._timeout_seconds
-            if learner.broadcast(time.monotonic() >= deadline):
+                merged_at = active_at = now
+            # One step of a peer may take longer than the timeout.
+            is_peer_training = learner.is_connected and workload is not None and workload.num_training > 0
+            if is_peer_training and now - merged_at < PEER_STEP_SECONDS_MAX:
+                active_at = now
+            if learner.broadcast(now - active_at >= self._timeout_seconds):
                 self.leave(is_stalled=True)
                 return
         if learner.is_finished or learner.stop_requested:

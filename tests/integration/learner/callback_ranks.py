@@ -71,10 +71,10 @@ def run_script(kind, case, **arguments):
     return {case: describe(script.net, script.learner, script.rates)}
 
 
-def run_terminated(kind, case):
+def run_terminated(kind, case, **options):
     """Only the second rank gets the signal, during the third step."""
     with new_world(case) as world:
-        script = kind(Path(case), world, size=SIZE)
+        script = kind(Path(case), world, size=SIZE, **options)
         script.net.register_forward_pre_hook(
             lambda net, _: signal.raise_signal(signal.SIGTERM) if RANK == 1 and len(net.seen) == 8 else None
         )
@@ -101,7 +101,8 @@ def main():
     for kind in (TransformersScript, LightningScript):
         results |= run_script(kind, kind.__name__, accumulation=2, workers=1)
         results |= run_script(kind, f"{kind.__name__} budget")
-        results |= run_terminated(kind, f"{kind.__name__} sigterm")
+    results |= run_terminated(TransformersScript, "TransformersScript sigterm", should_stop=lambda: False)
+    results |= run_terminated(LightningScript, "LightningScript sigterm")
     results |= run_grpo()
     Module.configure_model = shard
     strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)

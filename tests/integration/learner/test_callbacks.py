@@ -23,6 +23,7 @@ from isles import Budget
 from isles.ops.launcher.run_dir import choose_address
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.proto.messages import AskStatus, RaiseBudget
+from isles.proto.observability.logs import ListLogger
 
 pytestmark = [
     pytest.mark.long,
@@ -108,6 +109,17 @@ def test_the_schedule_stretches_over_a_raised_budget(scripts, make_world, tmp_pa
     with leaves_early():  # at the script's own limit of 20 steps
         second.train()
     assert second.rates[-1] == script(None).train().rates[29 // 2]
+
+
+@pytest.mark.parametrize("steps_before_run", [0, 7])
+def test_a_resumed_script_with_more_epochs_is_told_the_whole_budget(scripts, make_world, tmp_path, steps_before_run):
+    world, log, script = make_world(), ListLogger(), partial(scripts.TransformersScript, tmp_path, size=80)
+    earlier = script(None, stop_at=steps_before_run).train().checkpoint if steps_before_run else None
+    first = script(world, stop_at=20, log=log).train(resume=earlier)
+    with warns("already finished"):
+        script(world, log=log).train(epochs=2, resume=first.checkpoint)
+    [text] = [fields["text"] for _, event, fields in log.records if event == "budget.ignored"]
+    assert f"--tokens {3 * (160 - 4 * steps_before_run)}`" in text
 
 
 def test_the_loss_and_logged_values_are_reported(script, scripts, make_world, monkeypatch):

@@ -181,7 +181,7 @@ def test_a_loss_that_is_not_finite_is_logged_and_reported_under_its_own_name(bro
     logger = ListLogger()
     start(broker, NanTask(), logger).poll()
     assert [(one.name, one.value) for one in broker.reports] == [("validation_not_finite", 1.0)]
-    assert "validation.diverged" in logger.events()
+    assert "validation.not_finite" in logger.events()
     assert ("error", "loss.evaluated") in [(level, event) for level, event, _ in logger.records]
 
 
@@ -210,7 +210,7 @@ def test_a_rising_loss_is_logged_when_it_begins_and_ends(broker):
     logger = ListLogger()
     evaluate_script(broker, 3.0, 1.0, 2.0, 2.1, 1.1, logger=logger)
     assert [one for one in logger.events() if one.startswith("validation.")] == [
-        "validation.diverged",
+        "validation.rising",
         "validation.recovered",
     ]
 
