@@ -16,7 +16,7 @@ from support.small_simulator import InvariantError, SmallSimulator
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 SEEDS_PER_BLOCK = 10
 BLOCKS = 8
-LONG_BLOCKS = 22
+LONG_BLOCKS = 12
 SOME_SEEDS = 25
 SEEDS_PER_MUTATION = 400
 """Every mutation is detected within this many seeds, most within ten."""

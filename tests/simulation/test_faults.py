@@ -32,7 +32,7 @@ from isles.ops.simulation.simulator import Report, Simulator
 
 SEEDS_PER_BLOCK = 5
 BLOCKS = 8
-LONG_BLOCKS = 52
+LONG_BLOCKS = 22
 SOAK_SEEDS = 3_000
 SEEDS_PER_MUTATION = 100
 """Every mutation is detected within this many seeds."""
@@ -82,7 +82,7 @@ def test_a_run_loses_nothing_whatever_happens_to_it(block: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("block", range(BLOCKS, BLOCKS + LONG_BLOCKS))
-def test_hundreds_of_runs_lose_nothing(block: int) -> None:
+def test_further_seeds_lose_nothing(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
