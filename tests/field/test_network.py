@@ -64,6 +64,7 @@ STARTERS = {
     "ops/launcher/child_process.py": "everything that `isles up` supervises, with a log of its own",
     "ops/cli/simulate.py": "asks git which commit this is",
     "ops/simulation/seeds.py": "seeds side by side",
+    "workers/data/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers that torch forks",
 }
 """Whatever may start processes, and why: no training process has a hidden helper."""
 

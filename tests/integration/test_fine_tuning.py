@@ -53,7 +53,10 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     single = "--set=worker.us-1.batch_size=2"
     process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k", "--save-best")
     output, _ = process.communicate(timeout=800)
-    assert (output.count("LoRA trains"), output.count("Micro-batches of up to")) == (1, 2)
+    assert output.count("LoRA trains") == 1
+    for worker in ("us-0", "us-1"):  # the one that loses the race to start the run may adopt another batch size
+        plans = {one["peak_bytes"] for one in small_run.events(worker) if one["event"] == "memory.planned"}
+        assert output.count(f"{worker}: Micro-batches of up to") == len(plans) > 0
     summary = small_run.finish(process)
     assert summary["val_loss_first"] - 0.1 > summary["val_loss_last"]
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(summary["val_loss_last"], abs=1e-4)

@@ -32,6 +32,7 @@ UNSAFE_TEXT = re.compile(
 """The same where no syntax tree is looked at: in texts, commands and files of other kinds."""
 
 NAMES_BY_VALUE = {
+    "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",
     "benchmarks/device_copies.py": "two fixed dtypes",
     "benchmarks/kernels.py": "fixed modules of this tree or the release, and its own workloads",
