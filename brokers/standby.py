@@ -63,7 +63,7 @@ class StandbyLoop:
         self._outage_logged_at: float | None = None
         self._beat_at = -math.inf
         self._seconds_left = math.inf
-        """What remained of another broker's lease at the last heartbeat."""
+        """The time left on another broker's lease at the last heartbeat."""
         self._has_seen_run = False
         """Whether this process has been active, or has seen another broker renew the lease."""
 

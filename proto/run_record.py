@@ -386,7 +386,7 @@ class Budget(BaseModel):
 
     @property
     def unit(self) -> Literal["tokens", "rounds"]:
-        """What the budget counts."""
+        """The unit of the budget."""
         return "tokens" if self.tokens else "rounds"
 
     @property

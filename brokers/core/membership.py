@@ -91,7 +91,7 @@ class Expiry:
 
 
 class Presence(NamedTuple):
-    """What the end of a run needs to know about a learner."""
+    """A learner's state, as far as it decides the end of a run."""
 
     heard_at: float | None
     """None if this broker process has not heard from it."""

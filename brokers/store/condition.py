@@ -9,7 +9,7 @@ ORPHAN_SECONDS: Final = 86_400.0
 
 
 class BucketCondition(NamedTuple):
-    """How requests to S3 fare. Each text is a failure with its remedy, or empty."""
+    """The state of requests to S3. Each text is a failure with its remedy, or empty."""
 
     outage: str = ""
     """Why reads or writes fail."""
@@ -34,7 +34,7 @@ class SharedCondition(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """What one comparison of the bucket's listing with the index found and did."""
+    """The result of one comparison of the bucket's listing with the index."""
 
     missing: frozenset[str]
     """Digests of indexed blobs without an object."""

@@ -59,10 +59,18 @@ def train_unequal_workers(run, base, data, held_out, limit, *flags):
     """Train with two workers, of which one has a memory limit and is killed. Return both plans."""
     files = (f"--model={base}", f"--data={data}", f"--eval-data={held_out}")
     process = run.start(*files, "--workers=us=2", f"--set=worker.us-1.memory_limit={limit}", *flags)
-    while not (run.count("us-1", "learner.progressed") and run.count("broker", "round.committed")):
-        with pytest.raises(subprocess.TimeoutExpired):
-            process.wait(0.1)
-    os.kill(run.pid("us-1"), signal.SIGKILL)
+    is_paused = False
+    try:
+        while not (run.count("us-1", "learner.progressed") and run.count("broker", "round.committed")):
+            if not is_paused and run.count("us-0", "learner.joined"):  # or it may finish while us-1 still plans
+                os.kill(run.pid("us-0"), signal.SIGSTOP)
+                is_paused = True
+            with pytest.raises(subprocess.TimeoutExpired):
+                process.wait(0.1)
+        os.kill(run.pid("us-1"), signal.SIGKILL)
+    finally:
+        if is_paused:
+            os.kill(run.pid("us-0"), signal.SIGCONT)
     process.wait(3000)
     summary = run.finish(process)
     assert summary["restarts_by_process"] == {"us-1": 1}

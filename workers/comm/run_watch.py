@@ -1,4 +1,4 @@
-"""What the broker last said about the run as a whole, and for how long it has said nothing. Pure."""
+"""The run's state as the broker last reported it, and the duration of the broker's silence. Pure."""
 
 from __future__ import annotations
 

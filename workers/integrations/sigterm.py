@@ -10,7 +10,7 @@ from types import CodeType, FrameType
 from typing import Any, Final
 
 SIGTERM_EXIT_CODE: Final = 128 + signal.SIGTERM
-"""What a shell reports for a process that SIGTERM has ended."""
+"""The exit code that a shell reports for a process that SIGTERM has ended."""
 
 
 class DeferredSigterm:

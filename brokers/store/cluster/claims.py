@@ -71,7 +71,7 @@ class Claim(BaseModel):
 
 
 class ClaimHistory(BaseModel):
-    """What an index knows about its bucket."""
+    """An index's record of its bucket."""
 
     counts: dict[str, int] = {}
     """Name of a claim -> its counter."""

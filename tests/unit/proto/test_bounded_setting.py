@@ -1,4 +1,4 @@
-"""How `sync.bounded_influence` enters the run record."""
+"""The setting `sync.bounded_influence` in the run record."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What whole brokers do and report when PostgreSQL, S3 or a standby fails. They run in threads of this process."""
+"""Whole brokers, in threads of this process, while PostgreSQL, S3 or a standby fails."""
 
 import re
 import threading
