@@ -56,7 +56,8 @@ def keys(size: int, source: Generator) -> Tensor:
 
 
 def piecewise(inputs: Tensor) -> Tensor:
-    return (inputs.unsqueeze(1) @ PIECES[inputs[:, :4].argmax(1)]).squeeze(1)
+    outputs: Tensor = (inputs.unsqueeze(1) @ PIECES[inputs[:, :4].argmax(1)]).squeeze(1)
+    return outputs
 
 
 def linear() -> nn.Linear:
