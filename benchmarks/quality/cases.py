@@ -76,7 +76,7 @@ HELD_OUT: Final = (
     Workload("code", 0.008, num_learners=32, seeds=(2,), is_swept=False),
     Workload("skewed", 0.004, methods=(DATA_PARALLEL, ISLES, AVERAGING)),
     Workload("adapters", 0.008, methods=(DATA_PARALLEL, ISLES, UNWHITENED)),
-    Workload("lora", 0.004, num_steps=64, seeds=(2,)),
+    Workload("lora", 0.004, num_steps=64),
     Workload("full", 5e-5, num_steps=40, seeds=(2,), is_swept=False),
     problem("full-rank", 0.6, "sgd"),
     problem("factorisation", 0.03),
