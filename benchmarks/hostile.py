@@ -142,7 +142,7 @@ class HostileWorld(World):
         if self.attack == "not finite":
             self.forged[books.id] = not_finite(books.codec, honest.decoded.size)
             return honest
-        delta = self.spoiled(honest.decoded, fragment)
+        delta = self.attacked(honest.decoded, fragment)
         if self.attack in CAREFUL:
             delta = with_norm(delta, GROWTH_MAX * DEFAULT_LIMITS.clip_factor * l2_norm(honest.decoded))
             books = books.changed(steps=16 * books.steps, tokens=8 * books.tokens, seconds=8 * books.seconds)
@@ -151,7 +151,7 @@ class HostileWorld(World):
         payload = self.forged[books.id] = encode(books.codec, delta)
         return Open(books, decode(payload, num_values=delta.size))
 
-    def spoiled(self, delta: Vector, fragment: int) -> Vector:
+    def attacked(self, delta: Vector, fragment: int) -> Vector:
         match self.attack:
             case "sign-flipped" | "flipped and claims" | "frequent":
                 return -delta

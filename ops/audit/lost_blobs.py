@@ -25,7 +25,7 @@ class Comparison(NamedTuple):
     lost: frozenset[str]
     """Digests of blobs in use whose object is missing or has the wrong size."""
     needed: frozenset[str]
-    """Those without which the run cannot resume."""
+    """The lost blobs that the run needs in order to resume."""
     has_marker: bool
 
 

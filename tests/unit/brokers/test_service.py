@@ -334,7 +334,7 @@ def test_nothing_is_answered_or_flushed_after_the_index_was_lost(house, monkeypa
     assert client.poll(0) == []
 
 
-def test_a_loop_that_does_not_come_round_is_stalled(house: House) -> None:
+def test_a_broker_whose_event_loop_hangs_is_stalled(house: House) -> None:
     house.clock.advance(STALLED_SECONDS)
     assert not house.broker.is_stalled
     house.clock.advance(1)
