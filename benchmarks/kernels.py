@@ -128,8 +128,8 @@ class Workload:
 
     def recipe(self, count: int) -> Any:
         messages, name = self.module("proto.messages"), self.module("proto.ids").ContributionId
-        merge_input = partial(messages.Ingredient, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=1.0)
-        return messages.Recipe(
+        merge_input = partial(messages.MergeInput, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=1.0)
+        return messages.MergeRecord(
             ingredients=tuple(merge_input(id=name(f"l{number:03}", 0, "ab" * 8, 1)) for number in range(count)),
             fraction=1.0,
             merge_rule=self.sync.merge_rule,

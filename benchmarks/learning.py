@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from isles.ops.launcher.child_process import ChildProcess, child_environment, isles_command
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 LOSS_GAIN_MIN = 0.1
 """Nats per byte by which four workers must be ahead of one."""

@@ -24,9 +24,9 @@ from isles.brokers.monitoring.history import SAMPLES_MAX
 from isles.brokers.monitoring.recorder import EVENT, SAMPLE
 from isles.brokers.monitoring.timeline import EVENTS_MAX
 from isles.brokers.store.store import Store
-from isles.ops.launcher.run_dir import choose_address
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.source import RunSource
+from isles.ops.run_dir import choose_address
 from isles.proto.client.connection import Connection
 from isles.proto.messages import Hello, LearnerReport, Progress, Sample, TimelineEntry, pack
 from isles.proto.runtime.clock import SystemClock

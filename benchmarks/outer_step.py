@@ -49,7 +49,7 @@ from isles.outer.optim.nesterov import (
 )
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
-from isles.proto.messages import Ingredient, Recipe
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import MergeRule, SyncSettings
 
 Vector = npt.NDArray[np.float32]
@@ -89,10 +89,10 @@ class Fragment:
     def _empty(self) -> Vector:
         return np.empty(self.num_values, np.float32)
 
-    def recipe(self, sync: SyncSettings) -> Recipe:
+    def recipe(self, sync: SyncSettings) -> MergeRecord:
         """Build a merge record with unequal weights."""
         ingredients = tuple(
-            Ingredient(
+            MergeInput(
                 id=ContributionId(f"l{number:02}", 0, "ab" * 8, 1),
                 digest="0" * 64,
                 base_version=0,
@@ -103,7 +103,7 @@ class Fragment:
             )
             for number in range(len(self.deltas))
         )
-        return Recipe(
+        return MergeRecord(
             ingredients=ingredients, fraction=FRACTION, merge_rule=sync.merge_rule, settings_digest=sync.digest
         )
 

@@ -10,10 +10,10 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from isles import __version__
 from isles.brokers.allocator import keep_freed_memory
 from isles.brokers.auth.allow_list import AllowListFile
 from isles.brokers.auth.shared_keys import embedded_allow_list
@@ -104,7 +104,7 @@ class Broker:
                 lambda: secrets.token_hex(TOKEN_BYTES),
                 clock.now(),
                 clock.unix(),
-                version("isles"),
+                __version__,
                 allow_list.allowed if allow_list is not None else None,
                 None if verifier is None else verifier.verify,
             )

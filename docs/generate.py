@@ -414,9 +414,9 @@ change. See [Training loop](../guides/training-loop.md) for a complete example.
 
 PUBLIC_CLASSES: Final = {
     "Learner": "isles",  # listed first
-    **dict.fromkeys(package.__all__, "isles"),
+    **{name: "isles" for name in package.__all__ if name != "__version__"},
     **dict.fromkeys(integrations.__all__, "isles.integrations"),
-    "LearningRateSchedule": "isles.workers.training.lr_schedule",
+    "LearningRateSchedule": "isles.workers.optim.lr_schedule",
     "Route": "isles.proto.client.route",
 }
 UNMOVED_MODULES: Final = (

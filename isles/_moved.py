@@ -16,7 +16,8 @@ MOVED: Final[dict[str, tuple[str, ...]]] = {
     "isles.proto.proofs": ("isles.proto.auth.proofs",),
     "isles.proto.route": ("isles.proto.client.route",),
     "isles.workers.gpt_task": ("isles.workers.tasks.gpt",),
-    "isles.workers.schedule": ("isles.workers.training.lr_schedule",),
+    "isles.workers.schedule": ("isles.workers.optim.lr_schedule",),
+    "isles.workers.training.lr_schedule": ("isles.workers.optim.lr_schedule",),
     "isles.workers.task": ("isles.workers.tasks.base", "isles.workers.tasks.settings", "isles.workers.tasks.discovery"),
 }
 """Released path -> the modules that hold its names now."""

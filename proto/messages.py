@@ -198,8 +198,8 @@ class Row(Part):
     tokens: Count = 0
 
 
-class Ingredient(Part):
-    """Merge input: one contribution as listed in a merge record (`Recipe`)."""
+class MergeInput(Part):
+    """One contribution as listed in a `MergeRecord`."""
 
     id: ContributionId
     digest: Digest
@@ -221,8 +221,8 @@ class Averages(Part):
     sync_seconds: NotNegative = 0.0
 
 
-class Habit(Part):
-    """Learner statistics: its last merged contribution to a fragment, used as a baseline for outlier detection."""
+class LearnerStats(Part):
+    """A learner's last merged contribution to a fragment, used as a baseline for outlier detection."""
 
     learner: Name
     version: Version
@@ -239,10 +239,10 @@ class Habit(Part):
     """Consecutive clipped contributions up to this one, counting those with enough peers to identify an outlier."""
 
 
-class Conduct(Part):
-    """Screening statistics: a fragment's outlier detection state. Carried across versions."""
+class ScreeningStats(Part):
+    """A fragment's outlier detection state. Carried across versions."""
 
-    habits: Annotated[tuple[Habit, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    habits: Annotated[tuple[LearnerStats, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
     """Statistics of the most recently merged learners, sorted by name."""
     usual_tokens: NotNegative = 0.0
     """Baseline token total: what a learner at the median rate could have processed since version 0."""
@@ -250,10 +250,10 @@ class Conduct(Part):
     """The broker's time when this version was planned."""
 
 
-class Recipe(Part):
-    """Merge record: the inputs and settings of a version. With the payloads, it reproduces the version bit for bit."""
+class MergeRecord(Part):
+    """The inputs and settings of a version. With the payloads, it reproduces the version bit for bit."""
 
-    ingredients: Annotated[tuple[Ingredient, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
+    ingredients: Annotated[tuple[MergeInput, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)]
     """Merge inputs sorted by ID, which is also the summation order."""
     fraction: Share
     merge_rule: Annotated[str, Field(max_length=32)]
@@ -263,7 +263,7 @@ class Recipe(Part):
     averages: Averages = Averages()
     grace_seconds: NotNegative = 0.0
     waited_seconds: NotNegative = 0.0
-    conduct: Conduct = Conduct()
+    conduct: ScreeningStats = ScreeningStats()
     features: Features = ()
     """The run's features, which select the arithmetic of this version."""
     momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
@@ -304,7 +304,7 @@ class VersionInfo(Part):
     parameters: BlobRef | None = None
     momentum: BlobRef | None = None
     remainder: BlobRef | None = None
-    recipe: Recipe | None = None
+    recipe: MergeRecord | None = None
     recipe_digest: Digest | None = None
     """Digest of the merge record as committed. The record itself may be sent only in part, or be corrupt
     in the store.
@@ -994,7 +994,7 @@ class Commit(Message):
     parameters_digest: Digest
     optimizer_digest: Digest | None = None
     update: BlobRef
-    recipe: Recipe
+    recipe: MergeRecord
 
 
 class Committed(Message):

@@ -60,6 +60,7 @@ from isles.workers.environment import (
     resolve_connection,
     worker_settings,
 )
+from isles.workers.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 from isles.workers.sync.counters import Counters, parse_step
 from isles.workers.sync.events import DrainRequested, Welcomed
 from isles.workers.sync.executor import SyncExecutor
@@ -72,7 +73,6 @@ from isles.workers.tensors.inspection import check_optimizer, describe
 from isles.workers.tensors.load_watch import LoadWatch
 from isles.workers.tensors.model_watch import ModelWatch
 from isles.workers.tensors.optimizers import as_optimizers, uses_muon
-from isles.workers.training.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""

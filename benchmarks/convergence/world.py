@@ -32,7 +32,7 @@ from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
+from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -117,7 +117,7 @@ class Round:
     pending: dict[str, Open] = field(default_factory=dict)
     version: int = 0
     tokens: int = 0
-    recipe: Recipe | None = None
+    recipe: MergeRecord | None = None
     opened_at: float = 0.0
     merge_at: float | None = None
 

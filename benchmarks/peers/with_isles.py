@@ -12,7 +12,7 @@ from benchmarks.peers.orders import Orders
 from benchmarks.peers.plan import BATCH_SIZE, Plan
 from benchmarks.peers.processes import STOP_SECONDS
 from isles.ops.launcher.child_process import ChildProcess, child_environment
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 if TYPE_CHECKING:
     from isles.proto.run_record import SyncSettings

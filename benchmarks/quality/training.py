@@ -25,9 +25,9 @@ from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from isles.workers.data.shards import NUM_SHARDS
+from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.tasks.base import Task
 from isles.workers.tasks.discovery import load_task
-from isles.workers.training.lr_schedule import LearningRateSchedule
 
 SYNC: Final = {
     ISLES: SyncSettings(),

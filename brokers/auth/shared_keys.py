@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +14,7 @@ from isles.proto.auth.key_files import ALLOW_LIST_FILE
 from isles.proto.auth.keys import AllowList
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
+from isles.proto.runtime.file_locks import open_folder, try_lock
 
 WATCHED_FILES: Final = (ALLOW_LIST_FILE, REVOKED_FILE)
 
@@ -86,18 +85,14 @@ class SharedAllowList(AllowListFile):
             )
             self._logger.warning("keys.kept", text=text)
         self._state.check_includes(self._local.allowed)
-        with suppress(OSError, ConfigError):  # the folder may be read-only, or locked by a command that changes it
+        with suppress(OSError, ConfigError):  # the folder may be read-only
             self._write_back()
 
     def _write_back(self) -> None:
         """Update the folder, so that `isles keys` on this machine knows the keys that were added on another."""
-        descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if read_key_state(self._folder).pack() == self._local.pack():
+        with open_folder(self._folder) as folder:
+            if try_lock(folder) and read_key_state(self._folder).pack() == self._local.pack():
                 write_key_state(self._folder, self._state, self._local)
-        finally:
-            os.close(descriptor)
 
 
 def embedded_allow_list(folder: Path, public: str, index: Index, logger: Logger) -> AllowListFile:

@@ -39,8 +39,8 @@ from isles.proto.messages import (
     Initialised,
     Listing,
     Merged,
+    MergeRecord,
     Message,
-    Recipe,
     Rejected,
     Row,
     Settle,
@@ -306,7 +306,7 @@ def settle(index: Index, message: Settle) -> list[StoredRow]:
     return rejected
 
 
-def row_fault(rows: Mapping[str, StoredRow], recipe: Recipe) -> str | None:
+def row_fault(rows: Mapping[str, StoredRow], recipe: MergeRecord) -> str | None:
     """Return why a COMMIT's inputs cannot be merged, or None if all are pending with matching digests."""
     for ingredient in recipe.ingredients:
         row = rows.get(ingredient.id.learner)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from isles.brokers.store.index import Index
-from isles.proto.messages import Ingredient, Progress, VersionInfo
+from isles.proto.messages import MergeInput, Progress, VersionInfo
 
 
 @dataclass(slots=True)
@@ -44,7 +44,7 @@ class UnmergedWork:
             version, merged = work.last_merged.get(fragment, (0, 0))
             work.unmerged.append(max(0, tokens - merged) if version > base else tokens)
 
-    def commit(self, head: VersionInfo, ingredients: Sequence[Ingredient]) -> None:
+    def commit(self, head: VersionInfo, ingredients: Sequence[MergeInput]) -> None:
         """Move the tokens of a new version's contributions from unmerged to merged."""
         fragment = head.fragment
         self._merged[fragment] = head.tokens_total

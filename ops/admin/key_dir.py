@@ -8,10 +8,9 @@ With a shared index, a change goes to the index first, and the folder is updated
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -39,6 +38,7 @@ from isles.proto.auth.keys import (
     KeyRole,
 )
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 
 FOLDER_MODE: Final = 0o700
 KEYS_PER_NAME_MAX: Final = 4
@@ -331,16 +331,13 @@ class KeyFolder:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Lock the folder, because concurrent updates of the allow-list would lose entries."""
-        try:
-            self.path.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
-            descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        except OSError as error:
-            raise ConfigError(f"{self.path} cannot be a key folder ({error.strerror}). Choose another.") from None
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with ExitStack() as stack:
+            try:
+                self.path.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
+                wait_for_lock(stack.enter_context(open_folder(self.path)))
+            except OSError as error:
+                raise ConfigError(f"{self.path} cannot be a key folder ({error.strerror}). Choose another.") from None
             yield
-        finally:
-            os.close(descriptor)
 
 
 def _keys_of_relays(allowed: AllowList, names: Sequence[str]) -> tuple[str, ...]:

@@ -12,7 +12,6 @@ from isles.brokers.store.places import Place, is_leased
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, ReplayOutcome, StatusEntry, VersionEntry
 from isles.ops.cli.history import pages
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.history_reader import (
     BrokerHistoryReader,
@@ -22,6 +21,7 @@ from isles.ops.monitor.history_reader import (
     open_history,
 )
 from isles.ops.monitor.logs import Line, LogReader
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Row

@@ -7,8 +7,8 @@ from typing import Final
 
 from isles.ops.chaos.plan import MOMENTARY_KINDS, WIDE_KINDS, Kind, Plan
 from isles.ops.chaos.scheduler import FaultScheduler, Injection
+from isles.ops.format import counted, seconds_text
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.ops.terminal.format import counted, seconds_text
 
 TARGETS_SHOWN: Final = 4
 """Maximum names listed in a message. The rest are counted."""

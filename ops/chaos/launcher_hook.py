@@ -20,8 +20,8 @@ from isles.ops.chaos.report import conclude
 from isles.ops.chaos.runner import Runner
 from isles.ops.chaos.scheduler import link_to_relay
 from isles.ops.chaos.targets import FolderTargets, Targets, send_signal
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.logs import LogReader, warmup_check
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
 from isles.ops.terminal.faults import FaultProgress
 from isles.proto.observability.logs import make_logger
@@ -119,7 +119,7 @@ class ChaosSession:
         Returns whether no guarantee is broken. Errors from reading the store propagate.
         """
         from isles.ops.chaos.report import render
-        from isles.ops.terminal.format import show
+        from isles.ops.format import show
 
         faults = self._runner.records()
         _, measures, findings = conclude(

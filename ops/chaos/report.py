@@ -12,9 +12,9 @@ from isles.ops.audit.invariants import Finding, check, is_kept
 from isles.ops.chaos.descriptions import names
 from isles.ops.chaos.metrics import ChaosMetrics, Effect, FaultRecord, Line, measure
 from isles.ops.chaos.plan import Plan
-from isles.ops.launcher.run_dir import RunFolder, atomic_write
+from isles.ops.format import amount, rate, seconds_text
 from isles.ops.monitor.logs import LogReader, unix_of
-from isles.ops.terminal.format import amount, rate, seconds_text
+from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.observability.logs import Logger
 
 if TYPE_CHECKING:

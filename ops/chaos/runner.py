@@ -38,8 +38,8 @@ from isles.ops.chaos.scheduler import (
     Tick,
 )
 from isles.ops.chaos.targets import Targets, ThawGuard, send_signal
+from isles.ops.format import counted
 from isles.ops.terminal.faults import FaultProgress
-from isles.ops.terminal.format import counted
 from isles.proto.errors import IslesError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock

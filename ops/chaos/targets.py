@@ -15,8 +15,8 @@ from typing import Final, Protocol
 
 from isles.ops.chaos.plan import Role
 from isles.ops.chaos.scheduler import Process
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.logs import LogReader
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 
 PROCESSES: Final = Path("/proc/self")

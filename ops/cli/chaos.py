@@ -14,7 +14,7 @@ from isles.ops.cli.chaos_options import random_options, read_plan
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
-    from isles.ops.launcher.run_dir import RunFolder
+    from isles.ops.run_dir import RunFolder
     from isles.ops.settings import UpSettings
 
 EXIT_CHECK_FAILED: Final = 1
@@ -58,8 +58,8 @@ def _inject_into_folder(plan_text: str, run_dir: Path, options: dict[str, Any], 
     from isles.ops.chaos.runner import Runner
     from isles.ops.chaos.target_list import targets_of
     from isles.ops.chaos.targets import FolderTargets
-    from isles.ops.launcher.run_dir import RunFolder
     from isles.ops.monitor.logs import LogReader, warmup_check
+    from isles.ops.run_dir import RunFolder
     from isles.proto.observability.logs import make_logger
     from isles.proto.runtime.clock import SystemClock
 
@@ -92,7 +92,7 @@ def _inject_into_folder(plan_text: str, run_dir: Path, options: dict[str, Any], 
         click.echo(json.dumps(found, indent=2))
     else:
         from isles.ops.chaos.report import render
-        from isles.ops.terminal.format import show
+        from isles.ops.format import show
 
         show(render(runner.records(), measures, findings))
     return 0 if is_kept(findings) else EXIT_CHECK_FAILED
@@ -105,8 +105,8 @@ def _inject_into_project(plan_text: str, project: str, options: dict[str, Any], 
     from isles.ops.chaos.report import as_json, render
     from isles.ops.chaos.runner import Runner
     from isles.ops.chaos.target_list import targets_of_project
+    from isles.ops.format import show
     from isles.ops.monitor.logs import warmup_check
-    from isles.ops.terminal.format import show
     from isles.proto.observability.logs import SilentLogger
     from isles.proto.runtime.clock import SystemClock
 

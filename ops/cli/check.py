@@ -55,7 +55,7 @@ def build(name: str) -> click.Command:
         from isles.ops.audit.invariants import is_kept
         from isles.ops.audit.lost_blobs import check_bucket
         from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
-        from isles.ops.terminal.format import show
+        from isles.ops.format import show
 
         lines = None if log is None else read_lines(log)
         damaged = digests_in(run / REPORT_NAME) if isinstance(run, Path) else []

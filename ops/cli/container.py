@@ -6,7 +6,6 @@ that cannot succeed. The command runs in this process, so it stays PID 1 and rec
 
 from __future__ import annotations
 
-import fcntl
 import importlib
 import itertools
 import os
@@ -15,13 +14,14 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 
 import click
 
 from isles.ops.cli.main import EXIT_USAGE, run
 from isles.ops.launcher.child_process import threads_per_process
 from isles.proto.config.loader import variable_name
+from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.settings import RANK_VARIABLE
 
 INPUT_DIR: Final = Path("/input")
@@ -45,19 +45,19 @@ class Slots:
         with ExitStack() as stack:
             with self._mutex():
                 files = (stack.enter_context((self._folder / f"{n}.slot").open("a")) for n in itertools.count())
-                number = next(n for n, file in enumerate(files) if _try_lock(file))
+                number = next(n for n, file in enumerate(files) if try_lock(file))
             yield number
 
     def count(self) -> int:
         """Count the slots that are held."""
         with self._mutex(), ExitStack() as stack:
-            return sum(not _try_lock(stack.enter_context(path.open("a"))) for path in self._folder.glob("*.slot"))
+            return sum(not try_lock(stack.enter_context(path.open("a"))) for path in self._folder.glob("*.slot"))
 
     @contextmanager
     def _mutex(self) -> Iterator[None]:
         """Keep `hold` from skipping a free slot that `count` is probing."""
         with (self._folder / "mutex").open("a") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+            wait_for_lock(file)
             yield
 
 
@@ -120,14 +120,6 @@ def _unmounted_input() -> str | None:
 
 def _set_default(variable: str, value: int) -> None:
     os.environ[variable] = os.environ.get(variable) or str(value)
-
-
-def _try_lock(file: IO[str]) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from isles import __version__
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
@@ -169,14 +170,12 @@ def examine(
 
 def inspect_host() -> LocalMachine:
     """Read this host's isles version, free memory and free disk space, where available."""
-    from importlib.metadata import version
-
     from isles.ops.doctor.findings import LocalMachine
 
     disk = None
     with suppress(OSError):
         disk = shutil.disk_usage(Path.cwd()).free
-    return LocalMachine(version("isles"), _memory_free(), disk)
+    return LocalMachine(__version__, _memory_free(), disk)
 
 
 def _memory_free() -> int | None:
@@ -227,7 +226,7 @@ def as_json(broker: str, findings: list[Finding], measured: LinkMeasurements | N
 def _print(title: str, findings: list[Finding]) -> None:
     from rich.text import Text
 
-    from isles.ops.terminal.format import counted, make_console, make_table
+    from isles.ops.format import counted, make_console, make_table
 
     table = make_table(("check", ""), ())
     table.add_column("result and suggested fix")

@@ -28,7 +28,7 @@ from isles.workers.tasks.sharing import adopt
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
-    from isles.ops.launcher.run_dir import RunFolder
+    from isles.ops.run_dir import RunFolder
     from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
 
 HEADER_BYTES_MAX: Final = 100 << 20
@@ -202,7 +202,7 @@ def read_description(path: Path) -> dict[str, Any]:
 @contextmanager
 def broker_of(run_dir: Path, timeout: float) -> Iterator[BrokerEndpoint]:
     """Yield the broker of a run folder, starting a temporary one if the run is stopped."""
-    from isles.ops.launcher.run_dir import RunFolder
+    from isles.ops.run_dir import RunFolder
 
     if not (run_dir / "store").is_dir():
         raise UsageError(f"{run_dir} is not a run folder: it has no store. Pass the --run-dir of `isles up`.")
@@ -221,7 +221,7 @@ def temporary_broker(folder: RunFolder, timeout: float) -> Iterator[BrokerEndpoi
     """Run a broker on the store of a locked run folder for the duration of the context."""
     from isles.ops.launcher.child_process import ChildProcess, child_environment
     from isles.ops.launcher.keys import make_run_keys
-    from isles.ops.launcher.run_dir import choose_address
+    from isles.ops.run_dir import choose_address
 
     address, key = choose_address(""), make_run_keys(folder.keys)
     arguments = ["broker", "--store", str(folder.store), "--port", str(address.control_port), "--exit-with-parent"]
@@ -284,7 +284,7 @@ def stream_parameters(endpoint: BrokerEndpoint, timeout: float) -> Iterator[Glob
 
 def write_parameters(parameters: GlobalParameters, output: Path, shard_bytes: int | None = None) -> str:
     """Write a safetensors file, or a folder of shards of `shard_bytes`, and return a message for the user."""
-    from isles.ops.terminal.format import amount
+    from isles.ops.format import amount
     from isles.workers.training.saving import save_shards, save_tensors
 
     if shard_bytes:
@@ -325,7 +325,7 @@ def write_model(
 def local_settings(run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "") -> dict[str, Scalar]:
     """Return the given `--model` and `--chat-template`, or else those with which `isles up` was started in a folder."""
     if isinstance(run_dir, Path) and (run_dir / "config.toml").is_file():
-        from isles.ops.launcher.run_dir import RunFolder
+        from isles.ops.run_dir import RunFolder
 
         config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
         model = model or str(getattr(config.sections["task"], "model", ""))

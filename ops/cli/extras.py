@@ -14,7 +14,7 @@ EXTRAS: Final = {
     "bitsandbytes": "bitsandbytes",
     "openpyxl": "hf",
     **dict.fromkeys(("numpy", "safetensors", "torch", "zstandard"), "train"),
-    **dict.fromkeys(("PIL", "datasets", "filelock", "huggingface_hub", "peft", "pyarrow", "transformers"), "hf"),
+    **dict.fromkeys(("PIL", "datasets", "huggingface_hub", "peft", "pyarrow", "transformers"), "hf"),
 }
 """Import name -> the extra that installs it."""
 

@@ -242,8 +242,8 @@ def _scenario(
 
 
 def _print(varied: Sequence[tuple[str, Outcome]], sweep: Sweep, *, is_compared: bool) -> None:
+    from isles.ops.format import make_console
     from isles.ops.planning.goodput import report
-    from isles.ops.terminal.format import make_console
 
     console = make_console()
     outcomes = [one for _, one in varied]

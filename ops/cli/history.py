@@ -14,8 +14,8 @@ import click
 
 from isles.ops.cli.options import Number, Timeout
 from isles.ops.cli.store_options import PLACE
+from isles.ops.format import amount, printable, seconds_text, show
 from isles.ops.monitor.client import BrokerEndpoint, key_option
-from isles.ops.terminal.format import amount, printable, seconds_text, show
 from isles.proto.automatic import AUTO_INTERVAL, FIXED_BY
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from isles.brokers.store.places import Place
     from isles.ops.monitor.history_reader import HistoryReader
-    from isles.proto.messages import Recipe, VersionInfo
+    from isles.proto.messages import MergeRecord, VersionInfo
     from isles.proto.run_record import RunRecord
 
 LAST_SHOWN: Final = 10
@@ -163,7 +163,7 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
     }
 
 
-def _outer_rate(record: RunRecord, recipe: Recipe) -> float | None:
+def _outer_rate(record: RunRecord, recipe: MergeRecord) -> float | None:
     """Return a version's outer learning rate. The merge record omits it when it is constant."""
     if recipe.learning_rate is not None:
         return recipe.learning_rate
@@ -171,14 +171,14 @@ def _outer_rate(record: RunRecord, recipe: Recipe) -> float | None:
     return None if sync is None else sync.outer_learning_rate
 
 
-def _momentum(record: RunRecord, recipe: Recipe) -> float | None:
+def _momentum(record: RunRecord, recipe: MergeRecord) -> float | None:
     if recipe.momentum is not None:
         return recipe.momentum
     sync = record.sync_of(recipe.settings_digest)
     return None if sync is None else sync.outer_momentum
 
 
-def _interval_steps(record: RunRecord, recipe: Recipe) -> int | None:
+def _interval_steps(record: RunRecord, recipe: MergeRecord) -> int | None:
     """Return the H after a version. An automatic run chooses none with the versions of its buffers."""
     if AUTO_INTERVAL in recipe.features:
         return recipe.interval_steps or None

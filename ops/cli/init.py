@@ -111,7 +111,7 @@ def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *
     from isles.ops.admin.reconfigure import read_record
     from isles.ops.cli.export import temporary_broker
     from isles.ops.launcher.run_config import bind_to_folder
-    from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
+    from isles.ops.run_dir import RunFolder, State, atomic_write
 
     with RunFolder(run_dir) as folder:
         if read_record(folder.store) is not None:
@@ -162,7 +162,7 @@ def _with_settings_of(weights: Path, requested: Config) -> Config:
 
 
 def _started_message(config: Config, weights: Path, manifest: Manifest) -> str:
-    from isles.ops.terminal.format import amount, fragments_text
+    from isles.ops.format import amount, fragments_text
 
     run = config.section("run", RunSettings)
     num_fragments = manifest.num_parameter_fragments

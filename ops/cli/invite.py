@@ -20,7 +20,7 @@ from isles.brokers.store.urls import IndexUrl
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli.keys import DEFAULT_FOLDER, index_option
 from isles.ops.launcher.listen import ANY_HOST
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.auth.key_files import SECRET_MODE, client_key_lines
 from isles.proto.auth.keys import Invite

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.terminal.format import counted, make_console
+from isles.ops.format import counted, make_console
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, BROKER_FILE, BROKER_NAME
 from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES, KeyRole
 from isles.proto.config.loader import variable_name

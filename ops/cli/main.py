@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from isles import __version__
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings, current_command
 
@@ -121,9 +122,7 @@ class Commands(click.Group):
 
 def _print_version(context: click.Context, _option: click.Parameter, is_wanted: bool) -> None:
     if is_wanted and not context.resilient_parsing:
-        from importlib.metadata import version
-
-        click.echo(f"isles {version('isles')}")
+        click.echo(f"isles {__version__}")
         context.exit()
 
 

@@ -151,8 +151,8 @@ def _plan_model(
 
 
 def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool) -> None:
+    from isles.ops.format import make_console
     from isles.ops.planning.capacity import report
-    from isles.ops.terminal.format import make_console
 
     if is_json:
         click.echo(report.as_json(settings, **({"gpu": gpu.as_json()} if gpu else {})))

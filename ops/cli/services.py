@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from types import FrameType
 from typing import Final
 
 import click
 
+from isles import __version__
 from isles.brokers.settings import BrokerSettings
 from isles.ops.cli.extras import missing_library, require
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
@@ -177,7 +177,7 @@ def _run(process: _Process, config: Config) -> int:
     logger = make_logger(role, name, file=log.file, level="error" if is_follower else log.level)
     identify(logger, region=getattr(settings, "region", ""))
     should_stop = _stop_on_signals()
-    logger.info("process.started", version=version("isles"), settings=settings.model_dump(mode="json"))
+    logger.info("process.started", version=__version__, settings=settings.model_dump(mode="json"))
     try:
         code = process.serve(config, logger, should_stop)
     except IslesError as error:

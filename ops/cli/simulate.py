@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from isles import __version__
 from isles.ops.cli import goodput
 from isles.ops.cli.options import Number
 
@@ -202,7 +202,7 @@ def _print_report(report: Report, options: Options) -> None:
 
 def code_version() -> str:
     """Return the isles version, with the commit when running from a checkout."""
-    text = f"isles {version('isles')}"
+    text = f"isles {__version__}"
     command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--abbrev=12"]
     with suppress(OSError, subprocess.SubprocessError):
         found = subprocess.run(command, capture_output=True, text=True, timeout=GIT_SECONDS_MAX, check=True)

@@ -15,7 +15,7 @@ import click
 
 from isles.ops.cli.options import Timeout
 from isles.ops.cli.run_source import open_source, source_parameters
-from isles.ops.terminal.format import make_console, show
+from isles.ops.format import make_console, show
 from isles.proto.errors import RefusedError
 
 if TYPE_CHECKING:

@@ -42,8 +42,8 @@ from isles.ops.launcher.run_config import (
     with_derived,
     with_token_budget,
 )
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.launcher.script import check_resume, check_script, default_run_dir, plan_script
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.config.timeouts import check_times

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from isles.ops.doctor.findings import Finding
-from isles.ops.terminal.format import bytes_text
+from isles.ops.format import bytes_text
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.digests import digest_of
 from isles.proto.errors import IslesError

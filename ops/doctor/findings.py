@@ -10,8 +10,8 @@ from typing import Final, Literal
 from isles.brokers.transfer.uploads import OUTER_RESERVE_FRACTION
 from isles.ops.doctor.link import BLOB_BYTES_WANTED, LinkMeasurements
 from isles.ops.doctor.ports import PortProbe, Resolved
+from isles.ops.format import amount, brief, bytes_text, counted, seconds_text
 from isles.ops.terminal.alerts import alert_lines
-from isles.ops.terminal.format import amount, brief, bytes_text, counted, seconds_text
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
 from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR, Channel, Limits, Status

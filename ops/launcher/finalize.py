@@ -7,10 +7,10 @@ from typing import Final
 
 from isles.ops.launcher.child_process import ChildProcess, sigterm_blocked
 from isles.ops.launcher.restart_policy import Finalized, PauseDetector
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller
+from isles.ops.run_dir import RunFolder
 
 STATUS_SECONDS: Final = 20.0
 """Timeout for a status that includes the last metric. Long enough for a broker that has just restarted."""

@@ -5,31 +5,31 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from importlib.metadata import version
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from isles import __version__
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
+from isles.ops.format import make_console
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.keys import make_run_keys
+from isles.ops.launcher.live import View, make_display
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.report import RunFailedError, print_summary, typed_command, write_summary
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
 from isles.ops.launcher.run_config import all_times, saving_flag
-from isles.ops.launcher.run_dir import RunFolder, State, atomic_write
 from isles.ops.launcher.script import Script, unset_keys
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller, watch
+from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
-from isles.ops.terminal.format import make_console
-from isles.ops.terminal.live import View, make_display
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, RunSettings, flag_name
@@ -108,7 +108,7 @@ class Launch:
         level = config.section("log", LogSettings).level
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)
         identify(logger, name="up", run=self.record.run if self.record else config.section("run", RunSettings).id)
-        logger.info("process.started", version=version("isles"), settings=config.sections["up"].model_dump(mode="json"))
+        logger.info("process.started", version=__version__, settings=config.sections["up"].model_dump(mode="json"))
         check_times(all_times(config), logger)
         if self.record is not None and self.changes:
             logger.info("run.changed", settings_epoch=len(self.record.past_sync), changes=self.changes)

@@ -6,7 +6,7 @@ import errno
 from typing import Final
 
 from isles.brokers.settings import BrokerSettings
-from isles.ops.launcher.run_dir import bind_error, choose_address
+from isles.ops.run_dir import bind_error, choose_address
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address, is_loopback
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from isles.ops.launcher.child_process import ChildProcess
 from isles.ops.launcher.restart_policy import REFUSAL_CODES, WAIT_CODES, describe_exit
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
 from isles.workers.settings import RANK_VARIABLE
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from isles.brokers.settings import BrokerSettings
-from isles.ops.launcher.run_dir import RunFolder, State, atomic_write, choose_address, ports_of
+from isles.ops.run_dir import RunFolder, State, atomic_write, choose_address, ports_of
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.auth.proofs import is_available

@@ -14,12 +14,12 @@ import click
 from rich.text import Text
 
 from isles.ops.cli.export import read_description
+from isles.ops.format import make_console
 from isles.ops.launcher.restart_policy import End
-from isles.ops.launcher.run_dir import RunFolder, atomic_write
 from isles.ops.launcher.summary import Summary, summarise
+from isles.ops.launcher.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.format import make_console
-from isles.ops.terminal.summary import render_summary
+from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
 from isles.proto.run_record import Budget

@@ -16,8 +16,8 @@ from isles.ops.launcher.gpus import default_workers
 from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.prepare import absolute, with_absolute_paths
 from isles.ops.launcher.relays import choose_relay_addresses
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.monitor.client import OPERATOR_NAME
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
-from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys

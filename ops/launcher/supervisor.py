@@ -12,6 +12,7 @@ from typing import Final, Self
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
 from isles.ops.launcher.failure_text import failure_text
 from isles.ops.launcher.finalize import Finalizer
+from isles.ops.launcher.live import Display, View, warning_line
 from isles.ops.launcher.rank_group import RankGroup
 from isles.ops.launcher.restart_policy import (
     Busy,
@@ -30,15 +31,14 @@ from isles.ops.launcher.restart_policy import (
     Tick,
     describe_exit,
 )
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import Script
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
-from isles.ops.terminal.live import Display, View, warning_line
 from isles.proto.errors import RestartError, UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status

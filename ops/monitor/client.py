@@ -75,7 +75,7 @@ def key_option(text: str = "Operator key file, created by `isles keys new`.") ->
 
 def key_in(run_dir: Path) -> Path | None:
     """Return the operator key file of a run folder, or None if the run has no keys."""
-    from isles.ops.launcher.run_dir import RunFolder
+    from isles.ops.run_dir import RunFolder
     from isles.proto.auth.key_files import client_file
 
     path = client_file(RunFolder(run_dir).keys, OPERATOR_NAME)
@@ -93,7 +93,7 @@ def find_endpoint(broker: str | None, key: Path | None, run_dir: Path | None) ->
 
 def running_broker(run_dir: Path) -> str:
     """Return the broker address of a run folder. Raises UsageError if the run is not running."""
-    from isles.ops.launcher.run_dir import RunFolder
+    from isles.ops.run_dir import RunFolder
 
     folder = RunFolder(run_dir)
     if not folder.is_locked():

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from isles.ops.format import counted, percent, seconds_text
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
-from isles.ops.terminal.format import counted, percent, seconds_text
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.validation import LossTrend

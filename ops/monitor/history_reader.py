@@ -20,8 +20,8 @@ from isles.brokers.store.places import Place, lock_store, read_store, store_of
 from isles.brokers.store.sqlite.snapshot import connect_read_only
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME
 from isles.brokers.store.urls import IndexUrl
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import PayloadError, StoreError, StoreLockedError, UsageError

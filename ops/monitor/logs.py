@@ -9,7 +9,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
-from isles.ops.terminal.format import counted
+from isles.ops.format import counted
 
 LINE_BYTES_MAX: Final = 1 << 20
 """Longer lines are skipped, because isles never writes them."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import threading
 import time
 from contextlib import suppress
@@ -10,17 +9,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import unreachable
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view import Health, RunView
 from isles.ops.monitor.view_builder import ViewBuilder
-from isles.ops.terminal.format import seconds_text
+from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import raise_if_refused
 from isles.proto.client.protocol import Answered, Notified, as_error
 from isles.proto.errors import IslesError, StoreError, UsageError, unanswered
 from isles.proto.messages import AskStatus, Status
+from isles.proto.runtime.file_locks import is_locked
 
 POLL_SECONDS: Final = 0.5
 """Interval between requests. With two missed heartbeats, a dead worker shows within three seconds."""
@@ -220,7 +220,7 @@ class _Folder:
         if not self.is_running and stamps == self._stamps:
             return False
         self._stamps = stamps
-        self.is_running = _is_locked(self.path / "lock") or self._has_broker()
+        self.is_running = is_locked(self.path / "lock") or self._has_broker()
         return True
 
     def _has_broker(self) -> bool:
@@ -229,11 +229,11 @@ class _Folder:
         with suppress(OSError):
             if (self._store / "address").stat().st_mtime_ns < lock.stat().st_mtime_ns:
                 return False
-        return _is_locked(lock)
+        return is_locked(lock)
 
     def endpoint(self) -> BrokerEndpoint | None:
         """Return the running broker, or None if its address is not written yet."""
-        address = RunFolder(self.path).read_state().address if _is_locked(self.path / "lock") else ""
+        address = RunFolder(self.path).read_state().address if is_locked(self.path / "lock") else ""
         with suppress(OSError):
             address = address or (self._store / "address").read_text(encoding="utf-8").strip()
         key = self._key or key_in(self.path) or key_in(self._store.parent)
@@ -243,12 +243,3 @@ class _Folder:
     def _store(self) -> Path:
         inner = RunFolder(self.path).store
         return self.path if (self.path / "address").exists() else inner
-
-
-def _is_locked(path: Path) -> bool:
-    with suppress(OSError), path.open("rb") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False

@@ -13,7 +13,7 @@ from isles.outer.context import Slot
 from isles.outer.merge.interface import Screening, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.errors import PayloadError
-from isles.proto.messages import Contribution, Recipe
+from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.dataclass import value
 
@@ -95,7 +95,7 @@ class ExactMergeBackend:
             return Screening(f"{contribution.id}: {error}", "payload")
         return Screening(POISON, "payload") if is_poisoned else Screening()
 
-    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Sum:
+    def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Sum:
         return Sum()
 
     def start_peaks(self) -> NoReturn:

@@ -6,8 +6,8 @@ from collections import Counter
 from statistics import fmean
 from typing import Final
 
+from isles.ops.format import counted, percent
 from isles.ops.tail.records import Record
-from isles.ops.terminal.format import counted, percent
 
 WINDOW_SECONDS: Final = 10.0
 """Log time that one summary covers."""

@@ -9,9 +9,9 @@ from typing import Final
 
 import click
 
+from isles.ops.format import brief, bytes_text
 from isles.ops.tail.folding import VALUE_MAX, WINDOW_SECONDS, Fold, is_routine
 from isles.ops.tail.records import Record
-from isles.ops.terminal.format import brief, bytes_text
 
 HIDDEN: Final = frozenset({"text", "settings", "incarnation", "broker_incarnation", "exception", "traceback"})
 """Fields that are not printed as key=value."""

@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from isles.ops.format import counted, percent
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import RunView
 from isles.ops.tail.folding import WINDOW_SECONDS
 from isles.ops.tail.records import Record
-from isles.ops.terminal.format import counted, percent
 
 CONNECT_SECONDS: Final = 10.0
 TIMELINE_ONLY: Final = (

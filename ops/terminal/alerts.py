@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.ops.terminal.format import counted, seconds_text
+from isles.ops.format import counted, seconds_text
 from isles.proto.messages import Status, WarningInfo
 
 SHOWN_MAX: Final = 4

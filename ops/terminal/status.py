@@ -11,9 +11,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.monitor.sync_text import describe_sync
-from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
-from isles.ops.terminal.format import (
+from isles.ops.format import (
     amount,
     brief,
     bytes_text,
@@ -25,6 +23,8 @@ from isles.ops.terminal.format import (
     seconds_text,
     sparkline,
 )
+from isles.ops.monitor.sync_text import describe_sync
+from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.validation import NOT_FINITE_NAME
 

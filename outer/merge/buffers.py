@@ -14,11 +14,11 @@ import numpy as np
 from isles.outer.rounds.weights import normalise_weights
 from isles.proto.codec.chunks import Vector
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Recipe
+from isles.proto.messages import MergeRecord
 from isles.proto.run_record import ABSOLUTE_BUFFERS
 
 
-def is_absolute(one: TensorSlice, recipe: Recipe) -> bool:
+def is_absolute(one: TensorSlice, recipe: MergeRecord) -> bool:
     """Return whether the merge inputs hold this tensor's values instead of its deltas."""
     return one.role == "buffer_average" and ABSOLUTE_BUFFERS in recipe.features
 
@@ -28,7 +28,7 @@ def interpolate(start: Vector, end: Vector, share: float) -> Vector:
     return (start.astype(np.float64) * (1 - share) + end.astype(np.float64) * share).astype(np.float32)
 
 
-def step_share(recipe: Recipe) -> float:
+def step_share(recipe: MergeRecord) -> float:
     """Return f * sum of s_m c_m: how far the head moves toward the mean of the inputs."""
     parts = normalise_weights([one.weight for one in recipe.ingredients])
     clipped = math.fsum(part * one.clip for part, one in zip(parts, recipe.ingredients, strict=True))

@@ -23,7 +23,7 @@ from isles.proto.codec.compiled_codec import Levels, read_levels
 from isles.proto.codec.parallel import run_all
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Contribution, Recipe
+from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 
@@ -38,7 +38,7 @@ class CompiledBackend(NumpyBackend):
         delta = PackedDelta.measure(levels, tensors)  # valid levels are always finite
         return Screening(norm=math.hypot(*(delta.norms[tensor] for tensor in tensors)), decoded=delta)
 
-    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
+    def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Merge:
         if FIXED_ORDER_SUMS in recipe.features:
             return CompiledMerge(recipe, sync, self._slices)
         return super().start_merge(recipe, sync)  # only numpy reproduces the order of its own sums
@@ -47,7 +47,7 @@ class CompiledBackend(NumpyBackend):
 class CompiledMerge:
     """A `Merge` that collects packed deltas and adds several in one pass."""
 
-    def __init__(self, recipe: Recipe, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
+    def __init__(self, recipe: MergeRecord, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
         self._recipe, self._sync, self._slices = recipe, sync, slices
         self._sum = CompiledAccumulator(recipe, slices, sync)
         self._decoder = DeltaDecoder(self._sum, slices[-1].stop)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 from isles.outer.screening.payload_cache import Decoded, Payload
-from isles.proto.messages import Contribution, Recipe
+from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 State = Any
@@ -106,7 +106,7 @@ class MergeBackend(Protocol):
     def screen(self, contribution: Contribution, payload: Payload) -> Screening:
         """Decode the whole payload and return a rejection reason or statistics for outlier detection."""
 
-    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
+    def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Merge:
         """Start a merge under that version's settings. Raises ValueError if the record does not fit the model."""
 
     def start_peaks(self) -> Peaks:

@@ -26,7 +26,7 @@ from isles.outer.screening.sketch import sketch
 from isles.proto.codec import bound_bytes, decode, encode_state, inspect
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Contribution, Recipe
+from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 STATE_CODEC: Final = "fp32"
@@ -69,7 +69,7 @@ class NumpyBackend:
                 has_sketch=self._has_sketches,
             )
 
-    def start_merge(self, recipe: Recipe, sync: SyncSettings) -> Merge:
+    def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Merge:
         return TensorMerge(recipe, sync, self._slices)
 
     def start_peaks(self) -> TensorPeaks:
@@ -126,7 +126,7 @@ class DeltaDecoder:
 class TensorMerge(DeltaDecoder):
     """NumPy implementation of `isles.outer.merge.interface.Merge`."""
 
-    def __init__(self, recipe: Recipe, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
+    def __init__(self, recipe: MergeRecord, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
         """Start the merge. Raises ValueError if the merge record does not fit the model."""
         self._recipe, self._sync, self._slices = recipe, sync, slices
         self._merge = start_merge(recipe, slices, sync)

@@ -37,7 +37,7 @@ from isles.outer.rounds.weights import normalise_weights
 from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec.sums import sum_of_squares
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Recipe
+from isles.proto.messages import MergeRecord
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 Vector = npt.NDArray[np.float32]
@@ -94,12 +94,12 @@ class Accumulator(DeltaSink, Protocol):
         """
 
 
-def start_merge(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> Accumulator:
+def start_merge(recipe: MergeRecord, slices: Sequence[TensorSlice], sync: SyncSettings) -> Accumulator:
     """Create the accumulator for a merge record and the fragment's tensor `slices`."""
     return NumpyAccumulator(recipe, slices, sync)
 
 
-def _regions_of(recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> list[_Region]:
+def _regions_of(recipe: MergeRecord, slices: Sequence[TensorSlice], sync: SyncSettings) -> list[_Region]:
     regions: list[_Region] = []
     merge_rule = recipe.merge_rule if AUTO_OUTER_STEP in recipe.features else sync.merge_rule
     for one in slices:
@@ -137,7 +137,7 @@ class NumpyAccumulator:
     sum. `rda` rounds once more when it rescales u.
     """
 
-    def __init__(self, recipe: Recipe, slices: Sequence[TensorSlice], sync: SyncSettings) -> None:
+    def __init__(self, recipe: MergeRecord, slices: Sequence[TensorSlice], sync: SyncSettings) -> None:
         self._parts = parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
         self._clips = clips = [merge_input.clip for merge_input in recipe.ingredients]
         self._regions = regions = _regions_of(recipe, slices, sync)

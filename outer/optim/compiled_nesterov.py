@@ -17,7 +17,7 @@ from isles.proto.codec.compiled_codec import Levels, quantise
 from isles.proto.codec.parallel import TASK_VALUES, run_all, run_spans
 from isles.proto.codec.registry import packed_codec
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Recipe
+from isles.proto.messages import MergeRecord
 from isles.proto.run_record import SyncSettings
 
 
@@ -25,7 +25,7 @@ def finish_version(
     state: FragmentState,
     total: Vector,
     rescales: Mapping[Range, float],
-    recipe: Recipe,
+    recipe: MergeRecord,
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
     *,

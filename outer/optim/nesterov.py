@@ -23,7 +23,7 @@ from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice, codecs_of
-from isles.proto.messages import Recipe
+from isles.proto.messages import MergeRecord
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 Vector = npt.NDArray[np.float32]
@@ -53,7 +53,7 @@ class NewVersion:
 def make_version(
     state: FragmentState,
     deltas: Iterable[Vector],
-    recipe: Recipe,
+    recipe: MergeRecord,
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
 ) -> NewVersion:
@@ -70,7 +70,11 @@ def make_version(
 
 
 def outer_gradient(
-    merged: Vector, agreements: Mapping[int, float], state: FragmentState, recipe: Recipe, slices: Sequence[TensorSlice]
+    merged: Vector,
+    agreements: Mapping[int, float],
+    state: FragmentState,
+    recipe: MergeRecord,
+    slices: Sequence[TensorSlice],
 ) -> Vector:
     """Return the merged delta, whitened or shortened in place if the merge record says so."""
     if ADAPTIVE_WHITENING not in recipe.features:
@@ -86,7 +90,7 @@ def outer_gradient(
 def finish_version(
     state: FragmentState,
     gradient: Vector,
-    recipe: Recipe,
+    recipe: MergeRecord,
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
     spares: Sequence[Vector] = (),
@@ -130,7 +134,7 @@ def finish_version(
 def take_step(
     state: FragmentState,
     gradient: Vector,
-    recipe: Recipe,
+    recipe: MergeRecord,
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
     spare: Vector | None = None,
@@ -163,18 +167,18 @@ def take_step(
     return gradient if mu else None, wanted
 
 
-def momentum_of(recipe: Recipe, sync: SyncSettings) -> float:
+def momentum_of(recipe: MergeRecord, sync: SyncSettings) -> float:
     """Return mu for a fragment of parameters."""
     return sync.outer_momentum if recipe.momentum is None else recipe.momentum
 
 
-def step_factors(mu: float, recipe: Recipe, sync: SyncSettings) -> tuple[np.float32, ...]:
+def step_factors(mu: float, recipe: MergeRecord, sync: SyncSettings) -> tuple[np.float32, ...]:
     """Return f, mu^f, mu and -lr f."""
     rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
     return tuple(np.float32(one) for one in (recipe.fraction, _decay(mu, recipe), mu, -rate * recipe.fraction))
 
 
-def _decay(mu: float, recipe: Recipe) -> float:
+def _decay(mu: float, recipe: MergeRecord) -> float:
     """Return mu^f. The last bit of the C library's `pow` depends on the platform; `decimal` uses only integers."""
     if mu and FIXED_ORDER_SUMS in recipe.features:
         return float(Context(prec=20).power(Decimal(mu), Decimal(recipe.fraction)))

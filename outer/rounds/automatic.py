@@ -27,7 +27,7 @@ from isles.proto.automatic import (
     TRANSFER_ROUND_TRIPS,
     WHITENED,
 )
-from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe, SyncCosts, VersionInfo
+from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
 from isles.proto.sizing import bits_of
 
@@ -98,7 +98,7 @@ class RoundInputs:
     num_model_values: int = 1
     """Values of all fragments."""
 
-    def complete(self, recipe: Recipe) -> Recipe:
+    def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
         interval = self.sync.interval_steps
         if AUTO_INTERVAL in recipe.features:

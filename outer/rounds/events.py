@@ -13,7 +13,7 @@ from isles.proto.messages import (
     Contribution,
     Fenced,
     Listing,
-    Recipe,
+    MergeRecord,
     Rejection,
     Settled,
     Stale,
@@ -34,7 +34,7 @@ class Plan:
     """The version that the outer step starts from."""
     contributions: tuple[Contribution, ...]
     """Sorted by ID, like the inputs of the merge record."""
-    recipe: Recipe
+    recipe: MergeRecord
 
 
 @value

@@ -19,7 +19,7 @@ from isles.outer.rounds.weights import (
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED
 from isles.proto.ids import Name, Version
-from isles.proto.messages import Averages, Contribution, Ingredient, LearnerInfo, Recipe
+from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES, Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
@@ -38,7 +38,7 @@ def make_merge_record(
     grace_seconds: float,
     waited_seconds: float,
     decision: OutlierDecision = ACCEPT_ALL,
-) -> Recipe:
+) -> MergeRecord:
     """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
     Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
@@ -78,7 +78,7 @@ def make_merge_record(
         else fraction(contributions, learners, rate_factor=decision.rate_factor)
     )
     part *= mean_discount(weights, discounts)
-    return Recipe(
+    return MergeRecord(
         ingredients=ingredients,
         fraction=min(part if sync.has_fractional_steps or is_buffers else 1.0, decision.fraction_max),
         merge_rule=sync.merge_rule,
@@ -92,8 +92,8 @@ def make_merge_record(
     )
 
 
-def _merge_input(contribution: Contribution, weight: float, *, clip: float, tokens: int) -> Ingredient:
-    return Ingredient(
+def _merge_input(contribution: Contribution, weight: float, *, clip: float, tokens: int) -> MergeInput:
+    return MergeInput(
         id=contribution.id,
         digest=contribution.blob.digest,
         base_version=contribution.base_version,
@@ -105,12 +105,12 @@ def _merge_input(contribution: Contribution, weight: float, *, clip: float, toke
     )
 
 
-def clipped(recipe: Recipe) -> list[tuple[Name, float]]:
+def clipped(recipe: MergeRecord) -> list[tuple[Name, float]]:
     """Return the learner and clip factor of each clipped input."""
     return [(one.id.learner, one.clip) for one in recipe.ingredients if one.clip < 1]
 
 
-def merge_record_error(recipe: Recipe, sync: SyncSettings) -> str | None:
+def merge_record_error(recipe: MergeRecord, sync: SyncSettings) -> str | None:
     """Return an error message if the merge record is invalid under `sync`, otherwise None."""
     ids = [merge_input.id for merge_input in recipe.ingredients]
     if not ids:

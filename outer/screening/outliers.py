@@ -37,7 +37,15 @@ from typing import Final, NamedTuple
 from isles.outer.rounds.weights import median_of_known
 from isles.outer.screening.directions import find_opposed
 from isles.proto.ids import ContributionId, Version
-from isles.proto.messages import COUNT_MAX, Conduct, Contribution, Habit, LearnerInfo, Rejection, VersionInfo
+from isles.proto.messages import (
+    COUNT_MAX,
+    Contribution,
+    LearnerInfo,
+    LearnerStats,
+    Rejection,
+    ScreeningStats,
+    VersionInfo,
+)
 
 GROWTH_MAX: Final = 4.0
 """G: cap on scaling the clip threshold by reported steps.
@@ -120,7 +128,7 @@ class RejectionReason(NamedTuple):
     """The message without its learner and fragment prefix."""
 
 
-EMPTY_STATS: Final = Conduct()
+EMPTY_STATS: Final = ScreeningStats()
 """Screening statistics before the first merge."""
 
 
@@ -145,7 +153,7 @@ class OutlierDecision:
     """Cap on the tokens of a contribution that count toward the budget."""
     fraction_max: float = 1.0
     """Cap on the step fraction."""
-    conduct: Conduct = EMPTY_STATS
+    conduct: ScreeningStats = EMPTY_STATS
     """Screening statistics for the next round, valid if all candidates are merged."""
 
     @property
@@ -159,7 +167,7 @@ class OutlierDecision:
 
 def detect_outliers(
     candidates: Sequence[Candidate],
-    past: Conduct,
+    past: ScreeningStats,
     limits: Limits,
     *,
     unix: float,
@@ -280,8 +288,8 @@ def detect_round_outliers(
 
 
 def next_screening_stats(
-    past: Conduct, merged: Sequence[Candidate], decision: OutlierDecision, *, version: Version, unix: float
-) -> Conduct:
+    past: ScreeningStats, merged: Sequence[Candidate], decision: OutlierDecision, *, version: Version, unix: float
+) -> ScreeningStats:
     """Compute the screening statistics to store in the merge record of `version`.
 
     Norms and weights are recorded after clipping, so an outlier moves the median no more than it moved the model.
@@ -295,7 +303,7 @@ def next_screening_stats(
         tokens, clips = (stats.tokens, stats.clips) if stats else (0, 0)
         if has_peers:
             clips = clips + 1 if name in decision.clips else 0
-        before[name.learner] = Habit(
+        before[name.learner] = LearnerStats(
             learner=name.learner,
             version=version,
             norm=(one.norm or 0.0) * decision.clips.get(name, 1.0),
@@ -308,7 +316,7 @@ def next_screening_stats(
     newest = sorted(before.values(), key=lambda stats: (-stats.version, stats.learner))[:LEARNER_STATS_MAX]
     habits = tuple(sorted(newest, key=lambda stats: stats.learner))
     usual_tokens = _baseline_tokens(past, _baseline_rate(past, merged), unix)
-    return Conduct(habits=habits, usual_tokens=usual_tokens, seen_unix=unix)
+    return ScreeningStats(habits=habits, usual_tokens=usual_tokens, seen_unix=unix)
 
 
 def _baseline_norm(samples: Iterable[tuple[float, int]], steps: int, growth_max: float) -> float:
@@ -316,11 +324,11 @@ def _baseline_norm(samples: Iterable[tuple[float, int]], steps: int, growth_max:
     return median_of_known(norm * min(max(1.0, steps / max(1, others)), growth_max) for norm, others in samples)
 
 
-def _baseline_rate(past: Conduct, candidates: Sequence[Candidate]) -> float:
+def _baseline_rate(past: ScreeningStats, candidates: Sequence[Candidate]) -> float:
     return median_of_known([*(stats.rate for stats in past.habits), *(one.rate for one in candidates)])
 
 
-def _baseline_tokens(past: Conduct, rate: float, unix: float) -> float:
+def _baseline_tokens(past: ScreeningStats, rate: float, unix: float) -> float:
     """Return the tokens possible since version 0, using each interval's median throughput."""
     return min(float(COUNT_MAX), past.usual_tokens + rate * _interval_seconds(past.seen_unix, unix))
 

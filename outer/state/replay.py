@@ -24,7 +24,7 @@ from isles.proto.codec import bound_bytes, decode
 from isles.proto.digests import digest_of
 from isles.proto.errors import IslesError, PayloadError, RemoteDataError, UsageError
 from isles.proto.manifest import Manifest
-from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import BlobRef, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, RunRecord, SyncSettings
 
 PAGE_VERSIONS: Final = 64
@@ -241,7 +241,7 @@ class Replay:
             self._state_of(info)
         return cast("FragmentState", made.state)
 
-    def _settings_of(self, recipe: Recipe) -> SyncSettings:
+    def _settings_of(self, recipe: MergeRecord) -> SyncSettings:
         sync = self.record.sync_of(recipe.settings_digest)
         if sync is None:
             raise _DiffersError(
@@ -249,7 +249,7 @@ class Replay:
             )
         return sync
 
-    def _merge(self, fragment: int, recipe: Recipe, sync: SyncSettings, state: FragmentState) -> StepResult:
+    def _merge(self, fragment: int, recipe: MergeRecord, sync: SyncSettings, state: FragmentState) -> StepResult:
         merge = open_backend(self._manifest.slices(fragment), sync).start_merge(recipe, sync)
         for one in recipe.ingredients:
             blob = BlobRef(digest=one.digest, size_bytes=one.size_bytes)
@@ -299,7 +299,7 @@ def _entries(history: HistorySource, fragment: int, first: int) -> Iterator[Vers
             first += 1
 
 
-def _metadata_error(before: VersionInfo, info: VersionInfo, recipe: Recipe) -> str | None:
+def _metadata_error(before: VersionInfo, info: VersionInfo, recipe: MergeRecord) -> str | None:
     """Return an error message if a version's metadata is inconsistent, otherwise None."""
     ingredients = recipe.ingredients
     if len(ingredients) != info.num_participants:
@@ -310,7 +310,7 @@ def _metadata_error(before: VersionInfo, info: VersionInfo, recipe: Recipe) -> s
     return next((fault for one in ingredients if (fault := _merge_input_error(info, one))), None)
 
 
-def _merge_input_error(info: VersionInfo, one: Ingredient) -> str | None:
+def _merge_input_error(info: VersionInfo, one: MergeInput) -> str | None:
     if one.id.fragment != info.fragment:
         return f"its merge record has a contribution of {one.id.learner} to fragment {one.id.fragment}"
     if one.base_version >= info.version:

@@ -12,7 +12,7 @@ import click
 import pytest
 
 from isles.ops.cli.main import isles as top_command
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from isles.ops.settings import section_models
 from isles.proto.observability.events import EVENTS
 from support.releases import ARCHIVES, ISLES, check_out, parameter_names

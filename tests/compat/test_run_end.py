@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from isles.ops.cli.main import run
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from support.releases import ISLES, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

@@ -9,7 +9,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from isles.ops.cli.main import run
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from support.releases import ARCHIVES, ISLES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

@@ -10,12 +10,23 @@ from isles.proto.messages import Part
 
 GOLDEN: dict[str, str] = json.loads((Path(__file__).parent / "golden_defaults.json").read_text())
 """Field -> its default. Lines are added, never changed."""
+RELEASED_NAMES = {
+    "MergeRecord": "Recipe",
+    "MergeInput": "Ingredient",
+    "LearnerStats": "Habit",
+    "ScreeningStats": "Conduct",
+}
+"""The golden file lists these classes under their first names. Class names are not part of any format."""
+
+
+def name_of(part: type) -> str:
+    return RELEASED_NAMES.get(part.__name__, part.__name__)
 
 
 def defaults() -> dict[str, str]:
     parts = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, Part)]
     return {
-        f"{part.__name__}.{name}": f"{type(field.default).__name__}()"
+        f"{name_of(part)}.{name}": f"{name_of(type(field.default))}()"
         if isinstance(field.default, Part)
         else repr(field.default)
         for part in parts
@@ -24,5 +35,5 @@ def defaults() -> dict[str, str]:
     }
 
 
-def test_every_field_that_may_be_left_out_means_what_it_always_meant() -> None:
+def test_defaults_of_optional_fields_are_unchanged() -> None:
     assert defaults() == GOLDEN

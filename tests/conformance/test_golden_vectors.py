@@ -20,18 +20,18 @@ from isles.proto.messages import (
     Checkpoint,
     Chunk,
     Commit,
-    Conduct,
     Contribution,
     Credit,
     Error,
     Fetch,
     Grant,
-    Habit,
     Hello,
     Hint,
-    Ingredient,
     KeyInfo,
+    LearnerStats,
     Lease,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
     Pardon,
@@ -39,7 +39,6 @@ from isles.proto.messages import (
     Proof,
     RaiseBudget,
     Receipt,
-    Recipe,
     Rejected,
     Rejection,
     RelayAlive,
@@ -47,6 +46,7 @@ from isles.proto.messages import (
     RelayFacts,
     Row,
     RunState,
+    ScreeningStats,
     Settle,
     VersionInfo,
     VersionReply,
@@ -137,17 +137,19 @@ MESSAGES_BY_NAME: dict[str, Message] = {
         base_version=16,
         parameters_digest="7a" * 32,
         update=BLOB,
-        recipe=Recipe(
+        recipe=MergeRecord(
             ingredients=(
-                Ingredient(
+                MergeInput(
                     id=ID, digest="5e" * 32, base_version=15, tokens=4096, steps=24, weight=2.0, clip=0.5, size_bytes=99
                 ),
             ),
             fraction=0.25,
             merge_rule="mean",
             settings_digest="9c" * 32,
-            conduct=Conduct(
-                habits=(Habit(learner="us-0", version=17, norm=0.5, steps=24, weight=2.0, rate=4096.0, tokens=8192),),
+            conduct=ScreeningStats(
+                habits=(
+                    LearnerStats(learner="us-0", version=17, norm=0.5, steps=24, weight=2.0, rate=4096.0, tokens=8192),
+                ),
                 usual_tokens=1024.0,
                 seen_unix=1e9,
             ),

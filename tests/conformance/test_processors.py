@@ -23,7 +23,7 @@ from isles.proto.codec.sums import row_sums, sum_of_squares
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import History, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import History, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run_record import FEATURES, SyncSettings
 
 GOLDEN = "5be12a08b0652b2e085f40a8dbf34535ca5e9e8efc9608a4c173fe7b3045b5b8"
@@ -47,8 +47,8 @@ SYNC = SyncSettings(outer_learning_rate=1.0, outer_momentum=0.0)
 
 def recipe_of(features, sync=SYNC, fraction=1.0):
     name, digest = ContributionId("a", 0, "ab" * 8, 1), digest_of(encode("fp32", DELTA))
-    one = Ingredient(id=name, digest=digest, base_version=0, tokens=1, steps=1, weight=1)
-    return Recipe(
+    one = MergeInput(id=name, digest=digest, base_version=0, tokens=1, steps=1, weight=1)
+    return MergeRecord(
         ingredients=(one,), fraction=fraction, merge_rule="rda", settings_digest=sync.digest, features=features
     )
 

@@ -52,7 +52,7 @@ LISTENERS = {
     "ops/chaos/proxy.py": "the links that stand in for a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
     "workers/integrations/session.py": "binds arguments to a signature, not a socket",
-    "ops/launcher/run_dir.py": "looks whether a port is free",
+    "ops/run_dir.py": "looks whether a port is free",
     "proto/transport/sockets.py": "inproc, by which a thread that waits is woken",
     "proto/transport/zmq_transport.py": "the broker's three sockets",
 }

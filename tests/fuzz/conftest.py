@@ -39,7 +39,6 @@ from isles.proto.messages import (
     Hello,
     Hint,
     History,
-    Ingredient,
     Init,
     Initialised,
     KeyInfo,
@@ -51,13 +50,14 @@ from isles.proto.messages import (
     List,
     Listing,
     Merged,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
     Pardon,
     Progress,
     RaiseBudget,
     Receipt,
-    Recipe,
     Rejected,
     Rejection,
     RelayAlive,
@@ -121,8 +121,8 @@ def _messages() -> tuple[Message, ...]:
     contribution = Contribution(
         id=ID, base_version=1, blob=BLOB, codec="int4", tokens=9, steps=2, seconds=1.5, cursor={3: 4}
     )
-    ingredient = Ingredient(id=ID, digest=BLOB.digest, base_version=1, tokens=9, steps=2, weight=0.5)
-    recipe = Recipe(ingredients=(ingredient,), fraction=0.5, merge_rule="mean", settings_digest="2" * 64)
+    ingredient = MergeInput(id=ID, digest=BLOB.digest, base_version=1, tokens=9, steps=2, weight=0.5)
+    recipe = MergeRecord(ingredients=(ingredient,), fraction=0.5, merge_rule="mean", settings_digest="2" * 64)
     version = VersionInfo(
         fragment=0, version=2, parameters_digest="1" * 64, update=BLOB, parameters=BLOB, recipe=recipe, epoch=1
     )

@@ -25,15 +25,15 @@ from isles.proto.messages import (
     Credit,
     Error,
     Fetch,
-    Ingredient,
     Init,
     Initialised,
     Lease,
     Leased,
     Merged,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
-    Recipe,
     Stored,
     Upload,
     VersionInfo,
@@ -181,10 +181,10 @@ class Honest:
         assert isinstance(self.finish(self.worker, offer_of(name, data, self.version), data), Accepted)
         update = f"update to version {self.version + 1} ".encode() * 300
         assert isinstance(self.finish(self.outer, Upload(blob=blob_of(update)), update), Stored)
-        ingredient = Ingredient(
+        ingredient = MergeInput(
             id=name, digest=blob_of(data).digest, base_version=self.version, tokens=10, steps=1, weight=1.0
         )
-        recipe = Recipe(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64)
+        recipe = MergeRecord(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64)
         commit = Commit(
             commit_id=f"{self.version:016x}", fragment=0, epoch=answer.epochs[0], base_version=self.version,
             parameters_digest="1" * 64, update=blob_of(update), recipe=recipe,

@@ -16,9 +16,9 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 from isles.brokers.store.places import read_store
+from isles.ops.format import amount, counted
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.stored_run import read_stored_run
-from isles.ops.terminal.format import amount, counted
 from isles.proto.messages import Done, Report
 from support.broker_pair import free_ports
 

@@ -23,7 +23,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from isles.workers.comm.run_record import requesting_id
-from isles.workers.training.identity import IDENTITY_NAME, IdentityLock, lock_assigned_id
+from isles.workers.identity import IDENTITY_NAME, IdentityLock, lock_assigned_id
 
 WAIT_SECONDS = 30.0
 """Bound of every wait here; nothing takes a tenth of it unless it is broken."""

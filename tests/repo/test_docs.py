@@ -23,9 +23,9 @@ from isles.ops.cli.main import run as run_isles
 from isles.ops.cli.options import flag_overrides
 from isles.ops.cli.up import HAS_KEYS
 from isles.ops.launcher import launch
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.planning.goodput.scenario import Scenario
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.ops.tail.timeline import TIMELINE_ONLY
 from isles.proto.config.loader import RENAMED_SETTINGS, Override, from_assignment, resolve, variable_name

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
 END_SECONDS = 20.0

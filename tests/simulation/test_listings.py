@@ -15,13 +15,13 @@ from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     BlobRef,
-    Conduct,
     Contribution,
-    Habit,
     LearnerInfo,
+    LearnerStats,
     Listing,
+    MergeRecord,
     Progress,
-    Recipe,
+    ScreeningStats,
     VersionInfo,
 )
 from isles.proto.run_record import Budget, SyncSettings
@@ -72,9 +72,11 @@ def contribution(learner: str, chance: random.Random) -> Contribution:
 
 
 def head(names: Collection[str]) -> VersionInfo:
-    habits = tuple(Habit(learner=name, version=1, norm=1.0, steps=10, weight=1e4, rate=1e3) for name in sorted(names))
-    conduct = Conduct(habits=habits, usual_tokens=1000.0, seen_unix=UNIX - 1.0)
-    recipe = Recipe(ingredients=(), fraction=0.5, merge_rule="mean", settings_digest="2" * 64, conduct=conduct)
+    habits = tuple(
+        LearnerStats(learner=name, version=1, norm=1.0, steps=10, weight=1e4, rate=1e3) for name in sorted(names)
+    )
+    conduct = ScreeningStats(habits=habits, usual_tokens=1000.0, seen_unix=UNIX - 1.0)
+    recipe = MergeRecord(ingredients=(), fraction=0.5, merge_rule="mean", settings_digest="2" * 64, conduct=conduct)
     return VersionInfo(fragment=0, version=1, parameters_digest="0" * 64, recipe=recipe)
 
 

@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.launcher.run_dir import bind_error
+from isles.ops.run_dir import bind_error
 
 ISLES = Path(sys.executable).with_name("isles")
 WAIT_SECONDS = 180

@@ -9,7 +9,7 @@ from isles.proto.codec import dispatch
 from isles.proto.errors import IslesError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Ingredient, Recipe
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES
 
 KINDS = ("gaussian", "sparse", "flat", "ties", "outliers", "binades", "tiny", "huge", "zeros")
@@ -57,10 +57,10 @@ def slices_of(*sizes):
 def recipe_of(count, sync, features=FEATURES):
     common = {"digest": "0" * 64, "base_version": 0, "tokens": 1, "steps": 1}
     inputs = tuple(
-        Ingredient(id=ContributionId(f"l{n:02}", 0, "ab" * 8, 1), weight=1 + n // 2 / 7, clip=0.9**n, **common)
+        MergeInput(id=ContributionId(f"l{n:02}", 0, "ab" * 8, 1), weight=1 + n // 2 / 7, clip=0.9**n, **common)
         for n in range(count)
     )
-    return Recipe(
+    return MergeRecord(
         ingredients=inputs, fraction=0.7, merge_rule=sync.merge_rule, settings_digest=sync.digest, features=features
     )
 

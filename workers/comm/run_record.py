@@ -18,11 +18,11 @@ from isles.proto.errors import ConfigError, RefusedError, unanswered
 from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welcome
 from isles.proto.run_record import RunRecord, Scalar
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.workers.identity import Identity, new_incarnation
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, PER_WORKER, adopt, adopt_custom
-from isles.workers.training.identity import Identity, new_incarnation
 
 SLICE_SECONDS: Final = 0.25
 """Longest wait between checks for a stop request."""

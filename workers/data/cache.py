@@ -6,15 +6,15 @@ import json
 import os
 import shutil
 import sys
+import uuid
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final
-
-from filelock import FileLock, Timeout
+from typing import IO, Any, Final
 
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
 from isles.proto.runtime.atomic_files import sync_descriptor
+from isles.proto.runtime.file_locks import NO_LOCKS, try_lock, wait_for_lock
 
 FORMAT_VERSION: Final = 2
 """Increase this when the same input would produce a different entry."""
@@ -47,18 +47,26 @@ def cached(key: object, build: Callable[[Path], dict[str, Any]]) -> tuple[Path, 
         return folder, metadata
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        lock = FileLock(folder.with_suffix(".lock"))
-        try:
-            held = lock.acquire(timeout=1)
-        except Timeout:
-            sys.stderr.write("Waiting for another process that is preparing the same data.\n")
-            held = lock.acquire()
-        with held:
-            return folder, _read(folder) or _write(folder, build)
+        with folder.with_suffix(".lock").open("a") as lock:
+            is_locked = _lock_entry(lock)
+            return folder, _read(folder) or _write(folder, build, is_locked=is_locked)
     except OSError as error:
         raise UsageError(
             f"Cannot write to the cache {folder.parent}: {error}. Set HF_HOME to a writable folder with free space."
         ) from error
+
+
+def _lock_entry(lock: IO[str]) -> bool:
+    """Wait for the entry's lock. Return False on a file system without locks."""
+    try:
+        if not try_lock(lock):
+            sys.stderr.write("Waiting for another process that is preparing the same data.\n")
+            wait_for_lock(lock)
+    except OSError as error:
+        if error.errno not in NO_LOCKS:
+            raise
+        return False
+    return True
 
 
 def _sizes(folder: Path) -> dict[str, int]:
@@ -73,8 +81,9 @@ def _read(folder: Path) -> dict[str, Any] | None:
         return None
 
 
-def _write(folder: Path, build: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:
-    partial = folder.with_suffix(".partial")
+def _write(folder: Path, build: Callable[[Path], dict[str, Any]], *, is_locked: bool) -> dict[str, Any]:
+    """Build the entry. Without the lock, each process builds its own copy, and the first complete one is kept."""
+    partial = folder.with_suffix(".partial" if is_locked else f".{uuid.uuid4().hex}.partial")
     for stale in (folder, partial):
         shutil.rmtree(stale, ignore_errors=True)
     partial.mkdir()
@@ -84,7 +93,11 @@ def _write(folder: Path, build: Callable[[Path], dict[str, Any]]) -> dict[str, A
         for path in partial.iterdir():
             with path.open("r+b") as file:
                 sync_descriptor(file.fileno())
-        partial.rename(folder)
+        try:
+            partial.rename(folder)
+        except OSError:
+            if _read(folder) is None:
+                raise
     finally:
         shutil.rmtree(partial, ignore_errors=True)
     return metadata

@@ -18,6 +18,7 @@ from isles.proto.run_record import Budget, RunRecord, Scalar
 from isles.workers.comm.run_end import PEER_STEP_SECONDS_MAX
 from isles.workers.data.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
+from isles.workers.identity import learner_seed
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import (
@@ -30,7 +31,6 @@ from isles.workers.integrations.loaders import (
 )
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.learner import Learner
-from isles.workers.training.identity import learner_seed
 
 FLUSH_SECONDS: Final = 0.05
 """Longest wait between checks for the end of the run."""

@@ -10,7 +10,7 @@ from torch import Tensor
 from isles.proto.errors import ConfigError
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype
 from isles.workers.models.causal_loss import IGNORE_INDEX, probe_tokens, probing
-from isles.workers.training.memory import is_out_of_memory
+from isles.workers.tensors.memory import is_out_of_memory
 
 LENGTH: Final = 12
 PREFIX: Final = 5

@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint
 
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
 from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
-from isles.workers.training.memory import is_out_of_memory
+from isles.workers.tensors.memory import is_out_of_memory
 
 IGNORE_INDEX: Final = -100
 """The label of a token that is not trained; torch's cross-entropy skips it."""

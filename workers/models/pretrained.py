@@ -25,7 +25,7 @@ from isles.workers.models.quantisation import is_4bit, loading_options, stored_f
 from isles.workers.models.structure import is_multimodal
 from isles.workers.models.token_rows import untrained_tokens
 from isles.workers.tasks.sharing import HUB_PREFIX
-from isles.workers.training.memory import is_out_of_memory
+from isles.workers.tensors.memory import is_out_of_memory
 
 CONFIG_FILES: Final = (
     "config.json",

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from isles.workers.training.lr_schedule import LearningRateSchedule
+    from isles.workers.optim.lr_schedule import LearningRateSchedule
 
 BUILT_IN: Final = "gpt"
 PRETRAINED: Final = "hf"

@@ -18,12 +18,12 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.extras import require_extra
 from isles.workers.models.causal_loss import IGNORE_INDEX
+from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.optim.muon import Muon, parameter_groups
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import recorded
-from isles.workers.training.lr_schedule import LearningRateSchedule
-from isles.workers.training.muon import Muon, parameter_groups
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
@@ -73,7 +73,7 @@ class ConfiguredTask:
         groups = [group for group in groups if group["params"]]
         if settings.optimizer == "adamw_8bit":
             require_extra("bitsandbytes", "--optimizer adamw_8bit")
-            from isles.workers.training.adamw_8bit import AdamW8bitWithEmbeddings
+            from isles.workers.optim.adamw_8bit import AdamW8bitWithEmbeddings
 
             optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
             return optimizer

@@ -28,7 +28,7 @@ CONCORDANCE_MIN: Final = 0.9
 """Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
 SAMPLE_VALUES: Final = 1024
 """Target sample size per tensor. At most twice as many values are compared."""
-PLAIN: Final = ("torch.optim", "isles.workers.training.muon")
+PLAIN: Final = ("torch.optim", "isles.workers.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
 _NO_COPIES: Final = nullcontext()
 

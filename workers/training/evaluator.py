@@ -36,9 +36,9 @@ from isles.workers.tasks.base import PRETRAINED, Task
 from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, log_device
 from isles.workers.tensors.inspection import check_frozen
+from isles.workers.tensors.memory import explain_out_of_memory
 from isles.workers.training.device_memory import measure_device, release_cache
 from isles.workers.training.kept_models import KeptModels
-from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.memory_estimate import StepShape
 from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision

@@ -19,9 +19,9 @@ from torch._subclasses.fake_tensor import DataDependentOutputException, DynamicO
 
 from isles.workers.models.blocks import find_blocks
 from isles.workers.models.causal_loss import CHUNK_LOGITS
+from isles.workers.optim.muon import parameter_groups
 from isles.workers.settings import Parallel, Precision
 from isles.workers.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
-from isles.workers.training.muon import parameter_groups
 from isles.workers.training.precision import AUTOCAST_DTYPES, autocast
 from isles.workers.training.tensor_memory import TensorMemory, TooManyOperationsError, skipping_repeats
 

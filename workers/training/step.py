@@ -19,8 +19,8 @@ from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.configured import MicroBatchTask
 from isles.workers.tasks.micro_batches import Part
+from isles.workers.tensors.memory import is_out_of_memory
 from isles.workers.training.device_memory import release_cache
-from isles.workers.training.memory import is_out_of_memory
 from isles.workers.training.memory_plan import MemoryPlan, initial_plan
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.precision import autocast, choose_precision

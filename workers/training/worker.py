@@ -31,15 +31,15 @@ from isles.workers.comm.run_record import (
     task_name,
 )
 from isles.workers.data.sampler import ExampleSampler
+from isles.workers.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.configured import build_on
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
+from isles.workers.tensors.memory import explain_out_of_memory
 from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.await_run import read_or_await
-from isles.workers.training.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
-from isles.workers.training.memory import explain_out_of_memory
 from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks

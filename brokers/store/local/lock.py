@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 from contextlib import suppress
@@ -11,6 +10,7 @@ from typing import Final
 
 from isles.brokers.store.errors import store_error
 from isles.proto.errors import StoreLockedError, UsageError
+from isles.proto.runtime.file_locks import try_lock
 
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -27,16 +27,16 @@ class StoreLock:
             text = f"The store folder {folder} cannot be used ({error}). Fix it or choose another."
             raise store_error(text, error, folder) from error
         try:
-            fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            self.release()
-            raise StoreLockedError(
-                f"another broker is using the store folder {folder}: stop it, or give this one a folder of its own"
-            ) from error
+            is_ours = try_lock(self._handle)
         except OSError as error:
             self.release()
             text = f"the store folder {folder} cannot be locked ({error}): put it on a file system that has locks"
             raise store_error(text, error, folder) from error
+        if not is_ours:
+            self.release()
+            raise StoreLockedError(
+                f"another broker is using the store folder {folder}: stop it, or give this one a folder of its own"
+            )
         with suppress(OSError):  # a store on a full disk must still open
             os.ftruncate(self._handle, 0)
             os.write(self._handle, f"{_kernel_id()} {socket.gethostname()}".encode())
@@ -58,13 +58,11 @@ def refuse_remote_holder(folder: Path) -> None:
         kernel, _, host = file.read().partition(" ")
         if not host or kernel == _kernel_id():
             return
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(file, is_shared=True):
             raise UsageError(
                 f"The store {folder} is in use on another machine ({host}), and its SQLite index cannot be read safely "
                 "over a shared disk. Run this command on that machine, or stop the broker first."
-            ) from None
+            )
 
 
 def _kernel_id() -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from isles.ops.terminal.format import make_table
+from isles.ops.format import make_table
 from isles.proto.errors import OutOfMemoryError
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.configured import MicroBatchTask

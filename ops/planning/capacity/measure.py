@@ -19,7 +19,7 @@ from isles.proto.codec.parallel import vector_digest
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import BlobRef, Contribution, Ingredient, Recipe
+from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 
 VALUES_MIN: Final = 1 << 16
@@ -66,9 +66,9 @@ class _Fragment:
     def _merge(self, payload: bytes, blob: BlobRef, count: int) -> bytes:
         sync, ids = self._sync, [ContributionId(f"site-{number}", 0, "ab" * 8, 1) for number in range(count)]
         ingredients = tuple(
-            Ingredient(id=one, digest=digest_of(payload), base_version=0, tokens=1, steps=1, weight=1.0) for one in ids
+            MergeInput(id=one, digest=digest_of(payload), base_version=0, tokens=1, steps=1, weight=1.0) for one in ids
         )
-        recipe = Recipe(
+        recipe = MergeRecord(
             ingredients=ingredients,
             fraction=1.0,
             merge_rule=sync.merge_rule,

@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from isles.ops.format import amount, bytes_text, counted, make_table, seconds_text
 from isles.ops.planning.capacity.model import (
     BROKER_GBIT,
     Load,
@@ -20,7 +21,6 @@ from isles.ops.planning.capacity.model import (
     value_bits,
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
-from isles.ops.terminal.format import amount, bytes_text, counted, make_table, seconds_text
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -6,10 +6,10 @@ import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from isles.ops.format import amount, make_table, seconds_text
 from isles.ops.planning.goodput.published import differences, published
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import SYSTEM_NAMES
-from isles.ops.terminal.format import amount, make_table, seconds_text
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -19,7 +19,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import SilentLogger
-from isles.workers.training.identity import IDENTITY_NAME
+from isles.workers.identity import IDENTITY_NAME
 from isles.workers.training.worker import serve
 
 if TYPE_CHECKING:

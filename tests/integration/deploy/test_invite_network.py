@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 pytestmark = pytest.mark.long
 

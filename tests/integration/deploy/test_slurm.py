@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 STAND_INS = {
     "srun": """

@@ -12,7 +12,7 @@ from integration.distributed.rank_pool import WAIT_SECONDS, RankPool
 from torch import distributed as dist
 
 from isles import Budget, SyncSettings
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from isles.proto.observability.logs import make_logger
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -20,7 +20,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from isles import Budget
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.proto.messages import AskStatus, RaiseBudget
 from isles.proto.observability.logs import ListLogger

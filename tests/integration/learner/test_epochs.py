@@ -16,8 +16,8 @@ from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm import thread
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import ShardPlan, ShardReader
+from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
-from isles.workers.training.lr_schedule import LearningRateSchedule
 from isles.workers.training.trainer import Trainer
 
 WAIT_SECONDS = 60

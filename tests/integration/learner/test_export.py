@@ -16,8 +16,8 @@ from torch import nn
 
 from isles.ops.cli import export
 from isles.ops.cli.export import broker_of, read_description, stream_parameters, write_parameters
-from isles.ops.launcher.run_dir import RunFolder
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
+from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.runtime.clock import SystemClock

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.manifest import Manifest, Role
-from isles.proto.messages import AskHistory, History, Recipe
+from isles.proto.messages import AskHistory, History, MergeRecord
 from isles.proto.observability.logs import ListLogger
 from isles.workers.comm.global_parameters import GlobalParameters
 
@@ -291,14 +291,14 @@ def assert_close(found: Tensor, expected: Tensor, name: str) -> None:
     torch.testing.assert_close(found.double(), expected, rtol=relative, atol=1e-6, msg=lambda text: f"{name}: {text}")
 
 
-def recipes(world: Any, fragment: int) -> list[Recipe]:
+def recipes(world: Any, fragment: int) -> list[MergeRecord]:
     """Of version 1 and up."""
     reply = world.ask(AskHistory(fragment=fragment, first=1, num_max=9))
     assert isinstance(reply, History)
     return [info.recipe for info in reply.versions if info.recipe is not None]
 
 
-def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: list[Recipe]) -> list[Tensor]:
+def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: list[MergeRecord]) -> list[Tensor]:
     """Versions 0 and up in double precision, from what the learners had before and after their steps.
 
     `work` is learner -> what it had before minus what it had after, all of which is in its one contribution.

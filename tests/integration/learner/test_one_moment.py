@@ -13,7 +13,7 @@ import pytest
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
-from isles.workers.training.lr_schedule import LearningRateSchedule
+from isles.workers.optim.lr_schedule import LearningRateSchedule
 
 SHARD = 3
 PATIENCE_SECONDS = 30.0

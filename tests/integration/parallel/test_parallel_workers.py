@@ -13,7 +13,7 @@ import torch
 
 from isles.ops.chaos.targets import birth_of
 from isles.ops.launcher.rank_group import LOOPBACK_INTERFACE
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 DEVICE = "--device=cuda" if torch.cuda.device_count() >= 3 else "--device=cpu"

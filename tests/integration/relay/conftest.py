@@ -29,14 +29,14 @@ from isles.proto.messages import (
     Commit,
     Contribution,
     Hello,
-    Ingredient,
     Init,
     Initialised,
     Lease,
     Leased,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
-    Recipe,
     Role,
     Status,
     Stored,
@@ -331,7 +331,7 @@ def commit() -> Callable[..., BlobRef]:
         assert isinstance(leased, Leased)
         assert isinstance(outer.ask(Upload(blob=blob_of(update)), update), Stored)
         ingredients = tuple(
-            Ingredient(id=one.id, digest=one.blob.digest, base_version=0, tokens=1, steps=1, weight=1.0)
+            MergeInput(id=one.id, digest=one.blob.digest, base_version=0, tokens=1, steps=1, weight=1.0)
             for one in sorted((offer.contribution for offer in offers), key=lambda one: one.id)
         )
         message = Commit(
@@ -342,7 +342,7 @@ def commit() -> Callable[..., BlobRef]:
             parameters_digest="1" * 64,
             optimizer_digest="3" * 64,
             update=blob_of(update),
-            recipe=Recipe(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
+            recipe=MergeRecord(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
         )
         outer.ask(message)
         return blob_of(update)

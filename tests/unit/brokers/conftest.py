@@ -14,14 +14,14 @@ from isles.proto.messages import (
     Commit,
     Committed,
     Contribution,
-    Ingredient,
     Init,
     Initialised,
     Lease,
     Leased,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
-    Recipe,
     Stored,
     Upload,
     VersionInfo,
@@ -174,7 +174,7 @@ def commit_of() -> Callable[..., Commit]:
         update: bytes = b"update",
     ) -> Commit:
         ingredients = tuple(
-            Ingredient(
+            MergeInput(
                 id=contribution.id,
                 digest=contribution.blob.digest,
                 base_version=contribution.base_version,
@@ -192,7 +192,7 @@ def commit_of() -> Callable[..., Commit]:
             parameters_digest="1" * 64,
             update=blob_of(update),
             optimizer_digest="3" * 64,
-            recipe=Recipe(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest="2" * 64),
+            recipe=MergeRecord(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest="2" * 64),
         )
 
     return make

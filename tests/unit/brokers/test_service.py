@@ -33,14 +33,14 @@ from isles.proto.messages import (
     Heads,
     Hello,
     History,
-    Ingredient,
     Init,
     Initialised,
     Lease,
     Leased,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
-    Recipe,
     Status,
     Stored,
     Upload,
@@ -114,7 +114,7 @@ def test_the_golden_path_from_nothing_to_a_version_that_is_fetched(house: House,
     assert isinstance(house.ask(worker, Offer(contribution=contribution), delta), Accepted)
     assert isinstance(house.ask(outer, Lease(fragments=(0, 1))), Leased)
     assert isinstance(house.ask(outer, Upload(blob=blob_of(update)), update), Stored)
-    ingredient = Ingredient(
+    ingredient = MergeInput(
         id=contribution.id, digest=contribution.blob.digest, base_version=0, tokens=10, steps=1, weight=100.0
     )
     commit = Commit(
@@ -124,7 +124,7 @@ def test_the_golden_path_from_nothing_to_a_version_that_is_fetched(house: House,
         base_version=0,
         parameters_digest="1" * 64,
         update=blob_of(update),
-        recipe=Recipe(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
+        recipe=MergeRecord(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
     )
     assert isinstance(house.ask(outer, commit), Committed)
     reply = house.ask(worker, AskVersion(fragment=0, base_version=0))

@@ -3,8 +3,8 @@
 import pytest
 
 from isles.ops.admin.reconfigure import changed, differences, record_overrides
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import plan_script
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
 from isles.proto.config.loader import resolve

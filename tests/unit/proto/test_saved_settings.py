@@ -10,7 +10,7 @@ import pytest
 from isles.ops.admin.reconfigure import record_overrides
 from isles.ops.cli.history import as_json
 from isles.ops.launcher.run_config import merge_with_stored, with_derived
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.automatic import AUTO_SETTINGS, FIXED_BY, automatic_keys

@@ -26,7 +26,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
-from isles.workers.training.identity import Identity
+from isles.workers.identity import Identity
 
 HOME, RELAY = "tcp://home.invalid:7700", "tcp://relay.invalid:7700"
 Make = Callable[..., Learner]

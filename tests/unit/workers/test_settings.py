@@ -12,9 +12,9 @@ from pydantic import ValidationError
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
+from isles.workers.identity import host_name, lock_learner_id
 from isles.workers.settings import RANK_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tensors.device import choose_device
-from isles.workers.training.identity import host_name, lock_learner_id
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
@@ -113,7 +113,7 @@ def test_a_name_that_another_process_trains_under_is_refused(tmp_path: Path) -> 
 FORK = """
 import os, sys
 from pathlib import Path
-from isles.workers.training.identity import lock_learner_id
+from isles.workers.identity import lock_learner_id
 
 claim = lock_learner_id("us-0", Path(sys.argv[1]), host="node7")
 has_begun, may_end = os.pipe(), os.pipe()

@@ -35,12 +35,12 @@ from isles.proto.messages import (
     Leased,
     Leave,
     List,
+    MergeRecord,
     Message,
     Offer,
     Pardon,
     Progress,
     RaiseBudget,
-    Recipe,
     RelayBeat,
     Report,
     Role,
@@ -69,7 +69,7 @@ ROLES: tuple[Role, ...] = get_args(Role)
 def messages(record_init: Init) -> dict[type[Message], Message]:
     """One of each message that needs a session."""
     contribution = Contribution(id=ID, base_version=0, blob=BLOB, codec="int4", tokens=1, steps=1, seconds=1.0)
-    recipe = Recipe(ingredients=(), fraction=1.0, merge_rule="mean", settings_digest="2" * 64)
+    recipe = MergeRecord(ingredients=(), fraction=1.0, merge_rule="mean", settings_digest="2" * 64)
     made: list[Message] = [
         record_init,
         Progress(),

@@ -15,13 +15,13 @@ from isles.proto.messages import (
     LEARNERS_MAX,
     AskHistory,
     AskVersion,
-    Conduct,
-    Habit,
     History,
-    Ingredient,
+    LearnerStats,
     List,
     Listing,
-    Recipe,
+    MergeInput,
+    MergeRecord,
+    ScreeningStats,
     VersionInfo,
     VersionReply,
     pack,
@@ -67,7 +67,7 @@ def test_a_long_history_comes_in_parts_that_fit_a_header(
 
 def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() -> None:
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=ContributionId(f"{number:0>{NAME_LENGTH_MAX}}", 4095, "ab" * 8, COUNT_MAX),
             digest="5e" * 32,
             base_version=COUNT_MAX,
@@ -80,7 +80,7 @@ def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() ->
         for number in range(LEARNERS_MAX)
     )
     habits = tuple(
-        Habit(
+        LearnerStats(
             learner=one.id.learner,
             version=COUNT_MAX,
             norm=1 / 3,
@@ -92,8 +92,10 @@ def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() ->
         )
         for one in ingredients
     )
-    conduct = Conduct(habits=habits, usual_tokens=1 / 3, seen_unix=1 / 3)
-    recipe = Recipe(ingredients=ingredients, fraction=1.0, merge_rule="rda", settings_digest="5e" * 32, conduct=conduct)
+    conduct = ScreeningStats(habits=habits, usual_tokens=1 / 3, seen_unix=1 / 3)
+    recipe = MergeRecord(
+        ingredients=ingredients, fraction=1.0, merge_rule="rda", settings_digest="5e" * 32, conduct=conduct
+    )
     longest = len(
         pack(History(versions=(VersionInfo(fragment=0, version=1, parameters_digest="5e" * 32, recipe=recipe),)))
     )

@@ -13,8 +13,8 @@ from isles.ops.audit.collect import _replayed, logged, logged_in
 from isles.ops.audit.invariants import HeldVersion, RelayEntry
 from isles.ops.chaos.report import damaged_before, read_logs
 from isles.ops.cli.check import read_lines
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.monitor.logs import LogReader, parse, unix_of
+from isles.ops.run_dir import RunFolder, State
 from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId

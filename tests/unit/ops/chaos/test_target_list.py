@@ -13,7 +13,7 @@ from isles.ops.chaos.target_list import Target, TargetList, targets_of, targets_
 from isles.ops.cli.chaos_options import RANDOM, read_plan
 from isles.ops.cli.options import load_config
 from isles.ops.launcher.launch import commands
-from isles.ops.launcher.run_dir import RunFolder, State
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Override
 from isles.proto.errors import ConfigError

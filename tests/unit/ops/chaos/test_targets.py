@@ -16,7 +16,7 @@ import pytest
 from isles.ops.chaos import targets
 from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import FolderTargets, birth_of, send_signal
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 
 

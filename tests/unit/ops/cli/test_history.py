@@ -35,7 +35,7 @@ from isles.ops.monitor.rejections import find_rejections
 from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId
-from isles.proto.messages import BlobRef, Contribution, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 OLD, NEW = SyncSettings(num_fragments=1), SyncSettings(num_fragments=1, interval_steps=9, codec_up="int8")
@@ -51,7 +51,7 @@ def make_id(learner: str, number: int) -> ContributionId:
 
 def make_version(number: int, learners: tuple[str, ...], sync: SyncSettings, **fields: Any) -> VersionInfo:
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=make_id(learner, number),
             digest=BLOB.digest,
             base_version=max(0, number - 3),
@@ -61,7 +61,7 @@ def make_version(number: int, learners: tuple[str, ...], sync: SyncSettings, **f
         )
         for learner in learners
     )
-    recipe = Recipe(
+    recipe = MergeRecord(
         ingredients=ingredients,
         fraction=0.25,
         merge_rule="mean",

@@ -9,7 +9,7 @@ import pytest
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli.main import run
 from isles.ops.cli.options import load_config
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.proto.auth.key_files import read_client_key, read_invite
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError

@@ -8,7 +8,7 @@ from isles.ops.cli import main
 from isles.ops.launcher import gpus
 from isles.ops.launcher.launch import Launch
 from isles.ops.launcher.run_config import merge_with_stored, with_default_workers, with_derived
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.run_record import Budget, RunRecord, SyncSettings

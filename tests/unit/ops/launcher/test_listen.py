@@ -7,7 +7,7 @@ import pytest
 from isles.brokers.settings import BrokerSettings
 from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.restart_policy import ChildExited, Observed, RestartPolicy
-from isles.ops.launcher.run_dir import choose_address
+from isles.ops.run_dir import choose_address
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve
 from isles.proto.errors import UsageError

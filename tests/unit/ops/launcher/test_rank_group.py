@@ -7,7 +7,7 @@ import pytest
 
 from isles.ops.launcher.child_process import ScriptProcess
 from isles.ops.launcher.rank_group import RankGroup
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.launcher.report import next_steps
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.proto.run_record import Budget
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from isles.ops.launcher.prepare import derived_keys, with_absolute_paths
 from isles.ops.launcher.run_config import merge_with_stored, with_derived
-from isles.ops.launcher.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 

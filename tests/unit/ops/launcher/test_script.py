@@ -15,8 +15,8 @@ from isles.ops.launcher.restart_policy import (
     Terminate,
     Tick,
 )
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.script import default_run_dir, plan_script
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.workers import environment
 

@@ -14,8 +14,8 @@ from isles.ops.launcher.summary import (
     chosen_evenly,
     summarise,
 )
+from isles.ops.launcher.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.summary import render_summary
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
 
 KEYS = {

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from isles.ops.launcher.finalize import STATUS_SECONDS, Finalizer
+from isles.ops.launcher.live import SilentDisplay, View
 from isles.ops.launcher.restart_policy import RestartPolicy, Tick
-from isles.ops.launcher.run_dir import RunFolder, State
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultProgress
-from isles.ops.terminal.live import SilentDisplay, View
 from isles.proto.client.protocol import Refused
 from isles.proto.messages import LearnerInfo, ReportInfo, Status
 from isles.proto.observability.logs import ListLogger

@@ -12,11 +12,11 @@ from isles.brokers.service import serve
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.places import lock_store
 from isles.ops.cli import main
-from isles.ops.launcher.run_dir import choose_address, ports_of
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.series import POINTS_MAX, ThinnedSeries, Trends
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Point
+from isles.ops.run_dir import choose_address, ports_of
 from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
 from support.releases import ARCHIVES

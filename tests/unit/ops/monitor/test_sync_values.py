@@ -20,7 +20,7 @@ from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.status import render_line, render_screen
 from isles.proto.automatic import AUTO_GRACE, FIXED_BY
 from isles.proto.ids import ContributionId
-from isles.proto.messages import Ingredient, LearnerInfo, LeaseInfo, Recipe, Sample, VersionInfo
+from isles.proto.messages import LearnerInfo, LeaseInfo, MergeInput, MergeRecord, Sample, VersionInfo
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 DIGEST, TOKEN = "0" * 64, "cd" * 8
@@ -29,8 +29,8 @@ RECORD = RunRecord(
     run="demo", seed=1, sync=SYNC, budget=Budget(tokens=1000), manifest_digest=DIGEST, manifest="{}",
     features=tuple(FIXED_BY), bandwidth_mbit=20,
 )  # fmt: skip
-INPUT = Ingredient(id=ContributionId("a", 0, TOKEN, 1), digest=DIGEST, base_version=0, tokens=5, steps=5, weight=1)
-FIXED = Recipe(
+INPUT = MergeInput(id=ContributionId("a", 0, TOKEN, 1), digest=DIGEST, base_version=0, tokens=5, steps=5, weight=1)
+FIXED = MergeRecord(
     ingredients=(INPUT,),
     fraction=1,
     merge_rule="mean",

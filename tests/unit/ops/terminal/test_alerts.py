@@ -9,10 +9,10 @@ import pytest
 from rich.console import Console
 
 from isles.ops.cli.status import as_json
+from isles.ops.launcher.live import View, progress_line
+from isles.ops.launcher.live import render as render_view
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.alerts import alert_lines
-from isles.ops.terminal.live import View, progress_line
-from isles.ops.terminal.live import render as render_view
 from isles.ops.terminal.status import render
 from isles.proto.messages import LearnerInfo, RelayFacts, RelayInfo, Status, StoreInfo, WarningInfo
 from isles.proto.run_record import Budget

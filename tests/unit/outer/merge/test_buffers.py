@@ -10,7 +10,7 @@ import pytest
 from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.outer.rounds.merge_record import make_merge_record
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
+from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 VARIANCE = 0.05
@@ -36,7 +36,7 @@ class Fleet:
     def train(self, num_steps: int) -> None:
         self.lives = VARIANCE + (self.lives - VARIANCE) * DECAY**num_steps
 
-    def recipe(self, members: Sequence[int], *, base_version: int, head_version: int) -> Recipe:
+    def recipe(self, members: Sequence[int], *, base_version: int, head_version: int) -> MergeRecord:
         """Of a round of these members."""
         return make_merge_record(
             [self._make_contribution(self.infos[member].learner, base_version=base_version) for member in members],

@@ -15,7 +15,7 @@ from isles.outer.merge.rules import CHUNK_VALUES, DIRECTION_NORM_MIN, Peaks, l2_
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Ingredient, Recipe
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
@@ -35,9 +35,9 @@ def recipe_of(
     sync: SyncSettings = MEAN,
     *,
     clips: Sequence[float] | None = None,
-) -> Recipe:
+) -> MergeRecord:
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=ContributionId(f"l{index:04}", 0, "ab" * 8, 1),
             digest="0" * 64,
             base_version=0,
@@ -48,11 +48,14 @@ def recipe_of(
         )
         for index, weight in enumerate(weights)
     )
-    return Recipe(ingredients=ingredients, fraction=1.0, merge_rule=sync.merge_rule, settings_digest=sync.digest)
+    return MergeRecord(ingredients=ingredients, fraction=1.0, merge_rule=sync.merge_rule, settings_digest=sync.digest)
 
 
 def merge(
-    deltas: Sequence[Vector], recipe: Recipe, slices: Sequence[TensorSlice] | None = None, sync: SyncSettings = MEAN
+    deltas: Sequence[Vector],
+    recipe: MergeRecord,
+    slices: Sequence[TensorSlice] | None = None,
+    sync: SyncSettings = MEAN,
 ) -> Vector:
     accumulator = start_merge(recipe, slices or one_slice(deltas[0].size), sync)
     for delta in deltas:
@@ -68,7 +71,7 @@ def norms_of(delta: Vector, slices: Sequence[TensorSlice] = SLICES) -> list[floa
     return [float(np.linalg.norm(delta[one.start : one.stop].astype(np.float64))) for one in slices]
 
 
-def rda_reference(deltas: Sequence[Vector], recipe: Recipe, slices: Sequence[TensorSlice]) -> tuple[Wide, Wide]:
+def rda_reference(deltas: Sequence[Vector], recipe: MergeRecord, slices: Sequence[TensorSlice]) -> tuple[Wide, Wide]:
     """Radial-directional averaging in double precision, tensor by tensor, and the tolerance of each value.
 
     The shorter the mean direction u, the more of what singles round away is in it.

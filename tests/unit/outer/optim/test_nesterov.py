@@ -25,16 +25,16 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
-from isles.proto.messages import Ingredient, Recipe
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 EXACT = SyncSettings(codec_up="fp32", codec_down="fp32", merge_rule="mean", outer_learning_rate=0.7, outer_momentum=0.9)
 
 
-def recipe_of(weights: Sequence[float], fraction: float = 1.0, sync: SyncSettings = EXACT) -> Recipe:
+def recipe_of(weights: Sequence[float], fraction: float = 1.0, sync: SyncSettings = EXACT) -> MergeRecord:
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=ContributionId(f"l{index:02}", 0, "ab" * 8, 1),
             digest="0" * 64,
             base_version=0,
@@ -45,7 +45,7 @@ def recipe_of(weights: Sequence[float], fraction: float = 1.0, sync: SyncSetting
         for index, weight in enumerate(weights)
     )
     rule, digest = sync.merge_rule, sync.digest
-    return Recipe(ingredients=ingredients, fraction=fraction, merge_rule=rule, settings_digest=digest)
+    return MergeRecord(ingredients=ingredients, fraction=fraction, merge_rule=rule, settings_digest=digest)
 
 
 def random_vector(seed: int, num_values: int = 1000, scale: float = 1.0) -> Vector:
@@ -56,11 +56,11 @@ def slices_of(num_values: int) -> tuple[TensorSlice, ...]:
     return (TensorSlice("only", 0, num_values, (num_values,)),)
 
 
-def next_version(state: FragmentState, deltas: Sequence[Vector], recipe: Recipe, sync: SyncSettings) -> NewVersion:
+def next_version(state: FragmentState, deltas: Sequence[Vector], recipe: MergeRecord, sync: SyncSettings) -> NewVersion:
     return make_version(state, deltas, recipe, sync, slices_of(state.parameters.size))
 
 
-def reference(state: FragmentState, deltas: list[Vector], recipe: Recipe, sync: SyncSettings) -> tuple[Any, Any]:
+def reference(state: FragmentState, deltas: list[Vector], recipe: MergeRecord, sync: SyncSettings) -> tuple[Any, Any]:
     """The parameters plus remainder, and the momentum, in double precision and in the order of the formulas."""
     wide = [delta.astype(np.float64) for delta in deltas]
     weights = [ingredient.weight for ingredient in recipe.ingredients]

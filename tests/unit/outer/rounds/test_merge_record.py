@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from isles.outer.rounds.merge_record import make_merge_record, merge_record_error
-from isles.proto.messages import Averages, Contribution, LearnerInfo, Recipe
+from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord
 from isles.proto.run_record import SyncSettings
 
 SYNC = SyncSettings(merge_rule="mean")
@@ -22,18 +22,18 @@ TIMES: dict[str, Any] = {
 
 
 @pytest.fixture
-def recipe(make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]) -> Recipe:
+def recipe(make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]) -> MergeRecord:
     merged = [make_contribution("b", 9), make_contribution("a", 10)]
     return make_merge_record(merged, [make_learner(name) for name in "abcd"], SYNC, **TIMES)
 
 
-def test_a_recipe_lists_its_ingredients_in_id_order(recipe: Recipe) -> None:
+def test_a_recipe_lists_its_ingredients_in_id_order(recipe: MergeRecord) -> None:
     assert [ingredient.id.learner for ingredient in recipe.ingredients] == ["a", "b"]
     assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
     assert [ingredient.clip for ingredient in recipe.ingredients] == [1.0, 1.0]
 
 
-def test_a_recipe_carries_fraction_rule_settings_and_times(recipe: Recipe) -> None:
+def test_a_recipe_carries_fraction_rule_settings_and_times(recipe: MergeRecord) -> None:
     assert recipe.fraction == 0.5
     assert recipe.merge_rule == "mean"
     assert recipe.settings_digest == SYNC.digest
@@ -51,10 +51,10 @@ def test_without_fractional_steps_every_round_takes_a_full_one(
 @pytest.fixture
 def two(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
-) -> Callable[..., Recipe]:
+) -> Callable[..., MergeRecord]:
     """The recipe of a fresh contribution and one with an old base, among four equal learners."""
 
-    def make(sync: SyncSettings, **fields: Any) -> Recipe:
+    def make(sync: SyncSettings, **fields: Any) -> MergeRecord:
         fresh, old = make_contribution("a", base_version=8), make_contribution("b", base_version=5)
         return make_merge_record(
             [old, fresh], [make_learner(name) for name in "abcd"], sync, **{**TIMES, "head_version": 8, **fields}
@@ -63,23 +63,23 @@ def two(
     return make
 
 
-def test_an_old_base_counts_less_by_the_power_of_the_versions_behind(two: Callable[..., Recipe]) -> None:
+def test_an_old_base_counts_less_by_the_power_of_the_versions_behind(two: Callable[..., MergeRecord]) -> None:
     recipe = two(SyncSettings(merge_rule="mean", staleness_exponent=0.5))
     assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 50_000.0]
     assert recipe.fraction == pytest.approx(0.5 * 0.75)
 
 
-def test_a_discount_leaves_the_others_of_the_round_what_they_had(two: Callable[..., Recipe]) -> None:
+def test_a_discount_leaves_the_others_of_the_round_what_they_had(two: Callable[..., MergeRecord]) -> None:
     plain, discounted = two(SYNC), two(SyncSettings(merge_rule="mean", staleness_exponent=1.0))
 
-    def effects(recipe: Recipe) -> list[float]:
+    def effects(recipe: MergeRecord) -> list[float]:
         total = sum(ingredient.weight for ingredient in recipe.ingredients)
         return [recipe.fraction * ingredient.weight / total for ingredient in recipe.ingredients]
 
     assert effects(discounted) == pytest.approx([effects(plain)[0], effects(plain)[1] / 4])
 
 
-def test_without_an_exponent_the_base_does_not_matter(two: Callable[..., Recipe]) -> None:
+def test_without_an_exponent_the_base_does_not_matter(two: Callable[..., MergeRecord]) -> None:
     recipe = two(SYNC)
     assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
     assert recipe.fraction == 0.5
@@ -109,12 +109,14 @@ def test_a_published_method_takes_late_work_as_its_paper_does(
     assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
 
 
-def test_a_recipe_carries_the_rate_of_its_step(two: Callable[..., Recipe]) -> None:
+def test_a_recipe_carries_the_rate_of_its_step(two: Callable[..., MergeRecord]) -> None:
     assert two(SYNC, learning_rate=0.25).learning_rate == 0.25
     assert two(SYNC).learning_rate is None
 
 
-def test_buffers_take_a_part_of_a_step_in_a_partial_round_whatever_the_settings(two: Callable[..., Recipe]) -> None:
+def test_buffers_take_a_part_of_a_step_in_a_partial_round_whatever_the_settings(
+    two: Callable[..., MergeRecord],
+) -> None:
     for sync in (SYNC, SyncSettings(merge_rule="mean", has_fractional_steps=False)):
         recipe = two(sync, is_buffers=True)
         left = 0.75**3  # of the old one's way, three versions later
@@ -145,7 +147,7 @@ def test_the_digest_of_the_settings_tells_different_ones_apart() -> None:
     assert SYNC.digest != SyncSettings(merge_rule="mean", outer_learning_rate=0.71).digest
 
 
-def test_a_recipe_of_this_run_has_no_fault(recipe: Recipe) -> None:
+def test_a_recipe_of_this_run_has_no_fault(recipe: MergeRecord) -> None:
     assert merge_record_error(recipe, SYNC) is None
 
 
@@ -158,12 +160,12 @@ def test_a_recipe_of_this_run_has_no_fault(recipe: Recipe) -> None:
         ({"fraction": 0.0}, "step fraction is 0"),
     ],
 )
-def test_a_recipe_that_cannot_be_followed_is_named(changes: dict[str, Any], word: str, recipe: Recipe) -> None:
+def test_a_recipe_that_cannot_be_followed_is_named(changes: dict[str, Any], word: str, recipe: MergeRecord) -> None:
     fault = merge_record_error(recipe.model_copy(update=changes), SYNC)
     assert fault is not None
     assert word in fault
 
 
-def test_ingredients_out_of_order_are_a_fault(recipe: Recipe) -> None:
+def test_ingredients_out_of_order_are_a_fault(recipe: MergeRecord) -> None:
     backwards = recipe.model_copy(update={"ingredients": recipe.ingredients[::-1]})
     assert "order" in str(merge_record_error(backwards, SYNC))

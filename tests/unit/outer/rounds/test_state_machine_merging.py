@@ -25,7 +25,7 @@ from isles.proto.messages import (
     Committed,
     Contribution,
     LearnerInfo,
-    Recipe,
+    MergeRecord,
     Stale,
 )
 
@@ -102,7 +102,7 @@ def test_the_averages_go_on_where_the_last_version_left_them(
     make_bench: MakeBench, rows: list[Contribution], learners: list[LearnerInfo]
 ) -> None:
     before = Averages(step_seconds=0.6, quorum_seconds=1.0, sync_seconds=2.0)
-    recipe = Recipe(ingredients=(), fraction=1.0, merge_rule="mean", settings_digest="0" * 64, averages=before)
+    recipe = MergeRecord(ingredients=(), fraction=1.0, merge_rule="mean", settings_digest="0" * 64, averages=before)
     bench = make_bench(overlap_steps=10.0, grace_share=0.5, grace_min_seconds=0.0, grace_max_seconds=100.0)
     bench.look(rows[:1], learners, 5, recipe=recipe)
     bench.clock.advance(1.0)

@@ -9,7 +9,7 @@ import pytest
 
 from isles.outer.rounds.events import Merge, Merged, PayloadScreened, Plan, RejectContributions
 from isles.outer.rounds.state_machine import State
-from isles.proto.messages import Committed, Contribution, LearnerInfo, Recipe, Settled
+from isles.proto.messages import Committed, Contribution, LearnerInfo, MergeRecord, Settled
 
 if TYPE_CHECKING:
     from tests.unit.outer.rounds.conftest import Bench
@@ -107,7 +107,7 @@ def test_rounds_that_know_nothing_but_the_store_judge_like_those_before_them(
     plan = old.one(Merge).plan
     commit(old, plan)
     late = [make_contribution("c", 2, tokens=10**6)]
-    recipes: list[Recipe] = []
+    recipes: list[MergeRecord] = []
     for bench in (old, new):
         bench.look(late, learners, version=1, recipe=plan.recipe)
         measure(bench, late, 90.0)

@@ -28,10 +28,10 @@ from isles.outer.screening.outliers import (
 )
 from isles.outer.screening.sketch import sketch
 from isles.proto.ids import ContributionId
-from isles.proto.messages import COUNT_MAX, BlobRef, Conduct, Contribution
+from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ScreeningStats
 
 UNIX = 1e9
-NOTHING = Conduct()
+NOTHING = ScreeningStats()
 STRICT = Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2)
 NO_LIMITS = Limits(0.0, 0.0, 0.0, 0.0, 1.0)
 
@@ -49,7 +49,7 @@ def candidate(learner: str, norm: float | None = 1.0, weight: float = 1000.0, **
     return Candidate(Contribution(**(values | fields)), weight, norm)
 
 
-def after(rounds: Sequence[Sequence[Candidate]], limits: Limits = DEFAULT_LIMITS) -> Conduct:
+def after(rounds: Sequence[Sequence[Candidate]], limits: Limits = DEFAULT_LIMITS) -> ScreeningStats:
     """The conduct after these rounds, one second apart."""
     past = NOTHING
     for version, candidates in enumerate(rounds, start=1):

@@ -18,7 +18,7 @@ from isles.outer.screening.outliers import (
     detect_round_outliers,
 )
 from isles.proto.ids import ContributionId
-from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Recipe, VersionInfo
+from isles.proto.messages import BlobRef, Contribution, LearnerInfo, MergeRecord, VersionInfo
 
 UNIX = 1.7e9
 HOUR = 3600.0
@@ -90,7 +90,7 @@ class World:
         judgement = detect_round_outliers(candidates, self.head, [one.info() for one in self.learners], DEFAULT_LIMITS)
         if judgement.faults:
             return [f"{name.learner}: {fault.text}" for name, fault in judgement.faults.items()]
-        recipe = Recipe(
+        recipe = MergeRecord(
             ingredients=(), fraction=1.0, merge_rule="mean", settings_digest="0" * 64, conduct=judgement.conduct
         )
         changes = {"version": self.head.version + 1, "recipe": recipe, "committed_unix": self.unix}

@@ -30,7 +30,7 @@ from isles.outer.state.recovery import (
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import BlobRef, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import BlobRef, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run_record import SyncSettings
 
 NUM_VALUES = 24
@@ -64,7 +64,7 @@ class Story:
     def commit(self, sync: SyncSettings, num_learners: int = 2) -> None:
         version = len(self.tape)
         ingredients = tuple(
-            Ingredient(
+            MergeInput(
                 id=ContributionId(f"l{learner}", 0, "ab" * 8, version),
                 digest="0" * 64,
                 size_bytes=100,
@@ -75,7 +75,7 @@ class Story:
             )
             for learner in range(num_learners)
         )
-        recipe = Recipe(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
+        recipe = MergeRecord(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
         made = make_version(self.states[-1], self.deltas(recipe), recipe, sync, SLICES)
         self.states.append(made.state)
         parameters_digest, optimizer_digest = digests_of(made.state)
@@ -89,7 +89,7 @@ class Story:
             )
         )
 
-    def deltas(self, recipe: Recipe) -> list[Vector]:
+    def deltas(self, recipe: MergeRecord) -> list[Vector]:
         return [random_vector(part.id.number, int(part.id.learner[1:])) for part in recipe.ingredients]
 
     def checkpoint(self, version: int) -> VersionInfo:

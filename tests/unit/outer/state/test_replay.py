@@ -18,7 +18,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import Averages, BlobRef, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import Averages, BlobRef, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 NUM_VALUES = 300
@@ -124,9 +124,9 @@ def tape() -> MemoryTape:
     return made
 
 
-def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> Recipe:
+def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> MergeRecord:
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=ContributionId(f"us-{n}", 0, "ab" * 8, version),
             digest=blob.digest,
             base_version=version - 1,
@@ -137,7 +137,7 @@ def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> Rec
         )
         for n, blob in enumerate(blobs)
     )
-    return Recipe(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
+    return MergeRecord(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
 
 
 def replay(tape: MemoryTape, to_version: int | None = None) -> Replayed:

@@ -10,7 +10,7 @@ from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.proto.codec import decode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Ingredient, Recipe
+from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES, FIXED_ORDER_SUMS, Budget, SyncSettings
 from isles.workers.comm.delta_encoding import Encode, encode_delta
 from isles.workers.comm.join import NewRun
@@ -92,10 +92,10 @@ class Run:
         if not sites:
             return
         inputs = [
-            Ingredient(id=site.id, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=weight, clip=clip)
+            MergeInput(id=site.id, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=weight, clip=clip)
             for site, weight, clip in zip(sites, weights, clips, strict=False)
         ]
-        recipe = Recipe(ingredients=inputs, fraction=fraction, merge_rule="rda", settings_digest=SYNC.digest)
+        recipe = MergeRecord(ingredients=inputs, fraction=fraction, merge_rule="rda", settings_digest=SYNC.digest)
         recipe = recipe.changed(learning_rate=1.0, features=self.features)
         deltas = [decode(site.payload, num_values=3) for site in sites]
         self.state = make_version(self.state, deltas, recipe, SYNC, sites[0].manifest.slices(BUFFERS)).state

@@ -30,15 +30,15 @@ from isles.proto.messages import (
     Done,
     Grant,
     Hello,
-    Ingredient,
     Init,
     Initialised,
     Lease,
     List,
     Listing,
+    MergeInput,
+    MergeRecord,
     Message,
     Offer,
-    Recipe,
     Rejection,
     Settle,
     Settled,
@@ -221,7 +221,7 @@ def contribute(house: House, who: str, number: int, base: int, data: bytes | Non
 def make_commit(contributions: tuple[Contribution, ...], epoch: int, base: int) -> tuple[Commit, bytes]:
     update = f"update {base + 1} ".encode() * 300
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=one.id,
             digest=one.blob.digest,
             size_bytes=one.blob.size_bytes,
@@ -239,7 +239,7 @@ def make_commit(contributions: tuple[Contribution, ...], epoch: int, base: int) 
         base_version=base,
         parameters_digest="1" * 64,
         update=blob_of(update),
-        recipe=Recipe(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
+        recipe=MergeRecord(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
     )
     return commit, update
 

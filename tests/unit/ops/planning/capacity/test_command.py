@@ -32,7 +32,7 @@ def test_without_options_it_plans_the_published_case(capsys: pytest.CaptureFixtu
 def test_every_figure_fits_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("isles.ops.terminal.format.FILE_WIDTH", 80)
+    monkeypatch.setattr("isles.ops.format.FILE_WIDTH", 80)
     _, said = planned(capsys)
     assert "$18.14 M" in said
     assert "…" not in said

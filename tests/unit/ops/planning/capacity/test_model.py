@@ -25,7 +25,7 @@ from isles.ops.planning.capacity.model import (
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PlanSettings
 from isles.outer.screening.outliers import LEARNER_STATS_MAX
 from isles.proto.ids import ContributionId
-from isles.proto.messages import Averages, BlobRef, Conduct, Habit, Ingredient, Recipe, VersionInfo
+from isles.proto.messages import Averages, BlobRef, LearnerStats, MergeInput, MergeRecord, ScreeningStats, VersionInfo
 
 
 def settings(**given: object) -> PlanSettings:
@@ -142,20 +142,20 @@ def version_of(number: int, names: list[str]) -> VersionInfo:
     """As it is committed in a run of months."""
     digest, share = f"{number:064x}", 1 / (number + 1)
     ingredients = tuple(
-        Ingredient(
+        MergeInput(
             id=ContributionId(name, 0, "ab" * 16, number), digest=digest, base_version=number, tokens=100_000, steps=48,
             weight=share, size_bytes=10**8,
         )
         for name in names
     )  # fmt: skip
     habits = tuple(
-        Habit(learner=name, version=number, norm=share, steps=48, weight=share, rate=share, tokens=10**9)
+        LearnerStats(learner=name, version=number, norm=share, steps=48, weight=share, rate=share, tokens=10**9)
         for name in names[:LEARNER_STATS_MAX]
     )
-    recipe = Recipe(
+    recipe = MergeRecord(
         ingredients=ingredients, fraction=share, merge_rule="rda", settings_digest=digest, learning_rate=share,
         averages=Averages(step_seconds=share, quorum_seconds=share, sync_seconds=share),
-        conduct=Conduct(habits=habits, usual_tokens=1e9 * share, seen_unix=1e9 * share),
+        conduct=ScreeningStats(habits=habits, usual_tokens=1e9 * share, seen_unix=1e9 * share),
     )  # fmt: skip
     blob = BlobRef(digest=digest, size_bytes=10**8)
     return VersionInfo(

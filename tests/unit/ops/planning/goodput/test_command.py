@@ -64,7 +64,7 @@ def test_a_setting_is_varied_in_one_table(capsys: pytest.CaptureFixture[str]) ->
 def test_what_varies_fits_a_narrow_terminal_and_the_fleet_stands_above(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("isles.ops.terminal.format.FILE_WIDTH", 80)
+    monkeypatch.setattr("isles.ops.format.FILE_WIDTH", 80)
     flags = ("--chips", "60k", "--learners", "4", "--days", "2", "--vary", "broker-outage-seconds=30,600")
     _, said = simulated(capsys, *flags)
     assert said.strip().startswith("decoupled, M = 4 on 60 k chips")

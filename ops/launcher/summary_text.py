@@ -8,8 +8,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from isles.ops.format import amount, bytes_text, fragments_text, loss_unit, percent, seconds_text, sparkline
 from isles.ops.launcher.summary import RelayLink, Summary
-from isles.ops.terminal.format import amount, bytes_text, fragments_text, loss_unit, percent, seconds_text, sparkline
 
 SPARK_WIDTH: Final = 24
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.run_dir import RunFolder, State, choose_address
+from isles.ops.run_dir import RunFolder, State, choose_address
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
 

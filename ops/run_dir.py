@@ -12,7 +12,6 @@ models/best/        kept by --save-best
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import secrets
@@ -24,9 +23,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
-from isles.ops.terminal.format import bytes_text
+from isles.ops.format import bytes_text
 from isles.proto.errors import UsageError
 from isles.proto.runtime import atomic_files
+from isles.proto.runtime.file_locks import try_lock
 from isles.proto.transport.address import Address
 
 PORT_TRIES: Final = 64
@@ -136,18 +136,18 @@ class RunFolder:
                 "--run-dir."
             ) from error
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            lock.close()
-            raise UsageError(
-                f"Another `isles up` is running in {self.path}. Stop it, or choose another folder with --run-dir."
-            ) from error
+            is_ours = try_lock(lock)
         except OSError as error:
             lock.close()
             raise UsageError(
                 f"The run folder {self.path} cannot be locked ({error.strerror}). Choose a --run-dir on a file system "
                 "that supports locks."
             ) from error
+        if not is_ours:
+            lock.close()
+            raise UsageError(
+                f"Another `isles up` is running in {self.path}. Stop it, or choose another folder with --run-dir."
+            )
         self._lock = lock
         return self
 
@@ -194,12 +194,11 @@ class RunFolder:
         """Return whether another process holds the folder's lock."""
         try:
             with self._lock_file.open("r", encoding="utf-8") as lock:
-                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                return not try_lock(lock, is_shared=True)
         except FileNotFoundError:
             return False
-        except OSError:
+        except OSError:  # callers change the folder only if it is known to be free
             return True
-        return False
 
     def read_state(self) -> State:
         """Read the saved state, or return a fresh one for a new folder."""

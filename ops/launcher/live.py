@@ -18,13 +18,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary import bits_down, bits_up
-from isles.ops.monitor.logs import LoggedWarning
-from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines, stalled_learners
-from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.ops.terminal.format import (
+from isles.ops.format import (
     amount,
     bytes_text,
     counted,
@@ -35,6 +29,12 @@ from isles.ops.terminal.format import (
     seconds_text,
     sparkline,
 )
+from isles.ops.launcher.restart_policy import Child
+from isles.ops.launcher.summary import bits_down, bits_up
+from isles.ops.monitor.logs import LoggedWarning
+from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines, stalled_learners
+from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.proto.messages import LearnerInfo, RelayInfo, Status
 from isles.proto.run_record import Budget
 from isles.workers.tasks.base import BUILT_IN

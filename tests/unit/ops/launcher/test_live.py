@@ -9,12 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary import summarise
-from isles.ops.monitor.logs import LoggedWarning
-from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.ops.terminal.live import (
+from isles.ops.launcher.live import (
     LINE_SECONDS,
     LineDisplay,
     LiveDisplay,
@@ -25,7 +20,12 @@ from isles.ops.terminal.live import (
     progress_line,
     render,
 )
-from isles.ops.terminal.summary import render_summary
+from isles.ops.launcher.restart_policy import Child
+from isles.ops.launcher.summary import summarise
+from isles.ops.launcher.summary_text import render_summary
+from isles.ops.monitor.logs import LoggedWarning
+from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
 from isles.proto.run_record import Budget
 

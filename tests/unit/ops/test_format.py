@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.ops.terminal.format import (
+from isles.ops.format import (
     BARS,
     amount,
     bytes_text,
@@ -94,7 +94,7 @@ def test_a_line_of_bars_is_as_wide_as_asked_or_as_there_are_values(values: list[
 
 def test_a_reader_who_left_does_not_end_what_is_printed_for_him() -> None:
     program = (
-        "import sys; from isles.ops.terminal.format import make_console; console = make_console(); "
+        "import sys; from isles.ops.format import make_console; console = make_console(); "
         "[console.print('line') for _ in range(3)]; sys.stderr.write('went on')"
     )
     reader, writer = os.pipe()

@@ -10,8 +10,6 @@ a crash at any point it therefore gets the same ID.
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import hashlib
 import os
 import re
@@ -26,6 +24,7 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 from isles.proto.errors import UsageError
 from isles.proto.ids import Name, Token, is_name
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 
 HOST_CHARACTERS_MAX: Final = 48
 """Leaves space for a unique suffix."""
@@ -44,9 +43,6 @@ IDENTITY_BYTES_MAX: Final = 1024
 
 INCARNATION_BYTES: Final = 8
 """Random bytes per incarnation; enough to rule out collisions."""
-
-NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP})
-"""Errors of file systems without locks, on which the worker runs unprotected instead of failing."""
 
 
 def new_incarnation() -> str:
@@ -199,12 +195,11 @@ def _try_lock(name: str, folder: Path) -> IdentityLock | None:
             "--checkpoint-dir."
         ) from error
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        return None
+        if not try_lock(descriptor):
+            os.close(descriptor)
+            return None
     except OSError as error:
-        if error.errno not in NO_LOCKS:
+        if error.errno not in NO_LOCKS:  # without locks, the worker runs unprotected instead of failing
             raise
     return IdentityLock(name, folder, descriptor)
 

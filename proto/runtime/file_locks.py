@@ -1,0 +1,53 @@
+"""Advisory locks on open files and folders.
+
+The kernel releases a lock when its file is closed or its process dies, so a crash leaves nothing to clean up. These are
+`flock` locks, as in every release, so processes of different releases exclude each other.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Final
+
+NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP})
+"""Error numbers of file systems that do not support locks."""
+
+
+def try_lock(file: int | IO[Any], *, is_shared: bool = False) -> bool:
+    """Lock an open file without waiting. Return False if a conflicting lock is held.
+
+    Raises:
+        OSError: If the file cannot be locked, for example with an error number in `NO_LOCKS`.
+    """
+    try:
+        fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def wait_for_lock(file: int | IO[Any]) -> None:
+    """Lock an open file exclusively, waiting for as long as another process holds it."""
+    fcntl.flock(file, fcntl.LOCK_EX)
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether a process is known to hold the exclusive lock of `path`. False if the file cannot be probed."""
+    with suppress(OSError), path.open("rb") as file:
+        return not try_lock(file, is_shared=True)
+    return False
+
+
+@contextmanager
+def open_folder(path: Path) -> Iterator[int]:
+    """Yield a descriptor of a folder, on which the folder itself can be locked until the block ends."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,1 @@
+"""Inner optimizers and learning-rate schedules of the built-in tasks."""
