@@ -1,4 +1,4 @@
-"""Whole runs on a small model, by the command line alone."""
+"""Fixtures for complete runs of a small model through the command line."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ TASK = (
     "--task.layers=1", "--task.width=32", "--task.heads=1", "--task.context=32", "--task.batch-size=4",
     "--task.validation-windows=8",
 )  # fmt: skip
-PACE = ("--sync.num-fragments=2", "--sync.interval-steps=6", "--set=evaluator.every_seconds_min=0.5")
+SYNC_FLAGS = ("--sync.num-fragments=2", "--sync.interval-steps=6", "--set=evaluator.every_seconds_min=0.5")
 RUN_SECONDS = 240
-"""Far above what a run takes: a hang ends the test, not the suite."""
+"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
 
 class SmallRun:
-    """A run folder and its corpus; whatever was started ends with the test."""
+    """A run folder and its corpus; its processes are killed when the test ends."""
 
     def __init__(self, run_dir: Path, corpus: Path) -> None:
         self.run_dir = run_dir
@@ -33,7 +33,7 @@ class SmallRun:
         self._started: list[subprocess.Popen[str]] = []
 
     def isles(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """A command, to its end."""
+        """Run a command to completion."""
         return subprocess.run(
             [str(part) for part in (ISLES, *arguments)],
             cwd=self.run_dir.parent,
@@ -46,13 +46,13 @@ class SmallRun:
         )
 
     def ask(self, *arguments: object) -> Any:
-        """What a command prints as JSON; it must end with 0."""
+        """Run a command with `--json`, require exit code 0 and return the parsed output."""
         result = self.isles(*arguments, "--json")
         assert result.returncode == 0, result.stderr
         return json.loads(result.stdout)
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """`isles up` in the folder, under way."""
+        """Start `isles up` in the run folder."""
         command = [ISLES, "up", "--run-dir", self.run_dir, "--step-seconds=0.02", *arguments]
         process = subprocess.Popen(
             [str(part) for part in command],
@@ -67,18 +67,18 @@ class SmallRun:
         return process
 
     def begin(self, *arguments: str) -> subprocess.Popen[str]:
-        """The same for a new run: with the task and its pace."""
-        return self.start(*self.task, *PACE, *arguments)
+        """Start a new run with the small task and its sync settings."""
+        return self.start(*self.task, *SYNC_FLAGS, *arguments)
 
     def finish(self, process: subprocess.Popen[str]) -> dict[str, Any]:
-        """Waits for the end, which must be a good one; the summary."""
+        """Wait for exit code 0 and return the run summary."""
         _, err = process.communicate(timeout=RUN_SECONDS)
         assert process.returncode == 0, err
         summary: dict[str, Any] = json.loads((self.run_dir / "summary.json").read_text(encoding="utf-8"))
         return summary
 
     def events(self, process: str) -> list[dict[str, Any]]:
-        """What a process has logged; a line that is being written is left out."""
+        """Return a process's log events, ignoring an incomplete last line."""
         path = self.run_dir / "logs" / f"{process}.jsonl"
         if not path.exists():
             return []
@@ -88,25 +88,25 @@ class SmallRun:
     def count(self, process: str, event: str) -> int:
         return sum(one["event"] == event for one in self.events(process))
 
-    def wait_for(self, process: subprocess.Popen[str], is_there: Callable[[], bool], what: str) -> None:
-        """Looks again and again, as long as the process runs and the limit permits."""
+    def wait_for(self, process: subprocess.Popen[str], condition: Callable[[], bool], description: str) -> None:
+        """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
         for _ in range(10 * RUN_SECONDS):
-            if is_there():
+            if condition():
                 return
             try:
                 process.wait(0.1)
             except subprocess.TimeoutExpired:
                 continue
             break
-        if not is_there():
-            pytest.fail(f"{what} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
+        if not condition():
+            pytest.fail(f"{description} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
 
     def pid(self, child: str) -> int:
-        """Of the newest start of a process."""
+        """Return the PID of a child's latest start."""
         return next(one["pid"] for one in reversed(self.events("up")) if one.get("child") == child and "pid" in one)
 
     def kill_everything(self, process: subprocess.Popen[str]) -> None:
-        """The supervisor first, so that it starts nothing again."""
+        """Kill all processes, the supervisor first so that it restarts none."""
         process.kill()
         process.communicate()
         for child in {one["child"] for one in self.events("up") if one["event"] == "child.started"}:
@@ -128,24 +128,23 @@ def _environment() -> dict[str, str]:
 
 @pytest.fixture
 def small_runs(tmp_path: Path) -> Iterator[Callable[[str], SmallRun]]:
-    """Makes run folders by name, all with one small text that is quick to read and easy to learn."""
+    """Return a factory of named runs that share one small, easily learned corpus."""
     corpus = tmp_path / "corpus"
     corpus.mkdir()
     for n in range(40):
         lines = [f"line {k} of file {n}: the quick brown fox jumps over the lazy dog\n" for k in range(120)]
         (corpus / f"{n}.txt").write_text("".join(lines), encoding="utf-8")
-    made: list[SmallRun] = []
+    runs: list[SmallRun] = []
 
     def make(name: str) -> SmallRun:
-        made.append(SmallRun(tmp_path / name, corpus))
-        return made[-1]
+        runs.append(SmallRun(tmp_path / name, corpus))
+        return runs[-1]
 
     yield make
-    for run in made:
+    for run in runs:
         run.close()
 
 
 @pytest.fixture
 def small_run(small_runs: Callable[[str], SmallRun]) -> SmallRun:
-    """One of them."""
     return small_runs("run")

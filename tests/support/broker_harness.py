@@ -47,7 +47,7 @@ class BrokerHarness:
     index: SqliteIndex = field(default_factory=lambda: SqliteIndex(IN_MEMORY))
     blobs: MemoryBlobs = field(default_factory=MemoryBlobs)
     sent: list[Send] = field(default_factory=list)
-    hints: list[Hint] = field(default_factory=list)
+    notifications: list[Hint] = field(default_factory=list)
     logs: list[Log] = field(default_factory=list)
     is_disk_slow: bool = False
     """Hold disk instructions in `waiting` instead of executing them."""
@@ -85,7 +85,7 @@ class BrokerHarness:
     def unix(self) -> float:
         return self.unix_at_zero + self.now
 
-    def hear(self, event: Event) -> list[Instruction]:
+    def handle(self, event: Event) -> list[Instruction]:
         """Handle an event and the resulting disk events, and return all instructions in order."""
         with self.index.transaction():
             instructions = self.router.handle(event, self.now, self.unix)
@@ -93,49 +93,53 @@ class BrokerHarness:
             match instruction:
                 case Send():
                     self.sent.append(instruction)
-                case Publish(hint):
-                    self.hints.append(hint)
+                case Publish(notification):
+                    self.notifications.append(notification)
                 case Log():
                     self.logs.append(instruction)
                 case _ if self.is_disk_slow:
                     self.waiting.append(instruction)
                 case _:
                     done = perform(self.blobs, instruction)
-                    instructions += [] if done is None else self.hear(done)
+                    instructions += [] if done is None else self.handle(done)
         return instructions
 
-    def work(self) -> None:
+    def run_disk_io(self) -> None:
         """Execute the held disk instructions."""
         waiting, self.waiting = self.waiting, []
         for instruction in waiting:
             done = perform(self.blobs, instruction)
             if done is not None:
-                self.hear(done)
+                self.handle(done)
 
     def advance(self, seconds: float) -> list[Instruction]:
         """Advance the clock and deliver a Tick."""
         self.now += seconds
-        return self.hear(Tick(self.blobs.free_bytes()))
+        return self.handle(Tick(self.blobs.free_bytes()))
 
-    def admit(self, allowed: AllowList | None) -> list[Instruction]:
+    def set_allow_list(self, allowed: AllowList | None) -> list[Instruction]:
         """Replace the allow-list."""
         self.allowed = allowed
-        return self.hear(AllowListChanged(allowed))
+        return self.handle(AllowListChanged(allowed))
 
     def events(self) -> list[str]:
         """Return the names of the logged events, in order."""
         return [log.event for log in self.logs]
 
-    def member(self, role: Role, name: str, incarnation: str = "aa" * 8, *, key: str = "") -> FakeClient:
+    def client(self, role: Role, name: str, incarnation: str = "aa" * 8, *, key: str = "") -> FakeClient:
         """Create a client that has not joined yet."""
         return FakeClient(self, role, name, incarnation, key=key)
+
+    # Deprecated aliases.
+    hear, work, admit, member = handle, run_disk_io, set_allow_list, client
+    hints = property(lambda self: self.notifications)
 
 
 @dataclass
 class FakeClient:
     """One incarnation of one client."""
 
-    stage: BrokerHarness
+    broker: BrokerHarness
     role: Role
     id: str
     incarnation: str
@@ -148,18 +152,18 @@ class FakeClient:
     def connection(self) -> bytes:
         return f"{self.role}/{self.id}/{self.incarnation}/{self.key}".encode()
 
-    def say(self, message: Message, payload: bytes | None = None, channel: Channel = Channel.CONTROL) -> list[Send]:
+    def deliver(self, message: Message, payload: bytes | None = None, channel: Channel = Channel.CONTROL) -> list[Send]:
         """Send a message and return everything sent to this client as a result."""
         self.num_requests += 1
         request = message.request or self.num_requests
         sent = message.model_copy(update={"session": message.session or self.session, "request": request})
-        before = len(self.stage.sent)
-        self.stage.hear(MessageArrived(channel, self.connection, sent, payload, self.key))
-        return [send for send in self.stage.sent[before:] if send.connection == self.connection]
+        before = len(self.broker.sent)
+        self.broker.handle(MessageArrived(channel, self.connection, sent, payload, self.key))
+        return [send for send in self.broker.sent[before:] if send.connection == self.connection]
 
     def ask(self, message: Message) -> Message:
         """Send a message and return its single reply."""
-        [answer] = self.say(message)
+        [answer] = self.deliver(message)
         return answer.message
 
     def join(self, **fields: Any) -> Message:
@@ -175,11 +179,11 @@ class FakeClient:
         answer = self.ask(message)
         if not isinstance(answer, Grant):
             return answer
-        offset, size = answer.offset, self.stage.settings.chunk_bytes
+        offset, size = answer.offset, self.broker.settings.chunk_bytes
         while offset < len(data):
             piece = data[offset : offset + size]
             chunk = Chunk(transfer=answer.transfer, offset=offset)
-            replies = [send.message for send in self.say(chunk, piece, Channel.BULK)]
+            replies = [send.message for send in self.deliver(chunk, piece, Channel.BULK)]
             final = [message for message in replies if not isinstance(message, Credit | Grant)]
             if final:
                 return final[-1]
@@ -190,12 +194,16 @@ class FakeClient:
         """Download a blob and return its bytes, or the refusal."""
         self.num_requests += 1
         transfer, data = self.num_requests, b""
-        sends = self.say(Fetch(transfer=transfer, digest=blob.digest), channel=Channel.BULK)
+        sends = self.deliver(Fetch(transfer=transfer, digest=blob.digest), channel=Channel.BULK)
         while sends:
             for send in sends:
                 if not isinstance(send.message, Chunk):
                     return send.message
                 assert send.payload is not None
                 data += bytes(send.payload)
-            sends = self.say(Credit(transfer=transfer, offset=len(data)), channel=Channel.BULK)
+            sends = self.deliver(Credit(transfer=transfer, offset=len(data)), channel=Channel.BULK)
         return data
+
+    # Deprecated aliases.
+    say = deliver
+    stage = property(lambda self: self.broker)

@@ -21,10 +21,10 @@ from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.digests import digest_of
 
-Fate = Literal["all of it", "what was synced"] | int
+CrashMode = Literal["all of it", "what was synced"] | int
 """Crash mode: a process crash, a worst-case power failure, or the seed of a random state in between."""
 
-ZEROS_CHANCE: Final = 0.3
+ZEROS_PROBABILITY: Final = 0.3
 """Probability that a file keeps its length but not its unsynced bytes, as with delayed allocation."""
 
 
@@ -45,7 +45,7 @@ class Reopened:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class Truncated:
     """A file was truncated after the last byte written."""
 
     number: int
@@ -90,84 +90,86 @@ class Committed:
 
 
 @dataclass(frozen=True, slots=True)
-class Promised:
+class Acknowledged:
     """An acknowledgement that must survive a crash. The test defines its content."""
 
     what: object
 
 
-Note = Created | Reopened | Wrote | Ended | Synced | Renamed | Deleted | FolderSynced | Committed | Promised
+Operation = (
+    Created | Reopened | Wrote | Truncated | Synced | Renamed | Deleted | FolderSynced | Committed | Acknowledged
+)
 
 
 class RecordingFiles(DiskFiles):
     """Records the file operations in one blob folder."""
 
-    def __init__(self, notes: list[Note]) -> None:
+    def __init__(self, operations: list[Operation]) -> None:
         super().__init__()
-        self._notes = notes
+        self._operations = operations
         self._numbers: dict[int, int] = {}
 
     def create(self, path: Path) -> IO[bytes]:
         file = super().create(path)
-        number = self._numbers[id(file)] = len(self._notes)
-        self._notes.append(Created(path.name, number))
+        number = self._numbers[id(file)] = len(self._operations)
+        self._operations.append(Created(path.name, number))
         return file
 
     def reopen(self, path: Path) -> IO[bytes]:
         file = super().reopen(path)
-        number = self._numbers[id(file)] = len(self._notes)
-        self._notes.append(Reopened(path.name, number))
+        number = self._numbers[id(file)] = len(self._operations)
+        self._operations.append(Reopened(path.name, number))
         return file
 
     def write(self, file: IO[bytes], payload: Bytes) -> None:
         super().write(file, payload)
-        self._notes.append(Wrote(self._numbers[id(file)], bytes(payload)))
+        self._operations.append(Wrote(self._numbers[id(file)], bytes(payload)))
 
     def end(self, file: IO[bytes]) -> None:
         super().end(file)
-        self._notes.append(Ended(self._numbers[id(file)]))
+        self._operations.append(Truncated(self._numbers[id(file)]))
 
     def sync(self, file: IO[bytes]) -> None:
         super().sync(file)
-        self._notes.append(Synced(self._numbers[id(file)]))
+        self._operations.append(Synced(self._numbers[id(file)]))
 
     def rename(self, path: Path, new_path: Path) -> None:
         super().rename(path, new_path)
-        self._notes.append(Renamed(path.name, new_path.name))
+        self._operations.append(Renamed(path.name, new_path.name))
 
     def sync_folder(self, folder: Path) -> None:
         super().sync_folder(folder)
-        self._notes.append(FolderSynced())
+        self._operations.append(FolderSynced())
 
     def delete(self, path: Path) -> None:
         super().delete(path)
-        self._notes.append(Deleted(path.name))
+        self._operations.append(Deleted(path.name))
 
 
 class RecordingIndex(SqliteIndex):
     """Records every commit that changes the database."""
 
-    def __init__(self, path: Path, notes: list[Note]) -> None:
-        self._notes: list[Note] | None = None
+    def __init__(self, path: Path, operations: list[Operation]) -> None:
+        self._operations: list[Operation] | None = None
         super().__init__(path)
-        self._notes = notes
-        self._take_note()
+        self._operations = operations
+        self._record_commit()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
         with super().transaction():
             yield
         if self._transactions.depth == 0:
-            self._take_note()
+            self._record_commit()
 
-    def _take_note(self) -> None:
-        if self._notes is not None:
+    def _record_commit(self) -> None:
+        if self._operations is not None:
             image = self._db.serialize()
             if image != self._last_image():
-                self._notes.append(Committed(image))
+                self._operations.append(Committed(image))
 
     def _last_image(self) -> bytes | None:
-        found = (note.image for note in reversed(self._notes or []) if isinstance(note, Committed))
+        found = (operation.image for operation in reversed(self._operations or []) if isinstance(operation, Committed))
         return next(found, None)
 
 
@@ -192,17 +194,17 @@ class CrashedDisk:
     """Contents of the blob folder, by file name."""
     image: bytes | None
     """The serialised index; None if it was not created yet."""
-    promises: list[object]
+    acknowledgements: list[object]
     """Acknowledgements sent before the crash."""
 
     @property
     def digest(self) -> str:
         """Digest of the disk state and the number of acknowledgements."""
         parts = [f"{name} {digest_of(data)}" for name, data in sorted(self.files.items())]
-        parts += [digest_of(self.image or b""), str(len(self.promises))]
+        parts += [digest_of(self.image or b""), str(len(self.acknowledgements))]
         return digest_of("\n".join(parts).encode())
 
-    def put_into(self, index: Path, blobs: Path) -> None:
+    def write_to(self, index: Path, blobs: Path) -> None:
         """Write this state as a blob folder and an index file."""
         blobs.mkdir(parents=True)
         for name, data in self.files.items():
@@ -210,16 +212,20 @@ class CrashedDisk:
         if self.image is not None:
             index.write_bytes(self.image)
 
+    # Deprecated aliases.
+    put_into = write_to
+    promises = property(lambda self: self.acknowledgements)
 
-def crash(notes: Sequence[Note], fate: Fate) -> CrashedDisk:
+
+def crash(operations: Sequence[Operation], mode: CrashMode) -> CrashedDisk:
     """Return the disk state after a crash that follows the last recorded operation."""
     files: dict[int, _File] = {}
     names: dict[str, int] = {}
     durable: dict[str, int] = {}
     changes: list[_Change] = []
     image: bytes | None = None
-    for note in notes:
-        match note:
+    for operation in operations:
+        match operation:
             case Created(_, number):
                 files[number] = _File()
             case Reopened(name, number):
@@ -227,7 +233,7 @@ def crash(notes: Sequence[Note], fate: Fate) -> CrashedDisk:
                 files[number].num_written = 0
             case Wrote(number, data):
                 files[number].write(data)
-            case Ended(number):
+            case Truncated(number):
                 del files[number].data[files[number].num_written :]
             case Synced(number):
                 files[number].num_synced = len(files[number].data)
@@ -235,34 +241,36 @@ def crash(notes: Sequence[Note], fate: Fate) -> CrashedDisk:
                 durable, changes = dict(names), []
             case Committed(image):
                 pass
-        if (change := _change_of(note, names)) is not None:
+        if (change := _change_of(operation, names)) is not None:
             change.apply(names)
             changes.append(change)
-    chance = random.Random(fate)
+    rng = random.Random(mode)
     for change in changes:
-        if fate == "all of it" or (fate != "what was synced" and chance.random() < 0.5):
+        if mode == "all of it" or (mode != "what was synced" and rng.random() < 0.5):
             change.apply(durable)
-    found = {name: _remains(files[number], fate, chance) for name, number in durable.items()}
-    return CrashedDisk(found, image, [note.what for note in notes if isinstance(note, Promised)])
+    found = {name: _surviving_bytes(files[number], mode, rng) for name, number in durable.items()}
+    return CrashedDisk(
+        found, image, [operation.what for operation in operations if isinstance(operation, Acknowledged)]
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class _Change:
     """A change to the folder's entries."""
 
-    gone: str | None
+    removed: str | None
     name: str | None = None
     number: int = 0
 
     def apply(self, names: dict[str, int]) -> None:
-        if self.gone is not None:
-            names.pop(self.gone, None)
+        if self.removed is not None:
+            names.pop(self.removed, None)
         if self.name is not None:
             names[self.name] = self.number
 
 
-def _change_of(note: Note, names: dict[str, int]) -> _Change | None:
-    match note:
+def _change_of(operation: Operation, names: dict[str, int]) -> _Change | None:
+    match operation:
         case Created(name, number):
             return _Change(None, name, number)
         case Renamed(name, new_name):
@@ -272,13 +280,17 @@ def _change_of(note: Note, names: dict[str, int]) -> _Change | None:
     return None
 
 
-def _remains(file: _File, fate: Fate, chance: random.Random) -> bytes:
+def _surviving_bytes(file: _File, mode: CrashMode, rng: random.Random) -> bytes:
     """Return a file's contents after a crash."""
-    if fate == "all of it":
+    if mode == "all of it":
         return bytes(file.data)
-    if fate == "what was synced":
+    if mode == "what was synced":
         return bytes(file.data[: file.num_synced])
-    length = chance.randint(file.num_synced, len(file.data))
-    if chance.random() < ZEROS_CHANCE:
+    length = rng.randint(file.num_synced, len(file.data))
+    if rng.random() < ZEROS_PROBABILITY:
         return bytes(file.data[: file.num_synced]).ljust(length, b"\0")
     return bytes(file.data[:length])
+
+
+# Deprecated aliases.
+Fate, Promised, Note, Ended = CrashMode, Acknowledged, Operation, Truncated

@@ -36,17 +36,19 @@ class Net(nn.Module):
 
 
 class Script:
-    """`world=None` trains without isles. `stop_at` stops as an early-stopping callback would, with a checkpoint."""
+    """`cluster=None` trains without isles. `stop_at` stops as an early-stopping callback would, with a checkpoint."""
 
-    def __init__(self, folder, world, name="us-0", *, size=50, rows=None, scheduler=None, stop_at=None, **options):
+    def __init__(self, folder, cluster, name="us-0", *, size=50, rows=None, scheduler=None, stop_at=None, **options):
         self.folder, self.stop_at, self.scheduler = folder, stop_at, scheduler
         self.rows = make_rows(size) if rows is None else rows
         self.net, self.rates, self.callbacks = Net(), [], []
         self.validated = []
         """The weights at each validation."""
         self.use_gpu = torch.cuda.device_count() >= self.num_ranks > 1
-        if world is not None:
-            self.callbacks = [self.callback(learner=name, connect=world.transport.connect, sync=world.sync, **options)]
+        if cluster is not None:
+            self.callbacks = [
+                self.callback(learner=name, connect=cluster.transport.connect, sync=cluster.sync, **options)
+            ]
 
     @property
     def num_ranks(self):

@@ -54,7 +54,7 @@ def slices_of(*sizes):
     ]
 
 
-def recipe_of(count, sync, features=FEATURES):
+def merge_record_of(count, sync, features=FEATURES):
     common = {"digest": "0" * 64, "base_version": 0, "tokens": 1, "steps": 1}
     inputs = tuple(
         MergeInput(id=ContributionId(f"l{n:02}", 0, "ab" * 8, 1), weight=1 + n // 2 / 7, clip=0.9**n, **common)
@@ -66,10 +66,13 @@ def recipe_of(count, sync, features=FEATURES):
 
 
 def merged(backend, sync, state, inputs, features=FEATURES, update=None):
-    """Return what a commit would hold, or the failure."""
-    merge = backend.start_merge(recipe_of(len(inputs), sync, features), sync)
-    made = merge.add(*inputs[:3]) or merge.add(*inputs[3:]) or merge.finish(state, update)
-    if not hasattr(made, "state"):
-        return made
-    assert backend.digests(made.state) == (made.parameters_digest, made.optimizer_digest)
-    return made.update, made.parameters_digest, made.optimizer_digest
+    """Return the update and digests of a merge, or its failure."""
+    merge = backend.start_merge(merge_record_of(len(inputs), sync, features), sync)
+    result = merge.add(*inputs[:3]) or merge.add(*inputs[3:]) or merge.finish(state, update)
+    if not hasattr(result, "state"):
+        return result
+    assert backend.digests(result.state) == (result.parameters_digest, result.optimizer_digest)
+    return result.update, result.parameters_digest, result.optimizer_digest
+
+
+recipe_of = merge_record_of  # Deprecated alias.

@@ -31,15 +31,15 @@ def make_model(folder):
 
 
 class TrlScript(transformers.TrainerCallback):
-    """`world=None` trains without isles. `stop_at` stops as an early-stopping callback would."""
+    """`cluster=None` trains without isles. `stop_at` stops as an early-stopping callback would."""
 
-    def __init__(self, folder, world, name="us-0", *, size=24, stop_at=None, peft_config=None, **options):
+    def __init__(self, folder, cluster, name="us-0", *, size=24, stop_at=None, peft_config=None, **options):
         self.folder, self.size, self.stop_at, self.peft_config = folder / name, size, stop_at, peft_config
         self.model = make_model(self.folder / "base")
         self.rates, self.tokens, self.callbacks = [], [], [self]
-        if world is not None:
+        if cluster is not None:
             self.callbacks.insert(
-                0, IslesCallback(learner=name, connect=world.transport.connect, sync=world.sync, **options)
+                0, IslesCallback(learner=name, connect=cluster.transport.connect, sync=cluster.sync, **options)
             )
 
     @property

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from accelerate import Accelerator
-from conftest import World
+from conftest import Cluster
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import distributed
 from torch.distributed.device_mesh import init_device_mesh
@@ -27,15 +27,15 @@ RANK, SIZE = int(os.environ["RANK"]), 72
 
 @contextmanager
 def new_world(case):
-    world = World(Path(f"store {case}"))
+    cluster = Cluster(Path(f"store {case}"))
     if RANK == 0:
-        world.start_broker()
-        world.start_outer()
+        cluster.start_broker()
+        cluster.start_outer()
     try:
-        yield world
+        yield cluster
     finally:
         if RANK == 0:
-            world.close()
+            cluster.close()
 
 
 def describe(net, learner, rates=()):
@@ -51,8 +51,8 @@ def run_sampler(accelerator, case):
         optimizer = torch.optim.AdamW(net.parameters())
     else:
         model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
-    with new_world(case) as world:
-        options = {"connect": world.transport.connect, "sync": world.sync, "budget": Budget(tokens=3 * SIZE)}
+    with new_world(case) as cluster:
+        options = {"connect": cluster.transport.connect, "sync": cluster.sync, "budget": Budget(tokens=3 * SIZE)}
         with Learner(model, optimizer, learner="us-0", **options) as learner:
             sampler = LeasedSampler(learner, rows, 4)
             for batch in sampler.batches(DataLoader(rows, batch_sampler=sampler, num_workers=1)):
@@ -66,15 +66,15 @@ def run_sampler(accelerator, case):
 
 def run_script(kind, case, **arguments):
     options = {"budget": Budget(tokens=100)} if "budget" in case else {}
-    with new_world(case) as world:
-        script = kind(Path(case), world, size=SIZE, **options).train(**arguments)
+    with new_world(case) as cluster:
+        script = kind(Path(case), cluster, size=SIZE, **options).train(**arguments)
     return {case: describe(script.net, script.learner, script.rates)}
 
 
 def run_terminated(kind, case, **options):
     """Only the second rank gets the signal, during the third step."""
-    with new_world(case) as world:
-        script = kind(Path(case), world, size=SIZE, **options)
+    with new_world(case) as cluster:
+        script = kind(Path(case), cluster, size=SIZE, **options)
         script.net.register_forward_pre_hook(
             lambda net, _: signal.raise_signal(signal.SIGTERM) if RANK == 1 and len(net.seen) == 8 else None
         )
@@ -85,8 +85,8 @@ def run_terminated(kind, case, **options):
 
 def run_grpo():
     """Three groups of four completions on two ranks, so that the second group is on both."""
-    with new_world("grpo") as world:
-        script = GrpoScript(Path("grpo"), world, size=12).train(per_device_train_batch_size=3, steps_per_generation=2)
+    with new_world("grpo") as cluster:
+        script = GrpoScript(Path("grpo"), cluster, size=12).train(per_device_train_batch_size=3, steps_per_generation=2)
     assert script.learner.is_finished
     return {"grpo": script.generated}
 

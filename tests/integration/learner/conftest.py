@@ -1,4 +1,4 @@
-"""A world for learners: the real broker and the real outer in threads of one process, over the memory transport."""
+"""An in-process cluster for learner tests: a real broker and outer in threads, over the memory transport."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from isles.workers import Learner
 from isles.workers.comm.global_parameters import GlobalParameters, ParameterFetcher
 
 WAIT_SECONDS = 30.0
-"""Bound of every wait here; nothing takes a hundredth of it unless it is broken."""
+"""Timeout of every wait, far above the normal duration."""
 
 SYNC = SyncSettings(
     num_fragments=2, interval_steps=4, codec_up="int8", codec_down="int8", merge_rule="mean", grace_max_seconds=0.01
 )
 BUDGET = Budget(tokens=100_000)
 DEVICE = os.environ.get("TEST_DEVICE", "cpu")
-"""Where the toy models train; test_fake_device.py sets it."""
+"""Device of the toy models; test_fake_device.py sets it."""
 
 
 class Toy:
@@ -64,7 +64,7 @@ class Toy:
         self.model = model
         self.optimizer = optimizer
         self.num_tokens = 0
-        """Taken in this process."""
+        """Tokens trained in this process."""
 
     def __enter__(self) -> Self:
         self.learner.start()
@@ -95,10 +95,10 @@ class Toy:
             self.num_tokens += 10
             self.learner.step(tokens=10, cursor=cursor)
 
-    def train_until(self, is_enough: Callable[[], bool], cursor: dict[int, int] | None = None) -> None:
+    def train_until(self, is_done: Callable[[], bool], cursor: dict[int, int] | None = None) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
-        while not is_enough():
-            assert time.monotonic() < deadline, "it did not happen"
+        while not is_done():
+            assert time.monotonic() < deadline, "timed out while training"
             self.train(cursor=cursor)
             self.learner._running.comm_thread.mailbox.wait(0.01)
 
@@ -106,14 +106,14 @@ class Toy:
         self.train_until(lambda: self.version >= version)
 
 
-class World:
-    """A broker and an outer, each in a thread of its own; both can die and come back."""
+class Cluster:
+    """A broker and an outer, each in a thread of its own; both can be killed and restarted."""
 
     def __init__(self, folder: Path, sync: SyncSettings = SYNC) -> None:
         self.folder = folder
         self.sync = sync
         self.lease_seconds = 10.0
-        """Of learners, under the next broker that is started."""
+        """Learner lease duration, applied at the next broker start."""
         self.transport = MemoryBroker()
         self._threads: dict[str, tuple[threading.Thread, threading.Event]] = {}
 
@@ -128,7 +128,7 @@ class World:
         self._start("broker", broker.run)
 
     def kill_broker(self) -> None:
-        """Nobody answers any more; what arrives meanwhile is lost."""
+        """Stop the broker and drop its queued messages."""
         self._stop("broker")
         self.transport.poll(0.0)
 
@@ -163,7 +163,7 @@ class World:
         return reply
 
     def parameters(self, record: RunRecord) -> GlobalParameters:
-        """The newest ones, as an evaluator gets them."""
+        """Fetch the newest global parameters, as an evaluator does."""
         connection = self.connect("operator", "reader")
         fetcher = ParameterFetcher(connection, record, address="memory", timeout_seconds=WAIT_SECONDS)
         found = fetcher.newest()
@@ -171,13 +171,13 @@ class World:
         return found
 
     def digests(self, fragment: int) -> list[str]:
-        """Of the parameters of every version."""
+        """Return the parameter digest of every version."""
         reply = self.ask(AskHistory(fragment=fragment, num_max=256))
         assert isinstance(reply, History)
         return [version.parameters_digest for version in reply.versions]
 
     def reject_pending(self, fragment: int, reason: str) -> int:
-        """Settles what is pending as an outer would; returns how many that were. No other outer may be at work."""
+        """Reject all pending contributions and return their number. No outer may be running."""
         connection = self.connect("outer", "judge")
 
         def ask(message: Message) -> Message:
@@ -194,7 +194,7 @@ class World:
         return len(listing.pending)
 
     def make(self, name: str = "us-0", *, seed: int = 0, width: int = 8, **arguments: Any) -> Toy:
-        """A learner that may start the run `toy`, with a `model` that takes four numbers; nothing is started."""
+        """Create a learner for the run `toy` without starting it. `model` must take four input features."""
         torch.manual_seed(seed)
         default = nn.Sequential(nn.Linear(4, width), nn.Tanh(), nn.Linear(width, 1))
         model: nn.Module = arguments.pop("model", default)
@@ -229,26 +229,40 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    """A broker at work; `start_outer` is up to the test."""
-    made = World(tmp_path / "store")
-    made.start_broker()
-    yield made
-    made.close()
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster with a running broker. The test starts the outer."""
+    cluster = Cluster(tmp_path / "store")
+    cluster.start_broker()
+    yield cluster
+    cluster.close()
 
 
 @pytest.fixture
-def make_world(tmp_path: Path) -> Iterator[Callable[..., World]]:
-    """Makes worlds with settings of their own, broker and outer at work."""
-    worlds: list[World] = []
+def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
+    """Return a factory of clusters with custom sync settings and a running broker and outer."""
+    clusters: list[Cluster] = []
 
-    def make(**settings: Any) -> World:
-        made = World(tmp_path / f"store-{len(worlds)}", SYNC.model_copy(update=settings))
-        worlds.append(made)
-        made.start_broker()
-        made.start_outer()
-        return made
+    def make(**settings: Any) -> Cluster:
+        cluster = Cluster(tmp_path / f"store-{len(clusters)}", SYNC.model_copy(update=settings))
+        clusters.append(cluster)
+        cluster.start_broker()
+        cluster.start_outer()
+        return cluster
 
     yield make
-    for world in worlds:
-        world.close()
+    for cluster in clusters:
+        cluster.close()
+
+
+# Deprecated aliases.
+World = Cluster
+
+
+@pytest.fixture
+def world(cluster: Cluster) -> Cluster:
+    return cluster
+
+
+@pytest.fixture
+def make_world(make_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
+    return make_cluster

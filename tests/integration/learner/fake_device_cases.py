@@ -25,7 +25,7 @@ def test_the_device_refuses_what_real_ones_refuse(mistake, text):
         mistake(tensor)
 
 
-def train(world, device, dtype, seed, copies="async"):
+def train(cluster, device, dtype, seed, copies="async"):
     """Train or resume for ten steps. Return the step count and the state of the model and its two optimizers."""
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1)).to(device, dtype)
@@ -38,10 +38,10 @@ def train(world, device, dtype, seed, copies="async"):
         model,
         optimizers,
         learner="us-0",
-        sync=world.sync,
+        sync=cluster.sync,
         budget=Budget(tokens=10_000),
-        connect=world.transport.connect,
-        checkpoint_dir=world.folder.with_suffix(".checkpoint"),
+        connect=cluster.transport.connect,
+        checkpoint_dir=cluster.folder.with_suffix(".checkpoint"),
         log=log,
         device_copies=copies,
     ) as learner:
@@ -59,8 +59,8 @@ def train(world, device, dtype, seed, copies="async"):
 
 @pytest.mark.parametrize("rule", ["rebase", "blend"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_training_and_a_restart_give_the_same_bits_as_on_the_cpu(make_world, dtype, rule):
-    on_cpu, on_device = (make_world(is_deterministic=True, apply_rule=rule) for _ in range(2))
+def test_training_and_a_restart_give_the_same_bits_as_on_the_cpu(make_cluster, dtype, rule):
+    on_cpu, on_device = (make_cluster(is_deterministic=True, apply_rule=rule) for _ in range(2))
     for start, copies in enumerate(["async", "blocking", "async"], 1):  # each resumes the other's checkpoint
         _, expected = train(on_cpu, "cpu", dtype, seed=start)
         usage.moved.clear()

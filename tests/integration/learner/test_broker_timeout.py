@@ -14,12 +14,12 @@ from isles.workers.environment import FROM_ENV, resolve_broker_timeout
 
 
 @pytest.mark.parametrize("activity", ["training", "idle", "deterministic"])
-def test_a_learner_without_a_broker_checkpoints_and_stops(make_world, tmp_path, monkeypatch, activity):
+def test_a_learner_without_a_broker_checkpoints_and_stops(make_cluster, tmp_path, monkeypatch, activity):
     monkeypatch.setattr(learner, "LEAVE_SECONDS", 0.0)
-    world = make_world(is_deterministic=activity == "deterministic", overlap_steps=2.0)
+    cluster = make_cluster(is_deterministic=activity == "deterministic", overlap_steps=2.0)
     log, folder = ListLogger(), tmp_path / "own"
-    with world.make(checkpoint_dir=folder, checkpoint_seconds=3600.0, log=log) as toy:
-        world.kill_broker()
+    with cluster.make(checkpoint_dir=folder, checkpoint_seconds=3600.0, log=log) as toy:
+        cluster.kill_broker()
         toy.train(3)
         toy.learner._broker_timeout_seconds = 0.2  # only now: a loaded machine may answer as slowly
         with pytest.raises(BrokerLostError, match=r"broker_timeout_seconds = 0\.2; its checkpoint keeps its work"):
@@ -27,21 +27,21 @@ def test_a_learner_without_a_broker_checkpoints_and_stops(make_world, tmp_path, 
         with pytest.raises(UsageError, match="has left"):
             toy.learner.step(1)
     assert log.events()[-1] == "broker.timed_out"
-    world.start_broker()
-    with world.make(checkpoint_dir=folder) as again:
+    cluster.start_broker()
+    with cluster.make(checkpoint_dir=folder) as again:
         assert again.learner.num_steps == toy.num_tokens // 10
         assert torch.equal(again.values, toy.values)
-    assert world.status().totals.tokens_merged == toy.num_tokens
+    assert cluster.status().totals.tokens_merged == toy.num_tokens
 
 
-def test_the_limit_comes_from_the_argument_or_the_variable(world, monkeypatch):
+def test_the_limit_comes_from_the_argument_or_the_variable(cluster, monkeypatch):
     assert resolve_broker_timeout(FROM_ENV) == math.inf
     monkeypatch.setenv("ISLES_WORKER__BROKER_TIMEOUT_SECONDS", "1800")
-    assert world.make().learner._broker_timeout_seconds == 1800
-    assert world.make(broker_timeout_seconds=0).learner._broker_timeout_seconds == math.inf
+    assert cluster.make().learner._broker_timeout_seconds == 1800
+    assert cluster.make(broker_timeout_seconds=0).learner._broker_timeout_seconds == math.inf
     for seconds in (-1, math.nan):
         with pytest.raises(ConfigError, match="0 for no limit"):
-            world.make(broker_timeout_seconds=seconds)
+            cluster.make(broker_timeout_seconds=seconds)
 
 
 def test_a_script_that_does_not_catch_the_error_exits_with_12():

@@ -21,40 +21,40 @@ from isles.proto.observability.logs import ListLogger
         (None, None),
     ],
 )
-def test_a_larger_budget_is_warned_about(world, budget, remedy):
+def test_a_larger_budget_is_warned_about(cluster, budget, remedy):
     log = ListLogger()
     with (
-        world.make(budget=Budget(tokens=100)),
-        world.make("second", budget=budget, broker="tcp://home.invalid:7700", log=log) as toy,
+        cluster.make(budget=Budget(tokens=100)),
+        cluster.make("second", budget=budget, broker="tcp://home.invalid:7700", log=log) as toy,
     ):
         assert toy.learner.record.budget == Budget(tokens=100)
     texts = [fields["text"] for level, event, fields in log.records if (level, event) == ("warning", "budget.ignored")]
     assert ["a budget of 100 tokens" in text and remedy in text for text in texts] == [True] * bool(remedy)
 
 
-def test_a_running_learner_follows_a_raised_budget(make_world):
-    world = make_world()
-    with world.make(budget=Budget(tokens=100)) as toy:
+def test_a_running_learner_follows_a_raised_budget(make_cluster):
+    cluster = make_cluster()
+    with cluster.make(budget=Budget(tokens=100)) as toy:
         learner = toy.learner
         toy.train(10)
-        flush_until(learner, lambda: world.status().run_state.final_versions)
+        flush_until(learner, lambda: cluster.status().run_state.final_versions)
         assert (learner.progress, learner.is_finished) == (1.0, True)
-        world.ask(RaiseBudget(budget=Budget(tokens=400)))
+        cluster.ask(RaiseBudget(budget=Budget(tokens=400)))
         flush_until(learner, lambda: not learner.budget_reached)
         assert (learner.record.budget.tokens, learner.progress, learner.merged_progress) == (400, 0.25, 0.25)
         toy.train_until(lambda: learner.budget_reached)
         assert learner.load_final_weights()
-    assert world.status().totals.tokens_merged == 400
+    assert cluster.status().totals.tokens_merged == 400
 
 
-def test_the_built_in_trainer_reads_the_added_epochs_on_the_longer_schedule(make_world):
-    world, rates = make_world(), []
-    worker = Worker(world, "a", 40)
+def test_the_built_in_trainer_reads_the_added_epochs_on_the_longer_schedule(make_cluster):
+    cluster, rates = make_cluster(), []
+    worker = Worker(cluster, "a", 40)
 
     def raise_at_half():
         rates.append(worker.trainer._optimizer.param_groups[0]["lr"])
         if len(worker.seen) == 20:
-            world.ask(RaiseBudget(budget=Budget(tokens=120)))
+            cluster.ask(RaiseBudget(budget=Budget(tokens=120)))
             deadline = time.monotonic() + WAIT_SECONDS
             while worker.learner.record.budget.tokens == 40 and time.monotonic() < deadline:
                 worker.learner._running.comm_thread.mailbox.wait(0.01)

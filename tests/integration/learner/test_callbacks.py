@@ -67,9 +67,9 @@ def script(request, scripts, tmp_path):
 
 @pytest.mark.parametrize("is_deterministic", [False, True])
 @pytest.mark.parametrize("limits", [{"epochs": 2, "accumulation": 3, "workers": 1}, {"steps": 17}], ids=str)
-def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_world, limits, is_deterministic):
-    world = make_world(**DETERMINISTIC) if is_deterministic else make_world()
-    alone, joined = script(None).train(**limits), script(world).train(**limits)
+def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_cluster, limits, is_deterministic):
+    cluster = make_cluster(**DETERMINISTIC) if is_deterministic else make_cluster()
+    alone, joined = script(None).train(**limits), script(cluster).train(**limits)
     seen = joined.net.seen
     assert joined.rates == alone.rates
     assert len(seen) == len(alone.net.seen)
@@ -79,30 +79,30 @@ def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_world,
     assert joined.learner.is_finished
 
 
-def test_a_late_learner_continues_the_data_and_the_schedule(script, make_world):
-    world, alone = make_world(), script(None, size=80).train()
+def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster):
+    cluster, alone = make_cluster(), script(None, size=80).train()
     with leaves_early():
-        first = script(world, size=80, stop_at=7).train(workers=1)
-    second = script(world, "eu-0", size=80).train()
+        first = script(cluster, size=80, stop_at=7).train(workers=1)
+    second = script(cluster, "eu-0", size=80).train()
     assert sorted(first.net.seen + second.net.seen) == list(range(80))
     assert first.rates + second.rates == alone.rates
     assert second.learner.is_finished
     for options in ({}, {"private_data": True, "budget": None}):
         with warns("already finished"):
-            late = script(world, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
+            late = script(cluster, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
         assert late.learner.num_steps == 0
-        assert torch.equal(late.net.layers[0].weight, final_weight(world, late))
+        assert torch.equal(late.net.layers[0].weight, final_weight(cluster, late))
 
 
-def test_the_schedule_stretches_over_a_raised_budget(scripts, make_world, tmp_path):
-    world, script = make_world(), partial(scripts.TransformersScript, tmp_path, size=80)
+def test_the_schedule_stretches_over_a_raised_budget(scripts, make_cluster, tmp_path):
+    cluster, script = make_cluster(), partial(scripts.TransformersScript, tmp_path, size=80)
     with leaves_early():
-        script(world, stop_at=10).train()
-    second = script(world, "eu-0")
+        script(cluster, stop_at=10).train()
+    second = script(cluster, "eu-0")
 
     def double_budget(*_):
         while second.learner.record.budget.tokens == 240:
-            world.ask(RaiseBudget(budget=Budget(tokens=480)))
+            cluster.ask(RaiseBudget(budget=Budget(tokens=480)))
             second.learner.flush(0.01)
 
     second.net.register_forward_pre_hook(double_budget)
@@ -112,34 +112,34 @@ def test_the_schedule_stretches_over_a_raised_budget(scripts, make_world, tmp_pa
 
 
 @pytest.mark.parametrize("steps_before_run", [0, 7])
-def test_a_resumed_script_with_more_epochs_is_told_the_whole_budget(scripts, make_world, tmp_path, steps_before_run):
-    world, log, script = make_world(), ListLogger(), partial(scripts.TransformersScript, tmp_path, size=80)
+def test_a_resumed_script_with_more_epochs_is_told_the_whole_budget(scripts, make_cluster, tmp_path, steps_before_run):
+    cluster, log, script = make_cluster(), ListLogger(), partial(scripts.TransformersScript, tmp_path, size=80)
     earlier = script(None, stop_at=steps_before_run).train().checkpoint if steps_before_run else None
-    first = script(world, stop_at=20, log=log).train(resume=earlier)
+    first = script(cluster, stop_at=20, log=log).train(resume=earlier)
     with warns("already finished"):
-        script(world, log=log).train(epochs=2, resume=first.checkpoint)
+        script(cluster, log=log).train(epochs=2, resume=first.checkpoint)
     [text] = [fields["text"] for _, event, fields in log.records if event == "budget.ignored"]
     assert f"--tokens {3 * (160 - 4 * steps_before_run)}`" in text
 
 
-def test_the_loss_and_logged_values_are_reported(script, scripts, make_world, monkeypatch):
-    world = make_world()
-    joined = script(world, size=48)
+def test_the_loss_and_logged_values_are_reported(script, scripts, make_cluster, monkeypatch):
+    cluster = make_cluster()
+    joined = script(cluster, size=48)
     joined.net.register_forward_hook(lambda net, _, output: {"loss": 0 * output["loss"] + 6})
     monkeypatch.setattr(scripts.Module, "on_after_backward", lambda module: module.log("grad_norm", 0.0))
     joined.train(accumulation=3, **({"logging_steps": 1} if isinstance(joined, scripts.TransformersScript) else {}))
-    [learner] = world.ask(AskStatus(telemetry_after=(0, 0))).telemetry.learners
+    [learner] = cluster.ask(AskStatus(telemetry_after=(0, 0))).telemetry.learners
     assert learner.report.metrics == {"loss": 6, "grad_norm": 0, "learning_rate": pytest.approx(0.005, abs=0.005)}
 
 
-def final_weight(world, script):
-    tensors = world.parameters(script.learner.record).tensors()
+def final_weight(cluster, script):
+    tensors = cluster.parameters(script.learner.record).tensors()
     return next(value for name, value in tensors.items() if name.endswith("layers.0.weight"))
 
 
-def test_two_learners_at_once_read_different_examples(script, make_world):
-    world, both_train = make_world(), threading.Barrier(2, timeout=60)
-    pair = [script(world, name, size=2000) for name in ("us-0", "eu-0")]
+def test_two_learners_at_once_read_different_examples(script, make_cluster):
+    cluster, both_train = make_cluster(), threading.Barrier(2, timeout=60)
+    pair = [script(cluster, name, size=2000) for name in ("us-0", "eu-0")]
     is_training = threading.Event()
 
     def meet(net, _):
@@ -158,14 +158,14 @@ def test_two_learners_at_once_read_different_examples(script, make_world):
     seen = pair[0].net.seen + pair[1].net.seen
     assert len(set(seen)) == len(seen) >= 120
     assert all(one.learner.is_finished for one in pair)
-    assert_final(world, pair[0], pair[1].values)
+    assert_final(cluster, pair[0], pair[1].values)
 
 
 @pytest.mark.parametrize("is_private", [False, True])
-def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_world, is_private):
+def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_cluster, is_private):
     rows = scripts.make_rows(200)
     options = {"rows": Stream(rows) if is_private else rows, "private_data": is_private}
-    joined = script(make_world(), budget=Budget(tokens=200), **options).train(steps=100, accumulation=2)
+    joined = script(make_cluster(), budget=Budget(tokens=200), **options).train(steps=100, accumulation=2)
     lengths = [scripts.length(index) for index in joined.net.seen]
     assert sum(lengths[:-8]) < 200 <= sum(lengths) == joined.learner.tokens
     assert (joined.net.seen == list(range(len(lengths)))) == is_private
@@ -173,67 +173,67 @@ def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_
 
 
 @pytest.mark.parametrize("source", ["framework", "learner", "both"])
-def test_a_restart_repeats_and_skips_nothing(script, make_world, tmp_path, source):
+def test_a_restart_repeats_and_skips_nothing(script, make_cluster, tmp_path, source):
     options = {"size": 80, "scheduler": partial(lr_scheduler.ExponentialLR, gamma=0.9)}
-    world, alone = make_world(), script(None, **options).train()
+    cluster, alone = make_cluster(), script(None, **options).train()
     options["checkpoint_dir"] = None if source == "framework" else tmp_path / "learner"
     with leaves_early():
-        first = script(world, stop_at=7, **options).train()
-    second = script(world, **options).train(resume=None if source == "learner" else first.checkpoint)
+        first = script(cluster, stop_at=7, **options).train()
+    second = script(cluster, **options).train(resume=None if source == "learner" else first.checkpoint)
     assert sorted(first.net.seen + second.net.seen) == list(range(80))
     assert first.rates + second.rates == alone.rates
     assert second.learner.is_finished
 
 
-def test_a_checkpoint_from_before_isles_starts_a_run_of_the_remaining_steps(script, make_world):
+def test_a_checkpoint_from_before_isles_starts_a_run_of_the_remaining_steps(script, make_cluster):
     alone, first = script(None, size=80).train(), script(None, size=80, stop_at=7).train()
-    second = script(make_world(), size=80).train(resume=first.checkpoint)
+    second = script(make_cluster(), size=80).train(resume=first.checkpoint)
     assert first.rates + second.rates == alone.rates
     assert second.learner.is_finished
 
 
-def test_an_epoch_scheduler_follows_the_epochs_of_the_run(scripts, make_world, tmp_path):
+def test_an_epoch_scheduler_follows_the_epochs_of_the_run(scripts, make_cluster, tmp_path):
     def chained(optimizer):
         parts = [lr_scheduler.StepLR(optimizer, 1), lr_scheduler.ConstantLR(optimizer, total_iters=2)]
         return lr_scheduler.ChainedScheduler(parts)
 
-    world, script = make_world(), partial(scripts.LightningScript, tmp_path, size=20, scheduler=chained)
+    cluster, script = make_cluster(), partial(scripts.LightningScript, tmp_path, size=20, scheduler=chained)
     limits = {"epochs": 3, "interval": "epoch"}
     with leaves_early():
-        first = script(world, stop_at=7).train(**limits)
-    assert first.rates + script(world, "eu-0").train(**limits).rates == script(None).train(**limits).rates
+        first = script(cluster, stop_at=7).train(**limits)
+    assert first.rates + script(cluster, "eu-0").train(**limits).rates == script(None).train(**limits).rates
 
 
-def test_loading_the_best_checkpoint_is_not_submitted(scripts, make_world, tmp_path):
+def test_loading_the_best_checkpoint_is_not_submitted(scripts, make_cluster, tmp_path):
     weights = []
     for loads_best in (False, True):
-        world = make_world(**DETERMINISTIC)
+        cluster = make_cluster(**DETERMINISTIC)
         best = {"load_best_model_at_end": loads_best, "metric_for_best_model": "loss", "greater_is_better": True}
         with leaves_early():
-            joined = scripts.TransformersScript(tmp_path / str(loads_best), world, stop_at=9)
+            joined = scripts.TransformersScript(tmp_path / str(loads_best), cluster, stop_at=9)
             joined.train(eval_strategy="steps", eval_steps=2, save_steps=2, **best)
-        weights.append(final_weight(world, joined))
+        weights.append(final_weight(cluster, joined))
     assert joined.trainer.state.best_global_step == 2
     assert torch.equal(*weights)
 
 
-def test_what_no_callback_can_do_is_refused(script, scripts, make_world):
-    world = make_world()
+def test_what_no_callback_can_do_is_refused(script, scripts, make_cluster):
+    cluster = make_cluster()
     for options, text in [
         ({"rows": Stream(scripts.make_rows(8))}, "IterableDataset.*private_data"),
         ({"private_data": True}, "Cannot derive the run's budget"),
         ({"scheduler": lr_scheduler.ReduceLROnPlateau}, "ReduceLROnPlateau cannot follow"),
     ]:
         with pytest.raises(UsageError, match=text):
-            script(world, **options).train(steps=4)
+            script(cluster, **options).train(steps=4)
     with pytest.raises(TypeError, match="brocker"):
-        script(world, brocker="")
-    script(world).train(steps=4)
+        script(cluster, brocker="")
+    script(cluster).train(steps=4)
     with pytest.raises(UsageError, match=r"51 examples.*has 50"):
-        script(world, size=51).train(steps=4)
+        script(cluster, size=51).train(steps=4)
 
 
-def test_unsupported_trainer_arguments_are_refused(scripts, world, tmp_path):
+def test_unsupported_trainer_arguments_are_refused(scripts, cluster, tmp_path):
     for arguments, text in [
         ({"train_sampling_strategy": "group_by_length"}, "LengthGroupedSampler"),
         ({"accelerator_config": {"dispatch_batches": True}}, "dispatch_batches"),
@@ -242,10 +242,10 @@ def test_unsupported_trainer_arguments_are_refused(scripts, world, tmp_path):
         ({"lr_scheduler_type": "greedy", "eval_strategy": "epoch"}, "GreedyLR"),
     ]:
         with pytest.raises(UsageError, match=text):
-            scripts.TransformersScript(tmp_path, world).train(**arguments)
+            scripts.TransformersScript(tmp_path, cluster).train(**arguments)
 
 
-def test_unsupported_lightning_arguments_are_refused(scripts, world, tmp_path):
+def test_unsupported_lightning_arguments_are_refused(scripts, cluster, tmp_path):
     rows = scripts.make_rows(8)
     for arguments, text in [
         ({"loader": DataLoader(rows, sampler=WeightedRandomSampler([1] * 8, 8))}, "WeightedRandomSampler"),
@@ -257,12 +257,12 @@ def test_unsupported_lightning_arguments_are_refused(scripts, world, tmp_path):
         ({"epochs": -1}, "Set max_steps"),
     ]:
         with pytest.raises(UsageError, match=text):
-            scripts.LightningScript(tmp_path, world, scheduler=lr_scheduler.ConstantLR).train(**arguments)
+            scripts.LightningScript(tmp_path, cluster, scheduler=lr_scheduler.ConstantLR).train(**arguments)
 
 
-def test_lightning_takes_a_token_counter_and_leaves_the_loader_unchanged(scripts, make_world, tmp_path):
+def test_lightning_takes_a_token_counter_and_leaves_the_loader_unchanged(scripts, make_cluster, tmp_path):
     loader = DataLoader(scripts.make_rows(20), 4)
-    joined = scripts.LightningScript(tmp_path, make_world(), count_tokens=lambda batch: 7 * len(batch["input_ids"]))
+    joined = scripts.LightningScript(tmp_path, make_cluster(), count_tokens=lambda batch: 7 * len(batch["input_ids"]))
     with warns("isles shuffles"):
         joined.train(loader=loader)
     assert joined.learner.tokens == 140
@@ -301,28 +301,28 @@ def test_two_ranks_form_one_learner(tmp_path):
 
 
 @pytest.mark.parametrize("resumes", [False, True])
-def test_learners_draw_different_random_numbers(script, make_world, resumes):
+def test_learners_draw_different_random_numbers(script, make_cluster, resumes):
     checkpoint = script(None, stop_at=2).train().checkpoint if resumes else None
     drawn = []
     for name in ("us-0", "us-1"):
-        one = script(make_world(), name)
+        one = script(make_cluster(), name)
         one.net.register_forward_pre_hook(lambda *_: drawn.append(torch.rand((), dtype=torch.float64).item()))
         one.train(resume=checkpoint)
     assert len(set(drawn)) == len(drawn) > 0
 
 
-def test_a_trainer_saves_and_resumes_in_its_own_folder(scripts, make_world, tmp_path, monkeypatch):
+def test_a_trainer_saves_and_resumes_in_its_own_folder(scripts, make_cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("ISLES_WORKER__ID", "us-0")
-    world, out = make_world(), tmp_path / "out"
+    cluster, out = make_cluster(), tmp_path / "out"
     with leaves_early():
-        scripts.TransformersScript(out, world, size=48, stop_at=3).train()
-    assert len(scripts.TransformersScript(out, world, size=48).train(resume=True).rates) == 9
+        scripts.TransformersScript(out, cluster, size=48, stop_at=3).train()
+    assert len(scripts.TransformersScript(out, cluster, size=48).train(resume=True).rates) == 9
     assert set(out.glob("*/*")) == {out / "us-0/checkpoint-3", out / "us-0/checkpoint-12"}
 
 
-def test_lightning_saves_in_its_own_folder(scripts, make_world, tmp_path, monkeypatch):
+def test_lightning_saves_in_its_own_folder(scripts, make_cluster, tmp_path, monkeypatch):
     def train(**options):
-        one = scripts.LightningScript(tmp_path, make_world())
+        one = scripts.LightningScript(tmp_path, make_cluster())
         one.callbacks.append(scripts.lightning.pytorch.callbacks.ModelCheckpoint(**options))
         one.train(default_root_dir=tmp_path)
 
@@ -336,14 +336,14 @@ def test_lightning_saves_in_its_own_folder(scripts, make_world, tmp_path, monkey
 
 
 @pytest.fixture
-def last_learner(make_world):
+def last_learner(make_cluster):
     """Return a function that lets one learner train most of a run, so that the next ends it in its first epoch."""
 
     def prepare(script, **limits):
-        world = make_world()
+        cluster = make_cluster()
         with leaves_early():
-            script(world, "eu-0", size=48, stop_at=41).train(epochs=4, **limits)
-        return world, script(world, size=48)
+            script(cluster, "eu-0", size=48, stop_at=41).train(epochs=4, **limits)
+        return cluster, script(cluster, size=48)
 
     return prepare
 
@@ -360,26 +360,26 @@ def last_learner(make_world):
 def test_lightning_validates_and_saves_the_final_weights_once(
     scripts, last_learner, tmp_path, options, validation_epochs
 ):
-    world, last = last_learner(partial(scripts.LightningScript, tmp_path))
+    cluster, last = last_learner(partial(scripts.LightningScript, tmp_path))
     saver = scripts.lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / "saved", **options)
     last.callbacks.append(saver)
     last.train(epochs=4, check_val_every_n_epoch=validation_epochs)
     assert last.trainer.global_step == 7
     assert len(list(tmp_path.glob("saved/*.ckpt"))) == 1 + ("save_last" in options)
     saved = last.trainer.strategy.load_checkpoint(saver.best_model_path)["state_dict"]
-    assert_final(world, last, *last.validated, flatten(last, saved, "net."))
+    assert_final(cluster, last, *last.validated, flatten(last, saved, "net."))
     assert len(last.validated) == 1
 
 
 @pytest.mark.parametrize(("strategy", "delay"), [("steps", 40), ("epoch", 3)])
 def test_a_trainer_evaluates_and_saves_the_final_weights_once(scripts, last_learner, tmp_path, strategy, delay):
-    world, last = last_learner(partial(scripts.TransformersScript, tmp_path))
+    cluster, last = last_learner(partial(scripts.TransformersScript, tmp_path))
     intervals = {"eval_strategy": strategy, "save_strategy": strategy, "eval_steps": 48, "save_steps": 48}
     last.train(epochs=4, eval_delay=delay, load_best_model_at_end=True, **intervals)
     last.trainer.save_model()
     assert last.trainer.state.best_global_step == 7
     saved = [load_file(folder / "model.safetensors") for folder in (tmp_path, tmp_path / "checkpoint-7")]
-    assert_final(world, last, *last.validated, *(flatten(last, one) for one in saved))
+    assert_final(cluster, last, *last.validated, *(flatten(last, one) for one in saved))
     assert len(last.validated) == 1
 
 
@@ -387,9 +387,9 @@ def flatten(script, tensors, prefix=""):
     return torch.cat([tensors[prefix + name].flatten() for name, _ in script.net.named_parameters()])
 
 
-def assert_final(world, script, *others):
+def assert_final(cluster, script, *others):
     """Assert that the script's model and the other flat weights equal the run's, bit for bit."""
-    tensors = world.parameters(script.learner.record).tensors()
+    tensors = cluster.parameters(script.learner.record).tensors()
     final = flatten(script, {name.removeprefix("net."): value for name, value in tensors.items()})
     assert all(torch.equal(one, final) for one in (script.values, *others))
 
@@ -410,12 +410,12 @@ def terminate_job(others):
 
 @pytest.mark.usefixtures("default_sigterm")
 @pytest.mark.parametrize("has_handler", [False, True])
-def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, make_world, tmp_path, has_handler):
-    world, asked, others = make_world(), [], set(multiprocessing.active_children())
+def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, make_cluster, tmp_path, has_handler):
+    cluster, asked, others = make_cluster(), [], set(multiprocessing.active_children())
     if has_handler:
         signal.signal(signal.SIGTERM, lambda *_: asked.append(True))
     handler = signal.getsignal(signal.SIGTERM)
-    first = script(world, size=144, **({"should_stop": lambda: bool(asked)} if has_handler else {}))
+    first = script(cluster, size=144, **({"should_stop": lambda: bool(asked)} if has_handler else {}))
     first.net.register_forward_pre_hook(lambda net, _: terminate_job(others) if len(net.seen) == 48 else None)
     is_trainer = isinstance(first, scripts.TransformersScript)
     with nullcontext() if is_trainer and has_handler else pytest.raises(SystemExit) as raised:
@@ -424,14 +424,14 @@ def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, 
     if is_trainer:
         assert has_handler or raised.value.code == 143
         assert (tmp_path / "checkpoint-2/optimizer.pt").exists()
-    second = script(world, size=144).train(accumulation=12)
+    second = script(cluster, size=144).train(accumulation=12)
     assert sorted(first.net.seen + second.net.seen) == list(range(144))
     assert second.learner.is_finished
 
 
 @pytest.mark.usefixtures("default_sigterm")
-def test_sigterm_is_not_swallowed_after_a_trainer_has_failed(scripts, world, tmp_path, monkeypatch):
-    failed, raised = scripts.TransformersScript(tmp_path, world), []
+def test_sigterm_is_not_swallowed_after_a_trainer_has_failed(scripts, cluster, tmp_path, monkeypatch):
+    failed, raised = scripts.TransformersScript(tmp_path, cluster), []
     failed.net.register_forward_pre_hook(lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         failed.train()
@@ -441,17 +441,17 @@ def test_sigterm_is_not_swallowed_after_a_trainer_has_failed(scripts, world, tmp
     assert raised == [signal.SIG_DFL]
 
 
-def test_a_lost_broker_ends_the_script_with_its_own_code_after_a_checkpoint(script, scripts, make_world, tmp_path):
-    world = make_world()
-    lost = script(world, broker_timeout_seconds=1.0, drain_timeout_seconds=1.0, checkpoint_dir=tmp_path / "learner")
-    lost.net.register_forward_pre_hook(lambda *_: world.kill_broker())
+def test_a_lost_broker_ends_the_script_with_its_own_code_after_a_checkpoint(script, scripts, make_cluster, tmp_path):
+    cluster = make_cluster()
+    lost = script(cluster, broker_timeout_seconds=1.0, drain_timeout_seconds=1.0, checkpoint_dir=tmp_path / "learner")
+    lost.net.register_forward_pre_hook(lambda *_: cluster.kill_broker())
     with pytest.raises(BrokerLostError) as raised:
         lost.train(steps=10**6)
     assert raised.value.code == 12
     steps = lost.learner.num_steps
     if isinstance(lost, scripts.TransformersScript):
         assert (tmp_path / f"checkpoint-{lost.trainer.state.global_step}/optimizer.pt").exists()
-    world.start_broker()
+    cluster.start_broker()
     with leaves_early():
-        again = script(world, stop_at=1, checkpoint_dir=tmp_path / "learner").train(steps=10**6)
+        again = script(cluster, stop_at=1, checkpoint_dir=tmp_path / "learner").train(steps=10**6)
     assert again.learner.num_steps == steps + 1

@@ -8,7 +8,7 @@ from isles.workers.comm import thread
 from isles.workers.comm.delta_encoding import encode_delta
 
 
-def test_the_codec_may_change_with_every_version(world, monkeypatch):
+def test_the_codec_may_change_with_every_version(cluster, monkeypatch):
     sent = {}
 
     def encode_and_note(*arguments):
@@ -19,9 +19,9 @@ def test_the_codec_may_change_with_every_version(world, monkeypatch):
     monkeypatch.setattr(thread, "encode_delta", encode_and_note)
     monkeypatch.setattr(RoundInputs, "_codec", lambda inputs, *_: CODECS[(inputs.head.version + 1) % len(CODECS)])
     monkeypatch.setattr(RoundInputs, "_interval", lambda *_: (5, "schedule"))
-    world.start_outer()
-    with world.make(sync=SyncSettings(num_fragments=1)) as toy:
+    cluster.start_outer()
+    with cluster.make(sync=SyncSettings(num_fragments=1)) as toy:
         toy.train_to(len(CODECS))
-    versions = world.ask(AskHistory(fragment=0, first=1, num_max=len(CODECS))).versions
+    versions = cluster.ask(AskHistory(fragment=0, first=1, num_max=len(CODECS))).versions
     assert [one.codec for one in versions] == [*CODECS[1:], CODECS[0]]
     assert [sent[one.recipe.ingredients[0].id] for one in versions] == list(CODECS)

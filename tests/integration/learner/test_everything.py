@@ -39,12 +39,12 @@ class Everything(nn.Module):
         return out
 
 
-def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_world: Callable[..., Any]) -> None:
-    world = make_world(num_fragments=3, codec_up="int4", codec_down="int4")
+def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_cluster: Callable[..., Any]) -> None:
+    cluster = make_cluster(num_fragments=3, codec_up="int4", codec_down="int4")
     torch.manual_seed(11)
     models = [Everything() for _ in range(2)]
     models[1].load_state_dict(models[0].state_dict())
-    toys = [world.make(f"us-{index}", model=model) for index, model in enumerate(models)]
+    toys = [cluster.make(f"us-{index}", model=model) for index, model in enumerate(models)]
 
     def work(toy: Any) -> None:
         with toy:
@@ -56,13 +56,13 @@ def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_w
         thread.start()
     for thread in threads:
         thread.join()
-    status = world.status()
+    status = cluster.status()
     assert status.totals.tokens_merged == status.totals.tokens_produced > 0
     assert (status.totals.rejected, len(status.fragments)) == (0, 4)
     trained = [head for head in status.fragments if head.fragment < 3]
     assert status.totals.rounds_committed == sum(head.version for head in trained), "rounds of buffers are not counted"
     assert status.totals.tokens_merged == sum(head.tokens_total for head in trained) / 3
-    merged = world.parameters(toys[0].learner.record).tensors()
+    merged = cluster.parameters(toys[0].learner.record).tensors()
     assert all(bool(torch.isfinite(one).all()) for one in merged.values())
     assert bool((merged["norm.running_var"] > 0).all())
     counts = sum(toy.learner.num_steps for toy in toys)
@@ -70,16 +70,16 @@ def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_w
 
 
 def test_a_drained_learner_restarts_with_every_bit_of_a_model_of_everything(
-    make_world: Callable[..., Any], tmp_path: Path
+    make_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:
-    world = make_world(num_fragments=3)
+    cluster = make_cluster(num_fragments=3)
     torch.manual_seed(11)
     model, other = Everything(), Everything()
     other.table.data.copy_(model.table.data)
-    with world.make(model=model, checkpoint_dir=tmp_path) as first:
+    with cluster.make(model=model, checkpoint_dir=tmp_path) as first:
         first.train_to(3)
     log = ListLogger()
-    with world.make(model=other, checkpoint_dir=tmp_path, log=log) as second:
+    with cluster.make(model=other, checkpoint_dir=tmp_path, log=log) as second:
         assert not {"learner.reset", "checkpoint.damaged"} & set(log.events())
         assert second.learner.num_steps == first.learner.num_steps
         for name, tensor in model.state_dict().items():
@@ -93,39 +93,39 @@ def test_a_drained_learner_restarts_with_every_bit_of_a_model_of_everything(
 
 @pytest.mark.parametrize("has_norm", [True, False], ids=["changing", "still"])
 def test_a_deterministic_run_gives_equal_bits_twice_whether_or_not_buffers_change(
-    make_world: Callable[..., Any], has_norm: bool
+    make_cluster: Callable[..., Any], has_norm: bool
 ) -> None:
     results = []
     for _ in range(2):
-        world = make_world(num_fragments=2, is_deterministic=True, overlap_steps=2.0)
+        cluster = make_cluster(num_fragments=2, is_deterministic=True, overlap_steps=2.0)
         torch.manual_seed(11)
         model = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3) if has_norm else nn.Tanh(), nn.Linear(3, 1))
         model.register_buffer("still", torch.ones(2))
-        with world.make(model=model, budget=Budget(tokens=120)) as toy:
+        with cluster.make(model=model, budget=Budget(tokens=120)) as toy:
             torch.manual_seed(3)
             while not toy.learner.is_finished:
                 toy.train()
-        results.append([world.digests(fragment) for fragment in range(3)])
+        results.append([cluster.digests(fragment) for fragment in range(3)])
     assert results[0] == results[1]
     assert min(map(len, results[0][:2])) > 2
     assert (len(results[0][2]) > 1) == has_norm
 
 
-def test_frozen_values_that_differ_are_refused_by_name(make_world: Callable[..., Any]) -> None:
-    world = make_world()
+def test_frozen_values_that_differ_are_refused_by_name(make_cluster: Callable[..., Any]) -> None:
+    cluster = make_cluster()
     model = Everything()
-    with world.make(model=model):
+    with cluster.make(model=model):
         other = copy.deepcopy(model)
         other.table.data[3] = 3.5
-        late = world.make("us-1", model=other)
+        late = cluster.make("us-1", model=other)
         with pytest.raises(ManifestMismatchError, match=r"the frozen tensor 'table' has different values"):
             late.learner.start()
 
 
-def test_an_optimizer_of_another_model_is_refused_before_anything_is_said(make_world: Callable[..., Any]) -> None:
-    world = make_world()
+def test_an_optimizer_of_another_model_is_refused_before_anything_is_said(make_cluster: Callable[..., Any]) -> None:
+    cluster = make_cluster()
     other = nn.Linear(4, 6)
-    toy = world.make(optimizer=lambda _, lr: torch.optim.SGD(other.parameters(), lr))
+    toy = cluster.make(optimizer=lambda _, lr: torch.optim.SGD(other.parameters(), lr))
     with pytest.raises(ManifestError, match=r"of shape \(6, 4\) that is not in the model"):
         toy.learner.start()
-    assert world.status().run == ""
+    assert cluster.status().run == ""

@@ -24,11 +24,11 @@ from isles.proto.runtime.clock import SystemClock
 
 
 @pytest.fixture
-def reach(world: Any, monkeypatch: pytest.MonkeyPatch) -> BrokerEndpoint:
+def reach(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> BrokerEndpoint:
     """The way of a command to the broker of this world."""
 
     def connect(_: BrokerEndpoint) -> Connection:
-        return Connection(operator_hello("operator"), world.transport.connect(), SystemClock())
+        return Connection(operator_hello("operator"), cluster.transport.connect(), SystemClock())
 
     monkeypatch.setattr(BrokerEndpoint, "connect", connect)
     return BrokerEndpoint("memory")
@@ -40,11 +40,11 @@ def write_file(reach, path):
 
 
 def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
-    world: Any, reach: BrokerEndpoint, tmp_path: Path
+    cluster: Any, reach: BrokerEndpoint, tmp_path: Path
 ) -> None:
     model = nn.ModuleDict({"words": nn.Embedding(8, 6), "head": nn.Linear(6, 8, bias=False), "norm": nn.LayerNorm(6)})
     model.head.weight = model.words.weight
-    toy = world.make(model=model)
+    toy = cluster.make(model=model)
     toy.learner.start()
     toy.learner.close()
 
@@ -58,8 +58,8 @@ def test_an_export_is_a_file_that_others_load_with_tied_tensors_under_each_name(
     assert all(torch.equal(saved[name], one) for name, one in model.state_dict().items())
 
 
-def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: BrokerEndpoint, tmp_path: Path) -> None:
-    toy = world.make()
+def test_exports_of_the_same_parameters_are_the_same_bytes(cluster: Any, reach: BrokerEndpoint, tmp_path: Path) -> None:
+    toy = cluster.make()
     toy.learner.start()
     toy.learner.close()
     path, found = tmp_path / "all.safetensors", set()
@@ -70,9 +70,9 @@ def test_exports_of_the_same_parameters_are_the_same_bytes(world: Any, reach: Br
 
 
 def test_an_export_does_not_take_the_place_of_a_device_or_a_pipe(
-    world: Any, reach: BrokerEndpoint, tmp_path: Path
+    cluster: Any, reach: BrokerEndpoint, tmp_path: Path
 ) -> None:
-    toy = world.make()
+    toy = cluster.make()
     toy.learner.start()
     toy.learner.close()
     pipe = tmp_path / "pipe"

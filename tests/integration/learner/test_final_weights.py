@@ -40,8 +40,8 @@ def tied_model_with_buffers():
     return model
 
 
-def holds_export(world, toy):
-    exported, own = world.parameters(toy.learner.record).tensors(), toy.model.state_dict()
+def holds_export(cluster, toy):
+    exported, own = cluster.parameters(toy.learner.record).tensors(), toy.model.state_dict()
     assert exported.keys() == own.keys()
     return all(own[name].dtype == one.dtype and torch.equal(own[name], one) for name, one in exported.items())
 
@@ -61,9 +61,9 @@ def on_wait(monkeypatch):
     ("dtype", "sync"),
     [(torch.float32, {}), (torch.bfloat16, {}), (torch.float32, {"apply_rule": "blend"})],
 )
-def test_all_learners_hold_the_export_bit_for_bit(make_world, dtype, sync):
-    world, log = make_world(**sync), ListLogger()
-    toys = [world.make(name, model=tied_model_with_buffers(), dtype=dtype, budget=BUDGET, log=log) for name in "ab"]
+def test_all_learners_hold_the_export_bit_for_bit(make_cluster, dtype, sync):
+    cluster, log = make_cluster(**sync), ListLogger()
+    toys = [cluster.make(name, model=tied_model_with_buffers(), dtype=dtype, budget=BUDGET, log=log) for name in "ab"]
     with toys[0], toys[1], ThreadPoolExecutor(2) as pool:
         for toy in toys:
             toy.model.register_forward_pre_hook(lambda _, inputs: inputs[0].to(dtype))
@@ -71,16 +71,16 @@ def test_all_learners_hold_the_export_bit_for_bit(make_world, dtype, sync):
             for toy in toys:
                 toy.train()
         assert all(pool.map(lambda toy: toy.learner.load_final_weights(), toys))
-    assert all(holds_export(world, toy) for toy in toys)
+    assert all(holds_export(cluster, toy) for toy in toys)
     assert warnings_of(log) == []
 
 
 @pytest.mark.parametrize("is_old_broker", [False, True])
-def test_it_waits_for_the_last_work_of_a_slow_peer(make_world, monkeypatch, is_old_broker):
+def test_it_waits_for_the_last_work_of_a_slow_peer(make_cluster, monkeypatch, is_old_broker):
     if is_old_broker:
         monkeypatch.setattr(State, "run_state", None)
-    world, log, is_waiting = make_world(interval_steps=1000), ListLogger(), on_wait(monkeypatch)
-    with world.make("slow", budget=BUDGET) as slow, world.make(budget=BUDGET, log=log) as fast:
+    cluster, log, is_waiting = make_cluster(interval_steps=1000), ListLogger(), on_wait(monkeypatch)
+    with cluster.make("slow", budget=BUDGET) as slow, cluster.make(budget=BUDGET, log=log) as fast:
         slow.train()
         fast.train(20)
         with ThreadPoolExecutor(1) as pool:
@@ -89,18 +89,22 @@ def test_it_waits_for_the_last_work_of_a_slow_peer(make_world, monkeypatch, is_o
             slow.train(2)
             assert slow.learner.drain()
             assert result.result()
-    assert world.status().totals.tokens_merged == 230
-    assert holds_export(world, fast)
+    assert cluster.status().totals.tokens_merged == 230
+    assert holds_export(cluster, fast)
     assert [event for event, _ in warnings_of(log)] == ["weights.unconfirmed"] * is_old_broker
 
 
 @pytest.mark.parametrize("is_hung", [False, True])
-def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_world, monkeypatch, is_hung):
-    world, polls, poll = make_world(interval_steps=1000), Semaphore(0), run_end.PollRun
+def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_cluster, monkeypatch, is_hung):
+    cluster, polls, poll = make_cluster(interval_steps=1000), Semaphore(0), run_end.PollRun
     clock = SkippingClock()
     monkeypatch.setattr(run_end, "PollRun", lambda: polls.release() or poll())
     monkeypatch.setattr(learner, "RunEnd", lambda *parts: run_end.RunEnd(*parts[:3], clock, parts[4]))
-    with world.make("slow", budget=BUDGET) as slow, world.make(budget=BUDGET) as fast, ThreadPoolExecutor(1) as pool:
+    with (
+        cluster.make("slow", budget=BUDGET) as slow,
+        cluster.make(budget=BUDGET) as fast,
+        ThreadPoolExecutor(1) as pool,
+    ):
         slow.train()
         fast.train(20)
         result = pool.submit(fast.learner.load_final_weights)
@@ -116,37 +120,37 @@ def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_world, monkeypatch,
         assert result.result(WAIT_SECONDS) is not is_hung
 
 
-def test_a_learner_that_joins_a_finished_run_gets_its_weights(make_world):
-    world = make_world(is_deterministic=True, overlap_steps=2.0)
-    with world.make(budget=BUDGET) as first:
+def test_a_learner_that_joins_a_finished_run_gets_its_weights(make_cluster):
+    cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)
+    with cluster.make(budget=BUDGET) as first:
         first.train(20)
-    assert not holds_export(world, first), "a drained model keeps its quantisation error"
+    assert not holds_export(cluster, first), "a drained model keeps its quantisation error"
     with pytest.raises(UsageError, match="instead of drain"):
         first.learner.load_final_weights()
-    with world.make("late", seed=5, budget=None) as late:
+    with cluster.make("late", seed=5, budget=None) as late:
         assert late.learner.load_final_weights()
     assert late.learner.load_final_weights()
-    assert holds_export(world, late)
+    assert holds_export(cluster, late)
 
 
-def test_late_work_gives_one_warning_and_the_final_weights(make_world):
-    world, log = make_world(), ListLogger()
-    with world.make(budget=BUDGET) as first:
+def test_late_work_gives_one_warning_and_the_final_weights(make_cluster):
+    cluster, log = make_cluster(), ListLogger()
+    with cluster.make(budget=BUDGET) as first:
         first.train(20)
         assert first.learner.load_final_weights()
-    with world.make("late", log=log) as late:
+    with cluster.make("late", log=log) as late:
         late.train(9)
         assert late.learner.load_final_weights()
     assert torch.equal(late.values, first.values)
-    assert holds_export(world, late)
+    assert holds_export(cluster, late)
     assert (log.events().count("work.unused"), log.events().count("learner.reset")) == (1, 0)
 
 
-def test_a_run_that_a_dead_peer_left_unfinished_is_reported(make_world):
-    world, log = make_world(interval_steps=1000), ListLogger()
+def test_a_run_that_a_dead_peer_left_unfinished_is_reported(make_cluster):
+    cluster, log = make_cluster(interval_steps=1000), ListLogger()
     with (
-        world.make("dead", budget=BUDGET) as dead,
-        world.make(budget=BUDGET, log=log, drain_timeout_seconds=3600) as toy,
+        cluster.make("dead", budget=BUDGET) as dead,
+        cluster.make(budget=BUDGET, log=log, drain_timeout_seconds=3600) as toy,
     ):
         dead.train(10)
         toy.train(10)
@@ -158,14 +162,14 @@ def test_a_run_that_a_dead_peer_left_unfinished_is_reported(make_world):
     [(event, text)] = warnings_of(log)
     assert event == "weights.not_final"
     assert "only 50.0% of the budget of 200 tokens is merged" in text
-    assert holds_export(world, toy)
+    assert holds_export(cluster, toy)
 
 
 @pytest.mark.parametrize("ending", ["stop", "timeout", "raised budget", "early"])
-def test_the_wait_for_a_peer_that_never_drains_ends(make_world, monkeypatch, ending):
-    world, log, stop, is_waiting = make_world(), ListLogger(), Event(), on_wait(monkeypatch)
-    toy = world.make(budget=BUDGET, log=log, should_stop=stop.is_set, drain_timeout_seconds=3600)
-    with world.make("hung", budget=BUDGET) as hung, toy, ThreadPoolExecutor(1) as pool:
+def test_the_wait_for_a_peer_that_never_drains_ends(make_cluster, monkeypatch, ending):
+    cluster, log, stop, is_waiting = make_cluster(), ListLogger(), Event(), on_wait(monkeypatch)
+    toy = cluster.make(budget=BUDGET, log=log, should_stop=stop.is_set, drain_timeout_seconds=3600)
+    with cluster.make("hung", budget=BUDGET) as hung, toy, ThreadPoolExecutor(1) as pool:
         hung.train()
         toy.train(5 if ending == "early" else 20)
         while not toy.learner.flush(0.02):
@@ -173,16 +177,16 @@ def test_the_wait_for_a_peer_that_never_drains_ends(make_world, monkeypatch, end
         result = pool.submit(toy.learner.load_final_weights, 0.3 if ending == "timeout" else None)
         if ending in {"stop", "raised budget"}:
             assert is_waiting.wait(WAIT_SECONDS)
-            stop.set() if ending == "stop" else world.ask(RaiseBudget(budget=Budget(tokens=400)))
+            stop.set() if ending == "stop" else cluster.ask(RaiseBudget(budget=Budget(tokens=400)))
         assert result.result(WAIT_SECONDS) is False
     expected = {"timeout": "the last work of the other", "raised budget": "of 400 tokens", "early": "only 25.0%"}
     texts = [text for event, text in warnings_of(log) if event == "weights.not_final"]
     assert [expected[ending] in text for text in texts] == [True] * (ending != "stop")
 
 
-def test_unmerged_work_stays_in_the_model(world):
+def test_unmerged_work_stays_in_the_model(cluster):
     log = ListLogger()
-    with world.make(budget=BUDGET, log=log) as toy:
+    with cluster.make(budget=BUDGET, log=log) as toy:
         toy.train(20)
         trained = toy.values
         assert not toy.learner.load_final_weights(timeout_seconds=0.0)
@@ -190,15 +194,15 @@ def test_unmerged_work_stays_in_the_model(world):
     assert "its own work was not merged" in warnings_of(log)[-1][1]
 
 
-def test_a_resumed_run_is_the_same_with_and_without_it(make_world, tmp_path):
+def test_a_resumed_run_is_the_same_with_and_without_it(make_cluster, tmp_path):
     histories = []
     for ending in ("drain", "load_final_weights"):
-        world = make_world(is_deterministic=True, overlap_steps=2.0)
+        cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)
         for tokens in (400, 600):
-            with world.make(budget=BUDGET, checkpoint_dir=tmp_path / ending) as toy:
+            with cluster.make(budget=BUDGET, checkpoint_dir=tmp_path / ending) as toy:
                 toy.train(20)
                 assert getattr(toy.learner, ending)()
-            world.ask(RaiseBudget(budget=Budget(tokens=tokens)))
-        assert world.status().totals.tokens_merged == 400
-        histories.append([world.digests(0), world.digests(1)])
+            cluster.ask(RaiseBudget(budget=Budget(tokens=tokens)))
+        assert cluster.status().totals.tokens_merged == 400
+        histories.append([cluster.digests(0), cluster.digests(1)])
     assert histories[0] == histories[1]

@@ -11,14 +11,14 @@ import torch
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_is_killed_the_books_balance(world: Any, tmp_path: Path, seed: int) -> None:
+def test_whatever_is_killed_the_books_balance(cluster: Any, tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
-    world.start_outer()
+    cluster.start_outer()
     names = ("us-0", "eu-0")
     started: list[Any] = []
 
     def start(name: str) -> Any:
-        toy = world.make(name, checkpoint_dir=tmp_path / name, checkpoint_seconds=0.0, seed=draw.randrange(9))
+        toy = cluster.make(name, checkpoint_dir=tmp_path / name, checkpoint_seconds=0.0, seed=draw.randrange(9))
         toy.learner.start()
         started.append(toy)
         return toy
@@ -28,13 +28,13 @@ def test_whatever_is_killed_the_books_balance(world: Any, tmp_path: Path, seed: 
         for name in names:
             toys[name].train(draw.randrange(1, 12))
         if event == "broker":
-            world.kill_broker()
+            cluster.kill_broker()
             toys[draw.choice(names)].train(draw.randrange(1, 12))
-            world.start_broker()
+            cluster.start_broker()
         elif event == "outer":
-            world.kill_outer()
+            cluster.kill_outer()
             toys[draw.choice(names)].train(draw.randrange(1, 12))
-            world.start_outer()
+            cluster.start_outer()
         elif event == "learner":
             name = draw.choice(names)
             toys[name].learner.close()
@@ -45,9 +45,9 @@ def test_whatever_is_killed_the_books_balance(world: Any, tmp_path: Path, seed: 
         assert toy.learner.drain()
         toy.learner.close()
         assert bool(torch.isfinite(toy.values).all())
-    status = world.status()
+    status = cluster.status()
     assert (status.totals.rejected, status.totals.expired) == (0, 0)
     assert all(count == 0 for count in status.num_pending.values())
     assert 0 < status.totals.tokens_merged <= sum(toy.num_tokens for toy in started)
     for fragment in range(2):
-        assert len(world.digests(fragment)) == status.fragments[fragment].version + 1
+        assert len(cluster.digests(fragment)) == status.fragments[fragment].version + 1

@@ -12,12 +12,12 @@ from isles.workers.comm import thread as comm_thread
 
 
 @pytest.fixture
-def deaf_world(world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+def deaf_world(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Nobody hears a hint, not the first ones after subscribing and no later one; all who look again do so soon."""
-    world.transport.publish = lambda header: None
+    cluster.transport.publish = lambda header: None
     monkeypatch.setattr(comm_thread, "REFRESH_SECONDS", 0.1)
     monkeypatch.setattr(join, "RUN_POLL_SECONDS", 0.1)
-    return world
+    return cluster
 
 
 def test_without_any_hint_learners_find_the_run_each_other_and_all_versions(deaf_world: Any) -> None:

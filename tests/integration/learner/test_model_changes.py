@@ -12,10 +12,10 @@ from isles.workers.tensors import flat, inspection, model_watch
 
 
 @pytest.fixture
-def toy(world):
+def toy(cluster):
     model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
     model[0].bias.requires_grad_(False)
-    toy = world.make(model=model)
+    toy = cluster.make(model=model)
     toy.learner.start()
     toy.old = copy.deepcopy(model.state_dict())
     toy.train(2)
@@ -44,8 +44,8 @@ def test_a_structural_change_is_refused_even_if_the_optimizer_is_unaware(toy, ki
         calls[call]()
 
 
-def test_harmless_changes_are_accepted(toy, world):
-    world.start_outer()
+def test_harmless_changes_are_accepted(toy, cluster):
+    cluster.start_outer()
     toy.model[1] = nn.ReLU()
     toy.model[2] = torch.compile(toy.model[2], backend="eager")
     toy.model[0].requires_grad_(False)

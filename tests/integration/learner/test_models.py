@@ -231,10 +231,10 @@ by_name = pytest.mark.parametrize("kind", KINDS, ids=[kind.name.replace(" ", "-"
 class Pair:
     """Two learners of one model, after some steps and before their work is merged."""
 
-    def __init__(self, world: Any, kind: Kind) -> None:
+    def __init__(self, cluster: Any, kind: Kind) -> None:
         self.logs = [ListLogger(), ListLogger()]
         self.toys = [
-            world.make(f"us-{index}", model=self._model(kind, index), optimizer=kind.adds, log=self.logs[index])
+            cluster.make(f"us-{index}", model=self._model(kind, index), optimizer=kind.adds, log=self.logs[index])
             for index in range(2)
         ]
         for toy in self.toys:
@@ -291,9 +291,9 @@ def assert_close(found: Tensor, expected: Tensor, name: str) -> None:
     torch.testing.assert_close(found.double(), expected, rtol=relative, atol=1e-6, msg=lambda text: f"{name}: {text}")
 
 
-def recipes(world: Any, fragment: int) -> list[MergeRecord]:
+def recipes(cluster: Any, fragment: int) -> list[MergeRecord]:
     """Of version 1 and up."""
-    reply = world.ask(AskHistory(fragment=fragment, first=1, num_max=9))
+    reply = cluster.ask(AskHistory(fragment=fragment, first=1, num_max=9))
     assert isinstance(reply, History)
     return [info.recipe for info in reply.versions if info.recipe is not None]
 
@@ -323,11 +323,11 @@ def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: li
 
 
 @pytest.fixture
-def make_pair(make_world: Callable[..., Any]) -> Callable[[Kind], tuple[Any, Pair]]:
+def make_pair(make_cluster: Callable[..., Any]) -> Callable[[Kind], tuple[Any, Pair]]:
     """A world whose only rounds are those of the drain, and the two learners in it."""
 
     def make(kind: Kind) -> tuple[Any, Pair]:
-        world = make_world(
+        cluster = make_cluster(
             num_fragments=kind.num_fragments,
             interval_steps=1000,
             codec_up="fp32",
@@ -336,16 +336,16 @@ def make_pair(make_world: Callable[..., Any]) -> Callable[[Kind], tuple[Any, Pai
             outer_learning_rate=RATE,
             outer_momentum=MOMENTUM,
         )
-        return world, Pair(world, kind)
+        return cluster, Pair(cluster, kind)
 
     return make
 
 
-def check_versions(world: Any, pair: Pair, manifest: Manifest, merged: GlobalParameters) -> dict[str, list[Tensor]]:
+def check_versions(cluster: Any, pair: Pair, manifest: Manifest, merged: GlobalParameters) -> dict[str, list[Tensor]]:
     """Compares the global values with the reference; returns tensor -> its version 0 and up, in double precision."""
     values: dict[str, list[Tensor]] = {}
     for fragment in manifest.fragments:
-        made_by = recipes(world, fragment.fragment_id)
+        made_by = recipes(cluster, fragment.fragment_id)
         assert sum(len(recipe.ingredients) for recipe in made_by) == 2
         for place in manifest.slices(fragment.fragment_id):
             first, name = pair.first[0][place.name], place.name
@@ -361,7 +361,7 @@ def check_versions(world: Any, pair: Pair, manifest: Manifest, merged: GlobalPar
 def test_a_round_of_two_learners_is_what_double_precision_says(
     make_pair: Callable[[Kind], tuple[Any, Pair]], kind: Kind
 ) -> None:
-    world, pair = make_pair(kind)
+    cluster, pair = make_pair(kind)
     manifest = Manifest.from_text(pair.toys[0].learner.record.manifest)
     roles = {spec.name: spec.role for spec in manifest.tensors}
     special = {name: role for role, names in kind.roles.items() for name in names.split()}
@@ -371,8 +371,8 @@ def test_a_round_of_two_learners_is_what_double_precision_says(
     assert all(torch.equal(pair.first[0][name], pair.first[1][name]) for name in fragment_of), "all begin alike"
 
     pair.merge()
-    merged = world.parameters(pair.toys[0].learner.record)
-    values = check_versions(world, pair, manifest, merged)
+    merged = cluster.parameters(pair.toys[0].learner.record)
+    values = check_versions(cluster, pair, manifest, merged)
     exported = merged.tensors()
     assert exported.keys() == values.keys() | {alias for alias, owner in kind.aliases.items() if owner in values}
     for toy, log, last in zip(pair.toys, pair.logs, pair.last, strict=True):

@@ -32,11 +32,11 @@ def saved(folder: Path) -> dict[str, Any]:
     return found
 
 
-def test_each_checkpoint_has_model_and_data_of_the_same_step(world: Any, tmp_path: Path) -> None:
-    world.start_outer()
+def test_each_checkpoint_has_model_and_data_of_the_same_step(cluster: Any, tmp_path: Path) -> None:
+    cluster.start_outer()
     folder = tmp_path / "checkpoint"
     ages: list[Path] = []
-    with world.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as toy:
+    with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as toy:
         for _ in range(6):
             train(toy, 7)
             toy.learner._writer.wait()
@@ -50,18 +50,18 @@ def test_each_checkpoint_has_model_and_data_of_the_same_step(world: Any, tmp_pat
         states = [entry for _, entry in index["optimizer_state"]["dict"]]
         assert states
     for age in ages[:2]:
-        with world.make(checkpoint_dir=age) as again:
+        with cluster.make(checkpoint_dir=age) as again:
             index = saved(age)
             steps = {float(one["step"]) for one in again.optimizer.state_dict()["state"].values()}
             assert steps == {float(again.learner.num_steps)} == {float(index["num_steps"])}
 
 
 def test_data_that_a_contribution_was_made_from_is_not_read_again_whatever_the_age_of_the_checkpoint(
-    world: Any, tmp_path: Path
+    cluster: Any, tmp_path: Path
 ) -> None:
-    world.start_outer()
+    cluster.start_outer()
     folder, old = tmp_path / "checkpoint", tmp_path / "old"
-    with world.make(checkpoint_dir=folder, checkpoint_seconds=0.0, num_shards=1024) as toy:
+    with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0, num_shards=1024) as toy:
         toy.train_until(lambda: SHARD in toy.learner.shards)
         train(toy, 5)
         toy.train_until((folder / "checkpoint.json").exists)
@@ -69,16 +69,16 @@ def test_data_that_a_contribution_was_made_from_is_not_read_again_whatever_the_a
         shutil.copytree(folder, old)
         train(toy, 30)
     for age in (old, folder, None):
-        with world.make(checkpoint_dir=age, num_shards=1024) as again:
+        with cluster.make(checkpoint_dir=age, num_shards=1024) as again:
             again.train_until(lambda again=again: SHARD in again.learner.shards)
             assert again.learner.shards[SHARD] >= toy.learner.shards[SHARD]
 
 
-def test_nobody_warms_up_again_not_who_is_restarted_nor_who_comes_late(world: Any, tmp_path: Path) -> None:
+def test_nobody_warms_up_again_not_who_is_restarted_nor_who_comes_late(cluster: Any, tmp_path: Path) -> None:
     schedule = LearningRateSchedule(peak=1.0, warmup_fraction=0.1)
-    world.start_outer()
+    cluster.start_outer()
     folder, old = tmp_path / "checkpoint", tmp_path / "old"
-    with world.make(checkpoint_dir=folder, checkpoint_seconds=0.0, budget=Budget(tokens=400)) as toy:
+    with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0, budget=Budget(tokens=400)) as toy:
         assert schedule.at(toy.learner.progress) < 0.2
         toy.train_until((folder / "checkpoint.json").exists)
         toy.learner._writer.wait()
@@ -87,32 +87,32 @@ def test_nobody_warms_up_again_not_who_is_restarted_nor_who_comes_late(world: An
     reached = toy.learner.progress
     comers = [("us-0", folder), ("us-0", old), ("us-0", None), ("us-1", None)]
     for name, age in comers:
-        with world.make(name, seed=4, checkpoint_dir=age) as comer:
+        with cluster.make(name, seed=4, checkpoint_dir=age) as comer:
             assert comer.learner.progress >= reached
             assert schedule.at(comer.learner.progress) == pytest.approx(schedule.at(reached), abs=1e-9)
 
 
 @pytest.mark.parametrize("run", ["toy", "another"])
 def test_a_learner_with_a_checkpoint_does_not_begin_a_run_on_a_store_that_was_emptied(
-    world: Any, tmp_path: Path, run: str
+    cluster: Any, tmp_path: Path, run: str
 ) -> None:
-    world.start_outer()
-    with world.make(checkpoint_dir=tmp_path / "checkpoint") as toy:
+    cluster.start_outer()
+    with cluster.make(checkpoint_dir=tmp_path / "checkpoint") as toy:
         toy.train_to(1)
-    world.kill_outer()
-    world.kill_broker()
-    world.folder = tmp_path / "another"
-    world.start_broker()
+    cluster.kill_outer()
+    cluster.kill_broker()
+    cluster.folder = tmp_path / "another"
+    cluster.start_broker()
     with pytest.raises(RefusedError, match=r"belongs to (the )?run toy.*the old store.*empty checkpoint folder"):
-        world.make(run=run, seed=8, checkpoint_dir=tmp_path / "checkpoint").learner.start()
-    status = world.status()
+        cluster.make(run=run, seed=8, checkpoint_dir=tmp_path / "checkpoint").learner.start()
+    status = cluster.status()
     assert status.run == "", "random weights did not become the model"
     assert not any(one.is_live for one in status.learners)
 
 
-def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(world: Any, tmp_path: Path) -> None:
+def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(cluster: Any, tmp_path: Path) -> None:
     log = ListLogger()
-    owner, other = world.make("us-0", checkpoint_dir=tmp_path), world.make("us-1", checkpoint_dir=tmp_path, log=log)
+    owner, other = cluster.make("us-0", checkpoint_dir=tmp_path), cluster.make("us-1", checkpoint_dir=tmp_path, log=log)
     with owner as first, other as second:
         first.train(3)
         first.learner.drain(timeout_seconds=0.0)
@@ -122,15 +122,15 @@ def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(wor
     assert (saved(tmp_path)["learner"], saved(tmp_path)["num_steps"]) == ("us-0", 3)
     [fields] = [fields for _, event, fields in log.records if event == "checkpoint.failed"]
     assert "belongs to learner us-0, but this worker has learner us-1" in fields["text"]
-    with world.make("us-0", checkpoint_dir=tmp_path) as again:
+    with cluster.make("us-0", checkpoint_dir=tmp_path) as again:
         assert again.learner.num_steps == 3
         again.learner.drain(timeout_seconds=0.0)
 
 
 def test_a_drain_whose_time_is_over_while_a_payload_is_made_still_leaves_all_work_in_the_checkpoint(
-    world: Any, tmp_path: Path
+    cluster: Any, tmp_path: Path
 ) -> None:
-    with world.make(checkpoint_dir=tmp_path) as toy:
+    with cluster.make(checkpoint_dir=tmp_path) as toy:
         released, comm_thread = threading.Event(), toy.learner._running.comm_thread
         submit = comm_thread._worker.submit
 
@@ -145,18 +145,18 @@ def test_a_drain_whose_time_is_over_while_a_payload_is_made_still_leaves_all_wor
         released.set()
         drain.join()
     assert (saved(tmp_path)["num_steps"], saved(tmp_path)["tokens"]) == (9, 90)
-    world.start_outer()
-    with world.make(checkpoint_dir=tmp_path) as again:
+    cluster.start_outer()
+    with cluster.make(checkpoint_dir=tmp_path) as again:
         assert again.learner.num_steps == 9
-    assert world.status().totals.tokens_merged == 90
+    assert cluster.status().totals.tokens_merged == 90
 
 
-def test_a_learner_that_was_frozen_does_not_go_on_with_data_that_others_have_by_now(world: Any) -> None:
-    world.kill_broker()
-    world.lease_seconds = 0.3
-    world.start_broker()
+def test_a_learner_that_was_frozen_does_not_go_on_with_data_that_others_have_by_now(cluster: Any) -> None:
+    cluster.kill_broker()
+    cluster.lease_seconds = 0.3
+    cluster.start_broker()
     thawed = threading.Event()
-    with world.make("us-0", num_shards=3) as frozen, world.make("us-1", num_shards=3) as heir:
+    with cluster.make("us-0", num_shards=3) as frozen, cluster.make("us-1", num_shards=3) as heir:
         frozen.train_until(lambda: len(frozen.learner.shards) == 3)
         before, comm_thread = set(frozen.learner.shards), frozen.learner._running.comm_thread
         report = comm_thread._progress
@@ -166,7 +166,7 @@ def test_a_learner_that_was_frozen_does_not_go_on_with_data_that_others_have_by_
             return report()
 
         comm_thread._progress = freeze
-        while any(one.is_live for one in world.status().learners if one.learner == "us-0"):
+        while any(one.is_live for one in cluster.status().learners if one.learner == "us-0"):
             heir.train()
         heir.learner.request_shards(3 + len(before))
         heir.train_until(lambda: before & set(heir.learner.shards))

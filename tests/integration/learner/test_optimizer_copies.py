@@ -46,9 +46,9 @@ def take_empty_step(toy: Any) -> None:
 
 
 @pytest.mark.parametrize("rule", ["rebase", "overwrite"])
-def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(make_world: Any, rule: str) -> None:
-    world = make_world(apply_rule=rule)
-    with world.make("us-0") as busy, world.make("us-1", optimizer=ScheduleFree) as idle:
+def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(make_cluster: Any, rule: str) -> None:
+    cluster = make_cluster(apply_rule=rule)
+    with cluster.make("us-0") as busy, cluster.make("us-1", optimizer=ScheduleFree) as idle:
         take_empty_step(idle)
         first = idle.values
         for version in range(1, 4):
@@ -63,13 +63,13 @@ def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(m
         assert distances(idle).abs().max() < 1e-5
 
 
-def test_copies_follow_to_the_head_when_the_store_has_left_a_checkpoint_behind(world: Any, tmp_path: Path) -> None:
-    world.start_outer()
-    with world.make(checkpoint_dir=tmp_path, optimizer=ScheduleFree) as first:
+def test_copies_follow_to_the_head_when_the_store_has_left_a_checkpoint_behind(cluster: Any, tmp_path: Path) -> None:
+    cluster.start_outer()
+    with cluster.make(checkpoint_dir=tmp_path, optimizer=ScheduleFree) as first:
         first.train_to(1)
-    with world.make() as elsewhere:
+    with cluster.make() as elsewhere:
         elsewhere.train_to(max(first.learner.versions.values()) + 1)
-    with world.make(seed=7, checkpoint_dir=tmp_path, optimizer=ScheduleFree) as again:
+    with cluster.make(seed=7, checkpoint_dir=tmp_path, optimizer=ScheduleFree) as again:
         assert not torch.allclose(again.values, first.values, atol=1e-3)
         assert distances(first).abs().max() > 1e-4
         assert torch.allclose(distances(again), distances(first), atol=1e-5)

@@ -65,8 +65,8 @@ def step(toy):
 
 
 @pytest.fixture
-def make(world, tmp_path):
-    return partial(world.make, checkpoint_dir=tmp_path / "own", drain_timeout_seconds=0.0)
+def make(cluster, tmp_path):
+    return partial(cluster.make, checkpoint_dir=tmp_path / "own", drain_timeout_seconds=0.0)
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant")
@@ -127,14 +127,14 @@ def test_an_empty_list_is_refused(make):
         make(optimizer=lambda parameters, lr: [])
 
 
-def test_a_drain_submits_the_work_before_it_refuses_unstorable_state(make, world):
-    world.start_outer()
+def test_a_drain_submits_the_work_before_it_refuses_unstorable_state(make, cluster):
+    cluster.start_outer()
     with make(checkpoint_seconds=1000.0) as toy:
         toy.train(3)
         toy.optimizer.param_groups[0]["projector"] = object()
         with pytest.raises(ConfigError, match="cannot be checkpointed"):
             toy.learner.drain(30.0)
-    assert world.status().totals.tokens_merged == 30
+    assert cluster.status().totals.tokens_merged == 30
 
 
 @pytest.mark.parametrize("kind", [float, torch.tensor])

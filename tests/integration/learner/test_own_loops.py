@@ -36,10 +36,10 @@ def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: Ba
 
 @pytest.mark.parametrize("error", [MemoryError("none left"), KeyboardInterrupt()])
 def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_checkpoint_replaces_a_sound_one(
-    make_world: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: BaseException
+    make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: BaseException
 ) -> None:
-    world = make_world()
-    toy = world.make(checkpoint_dir=tmp_path / "own")
+    cluster = make_cluster()
+    toy = cluster.make(checkpoint_dir=tmp_path / "own")
 
     def go_on_after_an_error() -> None:
         with toy:
@@ -55,8 +55,8 @@ def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_c
     assert not list((tmp_path / "own").iterdir())
 
 
-def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_world: Callable[..., Any]) -> None:
-    toy = make_world().make()
+def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_cluster: Callable[..., Any]) -> None:
+    toy = make_cluster().make()
     toy.learner.start()
     toy.learner._running.comm_thread.mailbox.post(Fenced())
     for _ in range(3):
@@ -66,9 +66,9 @@ def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_world: 
 
 
 def test_a_checkpoint_that_is_interrupted_while_it_takes_news_ends_a_step_halfway_too(
-    make_world: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    toy = make_world().make(checkpoint_dir=tmp_path, checkpoint_seconds=0.0)
+    toy = make_cluster().make(checkpoint_dir=tmp_path, checkpoint_seconds=0.0)
 
     def go_on_after_an_interrupt() -> None:
         with toy:
@@ -90,9 +90,9 @@ def test_a_checkpoint_that_is_interrupted_while_it_takes_news_ends_a_step_halfwa
 
 
 def test_a_copy_that_is_interrupted_right_after_it_was_handed_in_may_be_taken_again(
-    make_world: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with make_world().make() as toy:
+    with make_cluster().make() as toy:
         executor = toy.learner._running.executor
         monkeypatch.setattr(executor.snapshots._thread, "hand", lambda _: None)
         toy.train_until(lambda: bool(executor.snapshots._ordered))
@@ -103,9 +103,9 @@ def test_a_copy_that_is_interrupted_right_after_it_was_handed_in_may_be_taken_ag
 
 
 def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
-    world: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    toy = world.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.1)
+    toy = cluster.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.1)
 
     def interrupt_the_wait() -> None:
         with toy:
@@ -115,7 +115,7 @@ def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
     with pytest.raises(KeyboardInterrupt):
         interrupt_the_wait()
     values = toy.values
-    with world.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.0) as again:
+    with cluster.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.0) as again:
         assert again.learner.num_steps == 5
         assert torch.equal(again.values, values)
 
@@ -131,23 +131,23 @@ def couriers() -> list[threading.Thread]:
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_a_start_that_is_interrupted_at_any_moment_leaves_no_courier(
-    world: Any, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str
 ) -> None:
     raise_once(monkeypatch, owner, name, KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
-        world.make(num_shards=1).learner.start()
+        cluster.make(num_shards=1).learner.start()
     assert not couriers()
 
 
-def test_a_learner_whose_courier_cannot_be_started_hangs_up(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_learner_whose_courier_cannot_be_started_hangs_up(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(thread: threading.Thread) -> None:
         if thread.name.startswith("comm_thread-"):
             raise RuntimeError("can't start new thread")
         start(thread)
 
     start = threading.Thread.start
-    connection: MemoryClient = world.transport.connect()
-    toy = world.make(connect=lambda: connection)
+    connection: MemoryClient = cluster.transport.connect()
+    toy = cluster.make(connect=lambda: connection)
     monkeypatch.setattr(threading.Thread, "start", refuse)
     with pytest.raises(RuntimeError, match="new thread"):
         toy.learner.start()
@@ -155,9 +155,9 @@ def test_a_learner_whose_courier_cannot_be_started_hangs_up(world: Any, monkeypa
 
 
 def test_who_does_not_wait_for_the_last_copy_leaves_no_courier_either(
-    world: Any, monkeypatch: pytest.MonkeyPatch
+    cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    toy = world.make()
+    toy = cluster.make()
     toy.learner.start()
     toy.train()
     raise_once(monkeypatch, toy.learner._running.executor.snapshots, "close", KeyboardInterrupt())
@@ -166,8 +166,8 @@ def test_who_does_not_wait_for_the_last_copy_leaves_no_courier_either(
     assert not couriers()
 
 
-def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(world: Any) -> None:
-    toy = world.make()
+def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(cluster: Any) -> None:
+    toy = cluster.make()
 
     def interrupt_between_two_steps() -> None:
         with toy:
@@ -180,8 +180,8 @@ def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(world:
         toy.train()
 
 
-def test_a_learner_is_started_once(world: Any) -> None:
-    with world.make(drain_timeout_seconds=0.0) as toy:
+def test_a_learner_is_started_once(cluster: Any) -> None:
+    with cluster.make(drain_timeout_seconds=0.0) as toy:
         for _ in range(2):
             with pytest.raises(UsageError, match="Create a new Learner"):
                 toy.learner.start()
@@ -189,20 +189,20 @@ def test_a_learner_is_started_once(world: Any) -> None:
 
 
 def test_a_checkpoint_folder_may_be_a_text_and_one_that_cannot_be_written_is_refused_at_once(
-    world: Any, tmp_path: Path
+    cluster: Any, tmp_path: Path
 ) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written"):
-        world.make(checkpoint_dir=tmp_path / "file" / "own").learner.start()
-    with world.make(checkpoint_dir=str(tmp_path / "own"), drain_timeout_seconds=0.0) as toy:
+        cluster.make(checkpoint_dir=tmp_path / "file" / "own").learner.start()
+    with cluster.make(checkpoint_dir=str(tmp_path / "own"), drain_timeout_seconds=0.0) as toy:
         toy.train()
     assert (tmp_path / "own" / "checkpoint.json").exists()
 
 
 def test_a_learner_without_a_logger_says_on_standard_error_what_went_wrong(
-    world: Any, capsys: pytest.CaptureFixture[str]
+    cluster: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with world.make(drain_timeout_seconds=0.0) as toy:
+    with cluster.make(drain_timeout_seconds=0.0) as toy:
         toy.train(2)
         assert not capsys.readouterr().err
         with torch.no_grad():
@@ -213,9 +213,9 @@ def test_a_learner_without_a_logger_says_on_standard_error_what_went_wrong(
 
 @pytest.mark.parametrize("apply_rule", ["rebase", "blend"])
 def test_a_learner_keeps_its_memory_on_the_host_whatever_the_programs_default_device_is(
-    make_world: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, apply_rule: str
+    make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, apply_rule: str
 ) -> None:
-    toy = make_world(apply_rule=apply_rule).make(checkpoint_dir=tmp_path)
+    toy = make_cluster(apply_rule=apply_rule).make(checkpoint_dir=tmp_path)
 
     def with_other_default(call: Callable[..., Any], *given: Any, **more: Any) -> Any:
         with torch.device("meta"):
@@ -267,10 +267,10 @@ def replace(toy: Any) -> None:
     ],
 )
 def test_work_that_no_version_would_contain_ends_the_learner_with_a_sentence(
-    world: Any, change: Callable[[Any], None], words: str
+    cluster: Any, change: Callable[[Any], None], words: str
 ) -> None:
     def train() -> None:
-        with world.make(model=WithTeacher()) as toy:
+        with cluster.make(model=WithTeacher()) as toy:
             change(toy)
             toy.train_until(lambda: False)
 
@@ -278,8 +278,8 @@ def test_work_that_no_version_would_contain_ends_the_learner_with_a_sentence(
         train()
 
 
-def test_frozen_values_may_be_written_anew_if_they_stay_the_same(make_world: Callable[..., Any]) -> None:
-    with make_world().make(model=WithTeacher()) as toy:
+def test_frozen_values_may_be_written_anew_if_they_stay_the_same(make_cluster: Callable[..., Any]) -> None:
+    with make_cluster().make(model=WithTeacher()) as toy:
         toy.train()
         toy.model.load_state_dict({name: values.clone() for name, values in toy.model.state_dict().items()})
         toy.train_until(lambda: toy.version >= 2)
@@ -299,18 +299,18 @@ class Averaging(SGD):
                 mean.lerp_(parameter.detach().float(), 0.1)
 
 
-def restarted(world: Any, folder: Path, change: Callable[[Optimizer], object], **arguments: Any) -> Any:
+def restarted(cluster: Any, folder: Path, change: Callable[[Optimizer], object], **arguments: Any) -> Any:
     """A learner that trains, stops and is started again; `change` is made to both optimizers before."""
     for _ in range(2):
-        toy = world.make(checkpoint_dir=folder, drain_timeout_seconds=0.0, **arguments)
+        toy = cluster.make(checkpoint_dir=folder, drain_timeout_seconds=0.0, **arguments)
         change(toy.optimizer)
         with toy:
             toy.train(2)
     return toy
 
 
-def test_state_in_singles_of_a_narrow_model_stays_in_singles(world: Any, tmp_path: Path) -> None:
-    toy = restarted(world, tmp_path, lambda _: None, dtype=torch.bfloat16, optimizer=Averaging, model=Narrow())
+def test_state_in_singles_of_a_narrow_model_stays_in_singles(cluster: Any, tmp_path: Path) -> None:
+    toy = restarted(cluster, tmp_path, lambda _: None, dtype=torch.bfloat16, optimizer=Averaging, model=Narrow())
     assert {one["mean"].dtype for one in toy.optimizer.state.values()} == {torch.float32}
 
 
@@ -326,13 +326,13 @@ class Narrow(nn.Sequential):
 
 
 @pytest.mark.parametrize("value", [float("inf"), np.float32(0.25)])
-def test_the_optimizers_own_numbers_come_back(world: Any, tmp_path: Path, value: Any) -> None:
-    toy = restarted(world, tmp_path, lambda optimizer: optimizer.param_groups[0].update(limit=value))
+def test_the_optimizers_own_numbers_come_back(cluster: Any, tmp_path: Path, value: Any) -> None:
+    toy = restarted(cluster, tmp_path, lambda optimizer: optimizer.param_groups[0].update(limit=value))
     assert toy.optimizer.param_groups[0]["limit"] == value
 
 
 def test_an_optimizer_with_other_groups_than_the_checkpoints_is_refused_with_what_to_do(
-    world: Any, tmp_path: Path
+    cluster: Any, tmp_path: Path
 ) -> None:
     frozen = nn.Parameter(torch.ones(1), requires_grad=False)
     groups: list[dict[str, Any]] = [{"params": [frozen]}]
@@ -342,4 +342,4 @@ def test_an_optimizer_with_other_groups_than_the_checkpoints_is_refused_with_wha
             optimizer.add_param_group(groups.pop())
 
     with pytest.raises(ConfigError, match=r"does not match this worker's.*same groups and order"):
-        restarted(world, tmp_path, add_group_at_first)
+        restarted(cluster, tmp_path, add_group_at_first)

@@ -7,9 +7,9 @@ import torch
 
 
 @pytest.mark.parametrize("is_idle", [False, True])
-def test_a_drain_checkpoints_before_it_waits(world, tmp_path, monkeypatch, is_idle):
-    with world.make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
-        world.kill_broker()
+def test_a_drain_checkpoints_before_it_waits(cluster, tmp_path, monkeypatch, is_idle):
+    with cluster.make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
+        cluster.kill_broker()
         toy.train(5)
         if is_idle:
             toy.learner.flush()
@@ -23,15 +23,15 @@ def test_a_drain_checkpoints_before_it_waits(world, tmp_path, monkeypatch, is_id
         with pytest.raises(SystemExit):
             toy.learner.drain()
         toy.learner.close()
-    world.start_broker()
-    with world.make(checkpoint_dir=tmp_path / "at-kill") as again:
+    cluster.start_broker()
+    with cluster.make(checkpoint_dir=tmp_path / "at-kill") as again:
         assert torch.equal(again.values, toy.values)
-        world.start_outer()
-    assert world.status().totals.tokens_merged == 50
+        cluster.start_outer()
+    assert cluster.status().totals.tokens_merged == 50
 
 
-def test_an_idle_learner_writes_the_checkpoint_that_is_due(make_world, tmp_path):
-    with make_world().make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
+def test_an_idle_learner_writes_the_checkpoint_that_is_due(make_cluster, tmp_path):
+    with make_cluster().make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
         toy.train(5)
         toy.learner._next_checkpoint = 0.0
         assert any(toy.learner.flush(0.1) for _ in range(600))

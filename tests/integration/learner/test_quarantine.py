@@ -12,14 +12,14 @@ from isles.proto.messages import Pardon
 REASON = "too odd for this test"
 
 
-def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardoned(world: Any) -> None:
+def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardoned(cluster: Any) -> None:
     def judge() -> bool:
         """Rejects whatever there is; there is never enough: the broker ends it."""
-        if world.status().num_pending.get(0):
-            world.reject_pending(0, REASON)
+        if cluster.status().num_pending.get(0):
+            cluster.reject_pending(0, REASON)
         return False
 
-    with pytest.raises(QuarantinedError) as caught, world.make() as toy:
+    with pytest.raises(QuarantinedError) as caught, cluster.make() as toy:
         toy.train_until(judge)
     text = str(caught.value)
     assert caught.value.exit_code == 9
@@ -27,10 +27,10 @@ def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardon
     assert REASON in text
     assert "isles unquarantine us-0" in text
     assert "\n" not in text
-    with pytest.raises(QuarantinedError, match="isles unquarantine us-0"), world.make():
+    with pytest.raises(QuarantinedError, match="isles unquarantine us-0"), cluster.make():
         pytest.fail("it is not let in")
-    world.ask(Pardon(learner="us-0"))
-    world.start_outer()
-    with world.make() as toy:
+    cluster.ask(Pardon(learner="us-0"))
+    cluster.start_outer()
+    with cluster.make() as toy:
         toy.train_to(2)
-    assert world.status().totals.rejected == 3
+    assert cluster.status().totals.rejected == 3

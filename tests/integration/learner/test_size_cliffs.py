@@ -42,14 +42,14 @@ class Link:
 
     unix = staticmethod(time.time)
 
-    def __init__(self, world):
-        self.world, self.num_bytes, self.breaks_at, self.idle_seconds = world, 0, float("inf"), 0
+    def __init__(self, cluster):
+        self.cluster, self.num_bytes, self.breaks_at, self.idle_seconds = cluster, 0, float("inf"), 0
 
     def now(self):
         return time.monotonic() + self.num_bytes / BYTES_PER_SECOND + self.idle_seconds
 
     def connect(self):
-        transport = self.world.transport.connect()
+        transport = self.cluster.transport.connect()
         send, poll = transport.send, transport.poll
 
         def slow_send(channel, header, payload=None):
@@ -72,16 +72,18 @@ class Link:
         layers = (nn.Linear(WIDTH, WIDTH) for _ in range(NUM_LAYERS))
         model = nn.Sequential(nn.Linear(4, WIDTH), *layers, nn.Linear(WIDTH, 1))
         own = {"sync": None, "log": Log(), "connect": self.connect, "clock": self, "join_timeout_seconds": 120.0}
-        return self.world.make(name, model=model, **own | arguments)
+        return self.cluster.make(name, model=model, **own | arguments)
 
     def restart_broker(self, **given):
-        world = self.world
-        world.kill_broker()
+        cluster = self.cluster
+        cluster.kill_broker()
         # The outer is not on this clock.
         leases = {"outer_lease_seconds": 9000, "session_idle_seconds": 9000, "upload_idle_seconds": 9000}
         own = {"chunk_bytes": 4096, "credit_chunks": 1, "unused_blob_seconds": 200, "tick_seconds": 0.05}
-        settings = BrokerSettings(store=world.folder, **leases, **own | given)
-        world._start("broker", Broker(settings, world.transport, Store.open(world.folder), self, SilentLogger()).run)
+        settings = BrokerSettings(store=cluster.folder, **leases, **own | given)
+        cluster._start(
+            "broker", Broker(settings, cluster.transport, Store.open(cluster.folder), self, SilentLogger()).run
+        )
 
 
 class Log(SilentLogger):
@@ -95,30 +97,30 @@ class Log(SilentLogger):
 
 
 @pytest.fixture
-def link(world, monkeypatch):
+def link(cluster, monkeypatch):
     monkeypatch.setattr(sizing, "FRAGMENT_VALUES", WIDTH**2)
     monkeypatch.setattr(limits, "BLOB_BYTES", WIDTH**2)  # a quarter of a fragment
     monkeypatch.setattr(version_builder, "FETCH_BYTES_MAX", WIDTH**2)
     monkeypatch.setattr(blob_cache, "BLOB_BYTES_MIN", 0)
     monkeypatch.setattr(blob_cache, "FREE_BYTES_MIN", 0)
-    made = Link(world)
+    made = Link(cluster)
     made.restart_broker()
     return made
 
 
-def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, world, tmp_path, monkeypatch):
+def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, cluster, tmp_path, monkeypatch):
     log = Log()
     with link.make(log=log, sync=SyncSettings(codec_up="int8", interval_steps=4)) as first:
         assert link.num_bytes > MODEL_BYTES
         assert first.learner.record.sync.num_fragments == NUM_LAYERS + 1, "more fragments than H"
-        world.start_outer()
+        cluster.start_outer()
         first.train(2)
         began = link.now()
         assert first.learner.drain()
         assert link.now() - began > 60
-    world.kill_outer()
-    assert all(head.version and head.parameters for head in world.status().fragments), "checkpointed at shutdown"
-    assert {head.tokens_total for head in world.status().fragments} == {20}
+    cluster.kill_outer()
+    assert all(head.version and head.parameters for head in cluster.status().fragments), "checkpointed at shutdown"
+    assert {head.tokens_total for head in cluster.status().fragments} == {20}
 
     with link.make("eu-0", seed=1, log=log) as late:
         fetcher = ParameterFetcher(
@@ -188,22 +190,22 @@ def test_an_explicit_limit_that_is_too_low_is_named_before_any_upload(link, give
     assert link.num_bytes == 0
 
 
-def test_an_outer_that_cannot_checkpoint_raises_an_alert(link, world):
+def test_an_outer_that_cannot_checkpoint_raises_an_alert(link, cluster):
     with link.make():
         pass
     link.restart_broker(blob_bytes_max=50_000)
-    world.start_outer()
+    cluster.start_outer()
     with link.make() as toy:
         toy.train()
-    world.kill_outer()
-    [alert] = [one for one in world.status().warnings if one.name == "checkpoint.blocked"]
+    cluster.kill_outer()
+    [alert] = [one for one in cluster.status().warnings if one.name == "checkpoint.blocked"]
     assert "blob_bytes_max" in alert.text
 
 
-def test_a_whole_model_preset_computes_the_same_when_it_is_split(link, make_world):
+def test_a_whole_model_preset_computes_the_same_when_it_is_split(link, make_cluster):
     results = {}
     for given in ({}, {"num_fragments": 1}):
-        link.world = make_world()
+        link.cluster = make_cluster()
         exact = {"codec_up": "fp32", "codec_down": "fp32", "is_deterministic": True, "overlap_steps": 1}
         sync = SyncSettings(preset="diloco", interval_steps=4, **exact, **given)
         with link.make(sync=sync, clock=None) as toy:
@@ -222,23 +224,23 @@ def test_the_memory_estimate_counts_the_simultaneous_snapshots_of_a_split_preset
     assert size.learner_memory_bytes(SyncSettings(preset="diloco")) - size.learner_memory_bytes(SyncSettings()) >= 28e9
 
 
-def test_a_split_preset_refuses_an_old_learner(link, world):
+def test_a_split_preset_refuses_an_old_learner(link, cluster):
     log = Log()
     with link.make(sync=SyncSettings(preset="diloco"), log=log):
         assert f"gets {NUM_LAYERS + 1}." in log.texts["fragments.chosen"][0]
     old = Hello(role="worker", id="old", incarnation="ab" * 8, features=(), protocol_max=(3, 0))
     with pytest.raises(RefusedError, match="feature simultaneous-fragments"):
-        Connection(old, world.transport.connect(), SystemClock()).wait_for_welcome(30, address="memory")
+        Connection(old, cluster.transport.connect(), SystemClock()).wait_for_welcome(30, address="memory")
 
 
-def test_a_model_with_one_tensor_trains_with_default_settings(world):
-    world.start_outer()
-    with world.make(model=nn.Linear(4, 1, bias=False), sync=None) as toy:
+def test_a_model_with_one_tensor_trains_with_default_settings(cluster):
+    cluster.start_outer()
+    with cluster.make(model=nn.Linear(4, 1, bias=False), sync=None) as toy:
         toy.train(3)
-    assert [head.tokens_total for head in world.status().fragments] == [30]
+    assert [head.tokens_total for head in cluster.status().fragments] == [30]
 
 
-def test_a_joiner_adopts_a_partition_that_it_would_not_have_chosen(world, monkeypatch):
+def test_a_joiner_adopts_a_partition_that_it_would_not_have_chosen(cluster, monkeypatch):
     def mirrored(_, tensors):
         data = Manifest.build(tensors.specs, {}, 2).to_dict()
         for row in data["tensors"]:
@@ -246,7 +248,7 @@ def test_a_joiner_adopts_a_partition_that_it_would_not_have_chosen(world, monkey
         return Manifest.from_dict(data)
 
     monkeypatch.setattr(NewRun, "manifest", mirrored)
-    with world.make() as first:
+    with cluster.make() as first:
         monkeypatch.undo()
-        with world.make("eu-0", seed=1, sync=None) as late:
+        with cluster.make("eu-0", seed=1, sync=None) as late:
             assert torch.equal(late.values, first.values)

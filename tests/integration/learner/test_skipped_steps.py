@@ -26,8 +26,8 @@ class Centred(nn.Module):
         return out
 
 
-def test_what_a_skipped_step_left_in_buffers_spoils_no_further_one(make_world: Callable[..., Any]) -> None:
-    toy = make_world(num_fragments=1, interval_steps=200).make(model=Centred())
+def test_what_a_skipped_step_left_in_buffers_spoils_no_further_one(make_cluster: Callable[..., Any]) -> None:
+    toy = make_cluster(num_fragments=1, interval_steps=200).make(model=Centred())
 
     def is_taken(inputs: Tensor) -> bool:
         """A step as the built-in trainer takes it, or skips it."""

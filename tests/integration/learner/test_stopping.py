@@ -28,8 +28,8 @@ class StopAfter:
         return self.num_left < 0
 
 
-def live_ones(world: Any) -> set[str]:
-    return {one.learner for one in world.status().learners if one.is_live}
+def live_ones(cluster: Any) -> set[str]:
+    return {one.learner for one in cluster.status().learners if one.is_live}
 
 
 def has_started(toy: Any) -> bool:
@@ -43,36 +43,36 @@ def has_started(toy: Any) -> bool:
 
 
 @pytest.mark.parametrize("is_begun", [False, True])
-def test_a_stop_in_any_wait_of_a_start_ends_it_and_nobody_waits_for_the_learner(world: Any, is_begun: bool) -> None:
-    world.kill_broker()
-    world.lease_seconds = 0.3
-    world.start_broker()
+def test_a_stop_in_any_wait_of_a_start_ends_it_and_nobody_waits_for_the_learner(cluster: Any, is_begun: bool) -> None:
+    cluster.kill_broker()
+    cluster.lease_seconds = 0.3
+    cluster.start_broker()
     if is_begun:
-        with world.make() as first:
+        with cluster.make() as first:
             first.train()
             first.learner.drain(timeout_seconds=0.0)
     for num_looks in range(LOOKS_MAX):
-        toy = world.make(f"eu-{num_looks}", should_stop=StopAfter(num_looks), join_timeout_seconds=3600.0)
+        toy = cluster.make(f"eu-{num_looks}", should_stop=StopAfter(num_looks), join_timeout_seconds=3600.0)
         if has_started(toy):
             break
     else:
         pytest.fail("it never started")
     assert num_looks > 2, "there were waits to be ended"
     deadline = time.monotonic() + PATIENCE_SECONDS
-    while live_ones(world) - {toy.name}:  # who stopped before the answer to its HELLO came is live for its lease
+    while live_ones(cluster) - {toy.name}:  # who stopped before the answer to its HELLO came is live for its lease
         assert time.monotonic() < deadline
     toy.learner.close()
 
 
 def test_a_stop_ends_the_wait_of_a_deterministic_run_for_a_version_that_does_not_come(
-    make_world: Callable[..., Any],
+    make_cluster: Callable[..., Any],
 ) -> None:
-    world = make_world(is_deterministic=True, overlap_steps=2.0)
+    cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)
     stop = threading.Event()
-    toy = world.make(should_stop=stop.is_set)
+    toy = cluster.make(should_stop=stop.is_set)
     with toy:
         toy.train(2)
-        world.kill_outer()
+        cluster.kill_outer()
         thread = threading.Thread(target=toy.train, args=(20,))
         thread.start()
         waiting = toy.learner._running.executor

@@ -18,10 +18,10 @@ from isles.workers.comm import join
         ({"features": ("fixed-order-sums", "bounded-influence")}, b"7"),
     ],
 )
-def test_the_format_is_the_lowest_that_holds_the_features(world, monkeypatch, changes, expected):
+def test_the_format_is_the_lowest_that_holds_the_features(cluster, monkeypatch, changes, expected):
     monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | changes))
-    with world.make():
+    with cluster.make():
         pass
-    world.kill_broker()
-    with closing(Store.open(world.folder)) as store:
+    cluster.kill_broker()
+    with closing(Store.open(cluster.folder)) as store:
         assert store.index.value("format") == expected

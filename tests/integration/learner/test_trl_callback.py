@@ -27,8 +27,8 @@ def scripts(monkeypatch):
 
 
 @pytest.fixture
-def world(make_world):
-    return make_world()
+def cluster(make_cluster):
+    return make_cluster()
 
 
 @pytest.fixture
@@ -50,24 +50,24 @@ def script(request, scripts, tmp_path):
     ],
     ids=str,
 )
-def test_one_grpo_learner_takes_the_steps_and_rates_of_the_script(grpo, world, arguments):
-    alone, joined = (grpo(one, size=12).train(num_train_epochs=2, **arguments) for one in (None, world))
+def test_one_grpo_learner_takes_the_steps_and_rates_of_the_script(grpo, cluster, arguments):
+    alone, joined = (grpo(one, size=12).train(num_train_epochs=2, **arguments) for one in (None, cluster))
     assert joined.rates == alone.rates
     assert [*map(len, joined.generated)] == [*map(len, alone.generated)]
     assert sorted(joined.prompts[:12]) == sorted(joined.prompts[12:]) == list(range(12))
     assert joined.learner.tokens == joined.learner.record.budget.tokens == 96 * arguments.get("num_iterations", 1)
 
 
-def test_prompts_whose_completions_were_not_all_trained_on_go_to_the_next_learner(grpo, world):
-    first = grpo(world, stop_at=3).train(steps_per_generation=2)
-    second = grpo(world, "eu-0").train(steps_per_generation=2)
+def test_prompts_whose_completions_were_not_all_trained_on_go_to_the_next_learner(grpo, cluster):
+    first = grpo(cluster, stop_at=3).train(steps_per_generation=2)
+    second = grpo(cluster, "eu-0").train(steps_per_generation=2)
     assert len(first.prompts) == 8
     assert sorted(first.prompts[:4] + second.prompts) == list(range(24))
 
 
-def test_two_learners_train_on_different_prompts_against_one_reference(script, scripts, world, tmp_path):
+def test_two_learners_train_on_different_prompts_against_one_reference(script, scripts, cluster, tmp_path):
     both_train, is_training = threading.Barrier(2, timeout=60), threading.Event()
-    pair = [script(world, name, size=64) for name in ("us-0", "eu-0")]
+    pair = [script(cluster, name, size=64) for name in ("us-0", "eu-0")]
 
     def meet(args, state, control, **_):
         is_training.set()
@@ -83,7 +83,7 @@ def test_two_learners_train_on_different_prompts_against_one_reference(script, s
         first.result()
     prompts = pair[0].prompts + pair[1].prompts
     assert len(set(prompts)) == len(prompts) >= 28
-    base, final = scripts.make_model(tmp_path).state_dict(), world.parameters(pair[0].learner.record).tensors()
+    base, final = scripts.make_model(tmp_path).state_dict(), cluster.parameters(pair[0].learner.record).tensors()
     assert not torch.equal(final["lm_head.weight"], base["lm_head.weight"])
     for one in pair:
         assert one.learner.is_finished
@@ -92,23 +92,23 @@ def test_two_learners_train_on_different_prompts_against_one_reference(script, s
         torch.testing.assert_close(one.trainer.ref_model.state_dict(), base, rtol=0, atol=0)
 
 
-def test_a_late_lora_learner_saves_the_final_adapter(script, world):
+def test_a_late_lora_learner_saves_the_final_adapter(script, cluster):
     from peft import LoraConfig
 
     lora = partial(LoraConfig, r=2, target_modules=["v_proj"])
-    first = script(world, stop_at=5, peft_config=lora()).train(beta=0.1)
-    second = script(world, "eu-0", peft_config=lora()).train(beta=0.1)
+    first = script(cluster, stop_at=5, peft_config=lora()).train(beta=0.1)
+    second = script(cluster, "eu-0", peft_config=lora()).train(beta=0.1)
     assert sorted(first.prompts + second.prompts) == list(range(24))
     second.trainer.save_model()
-    final = world.parameters(second.learner.record).tensors()
+    final = cluster.parameters(second.learner.record).tensors()
     final = {name.replace(".default", ""): value for name, value in final.items()}
     assert all(value.any() for value in final.values())
     torch.testing.assert_close(load_file(second.folder / "adapter_model.safetensors"), final, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("is_private", [False, True])
-def test_generated_tokens_are_shared_by_the_steps_that_train_on_them(grpo, world, is_private):
-    joined = grpo(world, budget=Budget(tokens=150), private_data=is_private)
+def test_generated_tokens_are_shared_by_the_steps_that_train_on_them(grpo, cluster, is_private):
+    joined = grpo(cluster, budget=Budget(tokens=150), private_data=is_private)
     joined.train(steps_per_generation=2, num_iterations=2)
     for generation in range(2):
         steps, completions = joined.tokens[4 * generation :][:4], joined.completions[16 * generation :][:16]
@@ -117,12 +117,12 @@ def test_generated_tokens_are_shared_by_the_steps_that_train_on_them(grpo, world
     assert joined.learner.is_finished
 
 
-def test_dpo_counts_both_answers_without_padding(scripts, world, tmp_path):
-    joined = scripts.DpoScript(tmp_path, world, budget=Budget(tokens=42)).train(precompute_ref_log_probs=True)
+def test_dpo_counts_both_answers_without_padding(scripts, cluster, tmp_path):
+    joined = scripts.DpoScript(tmp_path, cluster, budget=Budget(tokens=42)).train(precompute_ref_log_probs=True)
     assert joined.tokens == 3 * [2 * (3 + 4)]
 
 
 @pytest.mark.filterwarnings("error:.*references differ")
-def test_a_moving_reference_model_is_reported(grpo, world):
+def test_a_moving_reference_model_is_reported(grpo, cluster):
     with pytest.raises(UserWarning, match="references differ"):
-        grpo(world).train(max_steps=1, beta=0.1, sync_ref_model=True)
+        grpo(cluster).train(max_steps=1, beta=0.1, sync_ref_model=True)

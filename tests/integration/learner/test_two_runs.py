@@ -13,16 +13,16 @@ from isles.proto.errors import RefusedError
 from isles.workers.checkpoint import origin_of
 
 
-def found_run(world: Any) -> None:
+def found_run(cluster: Any) -> None:
     """Starts the run of a broker with some learner, which leaves at once."""
-    with world.make("founder"):
+    with cluster.make("founder"):
         pass
 
 
 def test_a_checkpoint_of_another_run_with_the_same_name_is_refused_and_shown(
-    make_world: Callable[..., Any], tmp_path: Path
+    make_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:
-    mine, other = make_world(), make_world()
+    mine, other = make_cluster(), make_cluster()
     folder = tmp_path / "checkpoint"
     with mine.make(checkpoint_dir=folder) as toy:
         toy.train(6)
@@ -36,8 +36,8 @@ def test_a_checkpoint_of_another_run_with_the_same_name_is_refused_and_shown(
         assert toy.learner.num_steps == 6
 
 
-def test_a_checkpoint_starts_no_run_in_an_empty_store(make_world: Callable[..., Any], tmp_path: Path) -> None:
-    mine, empty = make_world(), make_world()
+def test_a_checkpoint_starts_no_run_in_an_empty_store(make_cluster: Callable[..., Any], tmp_path: Path) -> None:
+    mine, empty = make_cluster(), make_cluster()
     folder = tmp_path / "checkpoint"
     with mine.make(checkpoint_dir=folder) as toy:
         toy.train(2)
@@ -48,9 +48,9 @@ def test_a_checkpoint_starts_no_run_in_an_empty_store(make_world: Callable[..., 
 
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
 def test_a_process_that_was_let_in_is_refused_by_another_broker_at_the_same_address(
-    role: str, make_world: Callable[..., Any]
+    role: str, make_cluster: Callable[..., Any]
 ) -> None:
-    mine, other = make_world(), make_world()
+    mine, other = make_cluster(), make_cluster()
     found_run(mine)
     found_run(other)
     connection = mine.connect(role, "us-7")

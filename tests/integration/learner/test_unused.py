@@ -26,13 +26,13 @@ class WithUnusedHead(nn.Module):
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int4", "step1.5"])
-def test_a_run_ends_although_a_whole_fragment_is_never_trained(make_world: Callable[..., Any], codec: str) -> None:
-    world = make_world(num_fragments=2, codec_up=codec, codec_down=codec, merge_rule="rda")
-    toy = world.make(model=WithUnusedHead(), budget=Budget(tokens=400))
+def test_a_run_ends_although_a_whole_fragment_is_never_trained(make_cluster: Callable[..., Any], codec: str) -> None:
+    cluster = make_cluster(num_fragments=2, codec_up=codec, codec_down=codec, merge_rule="rda")
+    toy = cluster.make(model=WithUnusedHead(), budget=Budget(tokens=400))
     unused = toy.model.unused.weight.detach().clone()
     with toy:
         toy.train_until(lambda: toy.learner.has_enough)
         assert toy.learner.drain()
         assert toy.learner.is_finished
     assert torch.equal(toy.model.unused.weight, unused)
-    assert world.status().totals.tokens_merged == toy.num_tokens
+    assert cluster.status().totals.tokens_merged == toy.num_tokens

@@ -53,13 +53,13 @@ def test_nested_data_parallel_has_the_plain_manifest():
 
 
 @pytest.mark.parametrize("kind", WRAPPED)
-def test_a_plain_model_resumes_a_wrapped_one(make_world, tmp_path, kind):
-    world = make_world()
-    with world.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as wrapped:
+def test_a_plain_model_resumes_a_wrapped_one(make_cluster, tmp_path, kind):
+    cluster = make_cluster()
+    with cluster.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as wrapped:
         wrapped.train(3)
-    with world.make(model=network(), checkpoint_dir=tmp_path / "own") as plain:
+    with cluster.make(model=network(), checkpoint_dir=tmp_path / "own") as plain:
         assert torch.equal(plain.values, wrapped.values)
-    exported = world.parameters(plain.learner.record)
+    exported = cluster.parameters(plain.learner.record)
     assert exported.tensors().keys() == network().state_dict().keys() - {"head.bias"}
     num_passes = 2 if kind in {"checkpoint", "all"} else 1  # recomputation counts a batch again
     assert exported.tensors()["module.1.num_batches_tracked"] == 3 * num_passes
@@ -67,29 +67,29 @@ def test_a_plain_model_resumes_a_wrapped_one(make_world, tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", WRAPPED)
-def test_a_run_stored_with_prefixes_resumes(make_world, tmp_path, monkeypatch, kind):
-    world = make_world()
+def test_a_run_stored_with_prefixes_resumes(make_cluster, tmp_path, monkeypatch, kind):
+    cluster = make_cluster()
     with monkeypatch.context() as old_release:
         old_release.setattr(inspection, "renamer", lambda *_: str)
-        with world.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as old:
+        with cluster.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as old:
             old.train(3)
     manifest = Manifest.from_text(old.learner.record.manifest)
     assert manifest.names != network().state_dict().keys()
-    with world.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as new:
+    with cluster.make(model=WRAPPED[kind](), checkpoint_dir=tmp_path / "own") as new:
         assert new.learner.num_steps == 3
         assert torch.equal(new.values, old.values)
         new.train()
-    world.parameters(new.learner.record).load_into(new.model)
+    cluster.parameters(new.learner.record).load_into(new.model)
     inspection.check_frozen(new.model, manifest)
     if kind in {"compile", "compiled block", "ddp"}:
-        with world.make("eu-0", model=network()) as plain:
+        with cluster.make("eu-0", model=network()) as plain:
             assert torch.equal(plain.values, new.values)
 
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("use_orig_params", [False, True])
-def test_fsdp1_is_refused(world, use_orig_params):
+def test_fsdp1_is_refused(cluster, use_orig_params):
     options = {"device_id": torch.device("cpu"), "sharding_strategy": ShardingStrategy.NO_SHARD}
     model = network(lambda block: FullyShardedDataParallel(block, use_orig_params=use_orig_params, **options))
     with pytest.raises(ManifestError, match="FSDP1"):
-        world.make(model=model).learner.start()
+        cluster.make(model=model).learner.start()
