@@ -30,6 +30,8 @@ run: |
   unset INVITE
   # Ranks that ran out of memory exit, and need a restart on this machine to use the leaner plan that they saved.
   export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
+  # torchrun allows 30 s for the last checkpoint by default. AWS gives two minutes' notice of a preemption.
+  export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=115
   # torchrun would also restart ranks that exit with 12, so their shell records that code and hides it.
   rank='trap : TERM; "$@"; code=$?; ((code == 12)) || exit $code; touch ~/broker-lost'
   rm -f ~/broker-lost

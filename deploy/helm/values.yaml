@@ -1,11 +1,17 @@
-# See docs/guides/deployment.md. Every role and region also takes resources, nodeSelector, tolerations and storage
-# (the size of a persistent volume; without it the pod uses its node's disk).
+# See docs/guides/deployment.md. values.schema.json refuses unknown keys.
+#
+# Every role and region also takes these values, which have their usual meaning in a pod:
+#   resources, nodeSelector, tolerations, priorityClassName, serviceAccountName, podAnnotations, podLabels,
+#   extraVolumes, extraVolumeMounts, terminationGracePeriodSeconds (120 by default), and
+#   storage: the size of a persistent volume. Without it, the pod uses its node's disk.
 
 images: # required: the two targets of the Dockerfile, in your registry
   broker: ""
   train: ""
 imagePullSecrets: []
 storageClass: ""
+defaultRequests: {cpu: 250m, memory: 1Gi} # for a pod whose `resources` name neither a request nor a limit for it
+disruptionBudgets: true # a node drain evicts one broker and one outer at a time
 
 secrets: # names of existing Secrets
   keys: isles-keys # the files of a key folder; each pod mounts only its own
@@ -28,6 +34,13 @@ regionDefaults:
 broker:
   storage: 100Gi # unused with secrets.store
   serviceType: "" # LoadBalancer or NodePort gives each broker an address outside the cluster
+  serviceAnnotations: {} # of those Services; on AWS, a load balancer is internal unless they say otherwise
+  loadBalancerSourceRanges: [] # CIDR blocks that may connect; empty allows all
+ingress: # carries the brokers' channels as WebSockets, for workers outside the cluster
+  host: "" # such as train.example.org; empty installs no Ingress
+  className: ""
+  tlsSecret: "" # leave it empty if the controller has the certificate
+  annotations: {}
 outer:
   replicas: 2
 relay: {}

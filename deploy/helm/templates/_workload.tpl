@@ -8,6 +8,15 @@
 {{- $_ := set $env (printf "ISLES_%s__%s" $section $key | upper) (kindIs "string" $value | ternary $value (toJson $value)) }}
 {{- end }}{{ end }}
 {{- $resources := deepCopy ($own.resources | default dict) }}
+{{- /* Kubernetes takes a limit as the request, and refuses a request above it. */}}
+{{- range $name, $amount := $values.defaultRequests }}
+{{- if not (hasKey ($resources.limits | default dict) $name) }}{{ $_ := merge $resources (dict "requests" (dict $name $amount)) }}{{ end }}
+{{- end }}
+{{- $grace := int (dig "terminationGracePeriodSeconds" 120 $own) }}
+{{- if $role.hasRanks }}
+{{- /* torchrun kills its ranks after this time, so it gets nearly all of the pod's. */}}
+{{- $_ := set $env "TORCH_ELASTIC_SHUTDOWN_TIMEOUT" (max 1 (sub $grace 5)) }}
+{{- end }}
 {{- if int $own.gpus }}{{ $_ := merge $resources (dict "limits" (dict "nvidia.com/gpu" (toString $own.gpus))) }}{{ end }}
 ---
 apiVersion: apps/v1
@@ -22,11 +31,17 @@ spec:
     matchLabels: {{ toJson $labels }}
   template:
     metadata:
-      labels: {{ toJson $labels }}
+      labels: {{ merge dict $labels ($own.podLabels | default dict) | toJson }}
+      {{- with $own.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
+      {{- range $key := list "serviceAccountName" "priorityClassName" }}{{ with get $own $key }}
+      {{ $key }}: {{ quote . }}
+      {{- end }}{{ end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 120
+      terminationGracePeriodSeconds: {{ $grace }}
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
       imagePullSecrets: {{ toJson $values.imagePullSecrets }}
       nodeSelector: {{ $own.nodeSelector | default dict | toJson }}
@@ -45,6 +60,9 @@ spec:
           workingDir: {{ if $input }}/input{{ else }}/data{{ end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- if and $role.isWorker (not (hasKey $env "ISLES_RUN__LEARNERS")) }}
+            - {name: ISLES_RUN__LEARNERS, valueFrom: {configMapKeyRef: {name: {{ $root.Release.Name }}-workers, key: total}}}
+            {{- end }}
             {{- range $name, $value := $env }}
             - {name: {{ quote $name }}, value: {{ toString $value | replace "$" "$$" | quote }}}
             {{- end }}
@@ -65,6 +83,9 @@ spec:
             {{- if $input }}
             - {name: input, mountPath: /input, readOnly: true}
             {{- end }}
+            {{- range $own.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: keys
           secret:
@@ -78,6 +99,9 @@ spec:
         {{- if $input }}
         - {name: input, persistentVolumeClaim: {claimName: {{ quote $input }}, readOnly: true}}
         {{- end }}
+        {{- range $own.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   {{- if not $own.storage }}
         - {name: data, emptyDir: {}}
   {{- else }}
@@ -90,6 +114,18 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
   {{- end }}
+{{- /* A budget for a single pod would either allow everything or block every node drain. */}}
+{{- if and $role.hasBudget $values.disruptionBudgets (gt (int $role.replicas) 1) }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $root.Release.Name }}-{{ $role.name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ toJson $labels }}
+{{- end }}
 {{- end }}
 
 {{/* Only the active broker listens, so clients get the address of each pod. */}}

@@ -3,14 +3,14 @@
 {{- $isShared := not (empty .Values.secrets.store) }}
 
 {{- include "isles.workload" (list . (dict
-  "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" 7703
-  "command" "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703"
+  "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" 7703 "hasBudget" true
+  "command" (print "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703" (empty .Values.ingress.host | ternary "" " --websocket-port 7704"))
   "env" (dict "ISLES_BROKER__KEYS" "/keys")
   "keys" (list "broker.key" "allowed.toml" "revoked.txt") "secret" .Values.secrets.store
 ) (ternary (omit .Values.broker "storage") .Values.broker $isShared)) }}
 
 {{- include "isles.workload" (list . (dict
-  "name" "outer" "image" "train" "replicas" .Values.outer.replicas
+  "name" "outer" "image" "train" "replicas" .Values.outer.replicas "hasBudget" true
   "command" (print "isles outer --id $(POD) --scratch-dir /data --key /keys/outer.key --broker " $brokers)
   "keys" (list "outer.key")
 ) .Values.outer) }}

@@ -1,18 +1,22 @@
 {{- $brokers := include "isles.brokers" . }}
 {{- $learners := 0 }}
 {{- range .Values.regions }}{{ $learners = add $learners (dig "workers" $.Values.regionDefaults.workers .) }}{{ end }}
+{{- if .Values.regions }}
+# A worker reads the total only if it starts the run. In a pod template, scaling one region would restart all workers.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-workers
+data:
+  total: {{ max 1 $learners | quote }}
+{{- end }}
 
 {{- range $name, $given := .Values.regions }}
 {{- if not (regexMatch "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$" $name) }}
 {{- fail (printf "Invalid region name %q. Use lower-case letters, digits and dashes." $name) }}
 {{- end }}
-{{- $region := merge (dict "resources" dict "nodeSelector" dict "tolerations" list) (deepCopy $.Values.regionDefaults) }}
-{{- range $key, $value := $given }}
-{{- if not (hasKey $region $key) }}
-{{- fail (printf "Unknown value regions.%s.%s. Use %s." $name $key (keys $region | sortAlpha | join ", ")) }}
-{{- end }}
-{{- $_ := set $region $key $value }}
-{{- end }}
+{{- $region := deepCopy $.Values.regionDefaults }}
+{{- range $key, $value := $given }}{{ $_ := set $region $key $value }}{{ end }}
 
 {{- $key := printf "worker-%s.key" $name }}
 {{- $route := printf "--id $(POD) --region %s --key /keys/%s --broker %s" $name $key $brokers }}
@@ -36,7 +40,8 @@
 {{- end }}
 {{- include "isles.workload" (list $ (dict
   "name" (print "worker-" $name) "image" "train" "replicas" $region.workers "trains" true "command" $command
-  "env" (dict "HF_HOME" "/data/cache" "ISLES_RUN__LEARNERS" (max 1 $learners) "ISLES_WORKER__DEVICE" (ternary "cuda" "cpu" (gt $gpus 0)))
+  "isWorker" true "hasRanks" (gt $gpus 1)
+  "env" (dict "HF_HOME" "/data/cache" "ISLES_WORKER__DEVICE" (ternary "cuda" "cpu" (gt $gpus 0)))
   "keys" (list $key) "secret" $.Values.secrets.training
 ) $region) }}
 {{- end }}

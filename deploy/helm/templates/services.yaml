@@ -23,7 +23,12 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $.Release.Name }}-broker-{{ $number }}
+  annotations: {{ toJson $.Values.broker.serviceAnnotations }}
 spec:
+  {{- with $.Values.broker.loadBalancerSourceRanges }}
+  {{- if ne $.Values.broker.serviceType "LoadBalancer" }}{{ fail "broker.loadBalancerSourceRanges needs broker.serviceType: LoadBalancer." }}{{ end }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   type: {{ $.Values.broker.serviceType }}
   selector: {statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-broker-{{ $number }}}
   ports: [{name: control, port: 7700}, {name: bulk, port: 7701}, {name: events, port: 7702}]

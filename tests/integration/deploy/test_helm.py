@@ -25,6 +25,23 @@ FULL = {
 }
 PLACED = {"nodeSelector": {"zone": "a"}, "tolerations": [{"operator": "Exists"}], "resources": {"limits": {"cpu": "4"}}}
 EMBEDDED = {"regions": {"us": PLACED | {"relay": True}}, "inputClaim": "data", "storageClass": "fast"}
+MANAGED = {
+    "secrets": {"store": "store"},
+    "regions": {
+        "us": {"gpus": 2, "terminationGracePeriodSeconds": 300},
+        "eu": {"resources": {"limits": {"cpu": "100m"}}},
+    },
+    "broker": {
+        "serviceType": "LoadBalancer",
+        "serviceAnnotations": {"scheme": "internet-facing"},
+        "loadBalancerSourceRanges": ["203.0.113.0/24"],
+        "serviceAccountName": "bucket-writer",
+        "podLabels": {"identity": "on"},
+        "extraVolumes": [{"name": "ca", "configMap": {"name": "database-ca"}}],
+        "extraVolumeMounts": [{"name": "ca", "mountPath": "/ca"}],
+    },
+    "ingress": {"host": "train.example.org", "className": "nginx", "tlsSecret": "certificate"},
+}
 INVITED = {"regions": {"eu": {"storage": "", "gpus": 0}}, "secrets": {"invite": "invites"}}
 
 
@@ -38,15 +55,23 @@ def helm(start, deploy, tmp_path):
     return template
 
 
+def of_kind(objects, kind):
+    return {one["metadata"]["name"]: one for one in objects if one["kind"] == kind}
+
+
+def templates(objects):
+    return {name: one["spec"]["template"] for name, one in of_kind(objects, "StatefulSet").items()}
+
+
 def pods(objects):
     """Yield the name, labels and spec of each pod."""
-    for one in objects:
-        for number in range(one["spec"].get("replicas", 0)):
+    for one in of_kind(objects, "StatefulSet").values():
+        for number in range(one["spec"]["replicas"]):
             name, template = f"{one['metadata']['name']}-{number}", one["spec"]["template"]
             yield name, {**template["metadata"]["labels"], "statefulset.kubernetes.io/pod-name": name}, template["spec"]
 
 
-@pytest.mark.parametrize(("values", "num_pods"), [(FULL, 9), (EMBEDDED, 7), (INVITED, 1)])
+@pytest.mark.parametrize(("values", "num_pods"), [(FULL, 9), (EMBEDDED, 7), (MANAGED, 8), (INVITED, 1)])
 def test_the_objects_match_the_strict_schemas_and_services_find_pods(helm, values, num_pods):
     from kubernetes_validate import utils
 
@@ -56,18 +81,68 @@ def test_the_objects_match_the_strict_schemas_and_services_find_pods(helm, value
         utils.validate(one, utils.latest_version(), strict=True)
         if one["kind"] == "Service":
             assert any(one["spec"]["selector"].items() <= labels.items() for _, labels, _ in pods(objects))
-    objects[-1]["spec"]["template"]["spec"]["misspelt"] = 1
+    *_, workload = of_kind(objects, "StatefulSet").values()
+    workload["spec"]["template"]["spec"]["misspelt"] = 1
     with pytest.raises(utils.ValidationError):
-        utils.validate(objects[-1], utils.latest_version(), strict=True)
+        utils.validate(workload, utils.latest_version(), strict=True)
 
 
 def test_an_embedded_store_is_persistent_and_workers_get_gpus(helm):
-    specs = {one["metadata"]["name"]: one["spec"] for one in helm(EMBEDDED)}
+    specs = {name: one["spec"] for name, one in of_kind(helm(EMBEDDED), "StatefulSet").items()}
     assert specs["run-broker"]["volumeClaimTemplates"][0]["metadata"]["name"] == "data"
     assert specs["run-relay-us"]["template"]["spec"]["nodeSelector"] == {"zone": "a"}
     (worker,) = specs["run-worker-us"]["template"]["spec"]["containers"]
-    assert worker["resources"] == {"limits": {"cpu": "4", "nvidia.com/gpu": "1"}}
+    assert worker["resources"] == {"limits": {"cpu": "4", "nvidia.com/gpu": "1"}, "requests": {"memory": "1Gi"}}
     assert {"name": "ISLES_WORKER__DEVICE", "value": "cuda"} in worker["env"]
+
+
+def test_scaling_a_region_changes_no_pod_template(helm):
+    before, after = (helm({"regions": {"us": {}, "eu": {"workers": workers}}}) for workers in (1, 3))
+    assert templates(before) == templates(after)
+    assert [of_kind(one, "ConfigMap")["run-workers"]["data"]["total"] for one in (before, after)] == ["2", "4"]
+
+
+def test_managed_cluster_values_reach_only_their_role(helm):
+    objects = helm(MANAGED)
+    specs = {name: template["spec"] for name, template in templates(objects).items()}
+    assert {name for name, spec in specs.items() if spec.get("serviceAccountName")} == {"run-broker"}
+    assert MANAGED["broker"]["extraVolumes"][0] in specs["run-broker"]["volumes"]
+    assert MANAGED["broker"]["extraVolumeMounts"][0] in specs["run-broker"]["containers"][0]["volumeMounts"]
+    assert templates(objects)["run-broker"]["metadata"]["labels"]["identity"] == "on"
+    for name in ("run-broker-0", "run-broker-1"):
+        service = of_kind(objects, "Service")[name]
+        assert service["metadata"]["annotations"] == {"scheme": "internet-facing"}
+        assert service["spec"]["loadBalancerSourceRanges"] == ["203.0.113.0/24"]
+
+
+def test_ranks_get_the_grace_period_of_their_pod(helm):
+    spec = templates(helm(MANAGED))["run-worker-us"]["spec"]
+    assert spec["terminationGracePeriodSeconds"] == 300
+    assert {"name": "TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "value": "295"} in spec["containers"][0]["env"]
+
+
+def test_default_requests_never_exceed_a_limit(helm):
+    resources = {name: one["spec"]["containers"][0]["resources"] for name, one in templates(helm(MANAGED)).items()}
+    assert resources["run-outer"] == {"requests": {"cpu": "250m", "memory": "1Gi"}}
+    assert resources["run-worker-eu"]["requests"] == {"memory": "1Gi"}
+
+
+def test_only_roles_with_a_spare_pod_have_a_disruption_budget(helm):
+    assert set(of_kind(helm(MANAGED), "PodDisruptionBudget")) == {"run-broker", "run-outer"}
+    assert set(of_kind(helm(EMBEDDED), "PodDisruptionBudget")) == {"run-outer"}
+
+
+def test_the_ingress_has_a_path_to_the_websocket_port_of_each_broker(helm):
+    objects = helm(MANAGED)
+    (rule,) = of_kind(objects, "Ingress")["run"]["spec"]["rules"]
+    command = templates(objects)["run-broker"]["spec"]["containers"][0]["command"]
+    pod_by_path = {}
+    for path in rule["http"]["paths"]:
+        service = of_kind(objects, "Service")[path["backend"]["service"]["name"]]["spec"]
+        assert service["ports"][0]["port"] == int(command[command.index("--websocket-port") + 1])
+        (pod_by_path[path["path"]],) = service["selector"].values()
+    assert pod_by_path == {"/run/broker-0": "run-broker-0", "/run/broker-1": "run-broker-1"}
+    assert of_kind(helm(FULL), "Ingress") == {}
 
 
 @pytest.mark.parametrize(
@@ -75,7 +150,11 @@ def test_an_embedded_store_is_persistent_and_workers_get_gpus(helm):
     [
         ({"images": {}}, "Set images."),
         ({"regions": {"E U": {}}}, "region name"),
-        ({"regions": {"a": {"gpu": 8}}}, "gpus"),
+        ({"regions": {"a": {"gpu": 8}}}, "'gpu' not allowed"),
+        ({"serviceAccountName": "all"}, "'serviceAccountName' not allowed"),
+        ({"broker": {"annotations": {}}}, "'annotations' not allowed"),
+        ({"broker": {"serviceType": "NodePort", "loadBalancerSourceRanges": ["10.0.0.0/8"]}}, "LoadBalancer"),
+        (INVITED | {"ingress": {"host": "a.example.org"}}, "installs no broker"),
     ],
 )
 def test_bad_values_are_refused(helm, values, text):
@@ -96,7 +175,11 @@ class Pod:
             if secret["optional"] and not (tmp_path / "keys" / item["key"]).exists():
                 continue
             shutil.copy(tmp_path / "keys" / item["key"], self.root / "keys" / item["path"])
-        self.variables = {one["name"]: self.local(one.get("value", name)) for one in self.container["env"]}
+        self.variables = {}
+        for one in self.container["env"]:
+            source = one.get("valueFrom", {}).get("configMapKeyRef")
+            value = variables[source["name"]][source["key"]] if source else one.get("value", name)
+            self.variables[one["name"]] = self.local(value)
         for source in self.container.get("envFrom", ()):
             self.variables |= variables[source["secretRef"]["name"]]
         self.process = self.exec(*self.container["command"])
@@ -130,7 +213,9 @@ def test_the_rendered_pods_train_through_a_failover(postgres, s3, helm, start, t
         "store": {"ISLES_BROKER__INDEX": postgres.url(), "ISLES_BROKER__BLOBS": s3.url(), **s3.environment},
         "token": {"ISLES_DASHBOARD__TOKEN": secrets.token_hex(16)},
     }
-    specs = {name: spec for name, _, spec in pods(helm(FULL))}
+    objects = helm(FULL)
+    variables |= {name: one["data"] for name, one in of_kind(objects, "ConfigMap").items()}
+    specs = {name: spec for name, _, spec in pods(objects)}
     subnet = f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(250)}"
     hosts = {name: f"{subnet}.{number}" for number, name in enumerate(specs, 1)}
     running = {}
