@@ -14,14 +14,14 @@ PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
 PYTHON_FOLDERS = (*PACKAGES, "isles", "tests", "benchmarks", "examples")
 TEXT_SUFFIXES = {".cfg", ".ini", ".json", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
 TEXT_NAMES = {"Dockerfile", "Makefile", "run", ".dockerignore", ".gitignore"}
-PRIVATE_FOLDERS = {"build", "checkpoints", "dist", "runs", "store", "wheels"}
-"""Folders at the root that tools and runs write; hidden ones but `.ci` are left out as well."""
+PRIVATE_FOLDERS = {"build", "checkpoints", "dist", "runs", "site", "store", "wheels"}
+"""Folders at the root that tools and runs write; hidden ones other than `.ci` and `.github` are skipped too."""
 
 
 def is_public(entry: Path) -> bool:
     """Whether an entry of the root is part of what is published."""
     if entry.is_dir():
-        hidden = entry.name.startswith(".") and entry.name != ".ci"
+        hidden = entry.name.startswith(".") and entry.name not in (".ci", ".github")
         return not hidden and entry.name not in PRIVATE_FOLDERS and entry.suffix != ".egg-info"
     return True
 

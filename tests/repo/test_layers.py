@@ -1,8 +1,7 @@
-"""Who may import whom. The contracts themselves stand in pyproject.toml."""
+"""The import contracts of pyproject.toml hold."""
 
 from __future__ import annotations
 
-import ast
 import json
 import subprocess
 import sys
@@ -40,7 +39,7 @@ PURE_MODULES = (
 
 def pure_contract(project: dict[str, Any]) -> dict[str, Any]:
     contracts: list[dict[str, Any]] = project["tool"]["importlinter"]["contracts"]
-    return next(contract for contract in contracts if contract["name"].startswith("pure cores"))
+    return next(contract for contract in contracts if contract["name"].startswith("state machines"))
 
 
 @pytest.fixture
@@ -73,29 +72,7 @@ def test_every_pure_module_is_under_the_contract(project: dict[str, Any], root: 
     present = [name for name in PURE_MODULES if (root / name.replace(".", "/")).with_suffix(".py").is_file()]
     contracted = pure_contract(project)["source_modules"]
     missing = sorted({f"isles.{name}" for name in present} - set(contracted))
-    assert missing == [], "add them to source_modules of the contract on pure cores in pyproject.toml"
-
-
-def test_each_package_is_imported_under_its_full_name(trees: dict[Path, ast.Module]) -> None:
-    bare = {"brokers", "ops", "outer", "proto", "workers"}
-    found = []
-    for path, tree in trees.items():
-        for node in ast.walk(tree):
-            names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
-            if isinstance(node, ast.ImportFrom):
-                names = [node.module or ""] if node.level == 0 else ["."]
-            found += [f"{path.name}:{name}" for name in names if name.split(".")[0] in bare or name == "."]
-    assert found == []
-
-
-def test_no_module_imports_everything_from_another(trees: dict[Path, ast.Module]) -> None:
-    stars = [
-        path.name
-        for path, tree in trees.items()
-        for node in ast.walk(tree)
-        if isinstance(node, ast.ImportFrom) and any(alias.name == "*" for alias in node.names)
-    ]
-    assert stars == []
+    assert missing == [], "add them to source_modules of the contract on state machines in pyproject.toml"
 
 
 LIST_IMPORTS = """

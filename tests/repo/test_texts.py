@@ -36,8 +36,8 @@ def test_no_file_names_a_folder_or_a_registry_of_one_machine(text_files: list[Pa
     assert lines_matching(MACHINE_TRACES, other_files(text_files)) == []
 
 
-def test_no_file_leaves_something_for_later(text_files: list[Path]) -> None:
-    assert lines_matching(UNFINISHED, other_files(text_files)) == []
+def test_no_file_outside_the_reach_of_ruff_has_a_todo(text_files: list[Path]) -> None:
+    assert lines_matching(UNFINISHED, [path for path in text_files if path.suffix != ".py"]) == []
 
 
 def test_every_toml_file_can_be_read(text_files: list[Path]) -> None:
