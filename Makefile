@@ -31,7 +31,7 @@ BENCHMARKS = $(sort $(wildcard benchmarks/*.py benchmarks/*/run.py))
 TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
-.PHONY: help setup demo test long lint check types docs soak bench clean
+.PHONY: help setup demo test long lint check types docs site soak bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -53,7 +53,7 @@ lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p isles
-	$(BIN)/mypy $(wildcard benchmarks examples)
+	$(BIN)/mypy $(wildcard benchmarks examples docs/site_hooks.py)
 
 check: lint ## lint, import contracts and the fast tests
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -q -n 2 -m "not slow and not long and not soak" \
@@ -67,6 +67,9 @@ types: ## link the packages as isles.* for mypy and pyright
 docs: setup ## write docs/reference/ from the code
 	@$(BIN)/python -P docs/generate.py
 
+site: setup ## build the manual into site/; a broken link fails the build
+	@$(BIN)/mkdocs build --strict
+
 soak: setup ## the tests that take minutes
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -m soak --timeout 3600 $(TEST_FLAGS)
 
@@ -76,7 +79,7 @@ bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BE
 	for program; do echo "== $$program"; $(BIN)/python -P "$$program" $(BENCH_FLAGS) || exit; done
 
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
-	rm -rf $(VENV) .tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist *.egg-info
+	rm -rf $(VENV) .tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
 
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python

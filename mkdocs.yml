@@ -1,0 +1,76 @@
+# The manual as a searchable site: `make site` builds it, and `mkdocs serve` shows it.
+site_name: isles
+site_description: Train one PyTorch model on machines that are far apart and may fail at any moment.
+hooks: [docs/site_hooks.py]
+exclude_docs: |
+  *.py
+  *.toml
+  __pycache__/
+not_in_nav: |
+  /repository/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # no request leaves the site
+  icon: {logo: material/island}
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal}
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - tables
+  - toc: {permalink: true, toc_depth: 3}
+
+nav:
+  - Home: README.md
+  - Start:
+      - tutorial.md
+      - when-to-use.md
+      - recipes.md
+      - platforms.md
+  - Train:
+      - guides/fine-tuning.md
+      - guides/data.md
+      - guides/training-loop.md
+      - guides/custom-task.md
+      - guides/frameworks.md
+      - guides/gpus.md
+      - guides/models.md
+      - guides/tuning.md
+  - Deploy:
+      - guides/machines.md
+      - guides/compose.md
+      - guides/deployment.md
+      - guides/storage.md
+      - guides/sizing.md
+  - Operate:
+      - guides/monitoring.md
+      - guides/operations.md
+      - guides/troubleshooting.md
+      - upgrading.md
+  - Concepts:
+      - concepts/algorithm.md
+      - concepts/architecture.md
+      - concepts/security.md
+      - benchmarks.md
+      - glossary.md
+  - Reference:
+      - reference/python.md
+      - reference/commands.md
+      - reference/settings.md
+      - reference/events.md
+      - reference/errors.md
+      - reference/messages.md
+  - Develop:
+      - repository/CONTRIBUTING.md
+      - testing.md
+      - repository/CHANGELOG.md
