@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
+
+HUB_PREFIX: Final = "hf://"
+"""Marks the name of a repository on the Hugging Face Hub, so that it is never read as a local path."""
 
 Text = Annotated[str, Field(max_length=4096)]
 

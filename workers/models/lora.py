@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from torch import nn
 
@@ -15,12 +15,19 @@ from isles.workers.models.expert_adapters import keep_expert_adapters_apart
 from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
 from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
-from isles.workers.tasks.settings import TaskSettings
 
 
-def add_lora(
-    model: Any, rank: int, source: ModelSource, settings: TaskSettings | None = None, tokens: Sequence[int] = ()
-) -> Any:
+class LoraSettings(Protocol):
+    """The task settings that shape the adapters. `TaskSettings` describes them."""
+
+    lora_alpha: float
+    lora_dropout: float
+    lora_target_modules: str
+    lora_modules_to_save: str
+    model_version: int
+
+
+def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings, tokens: Sequence[int] = ()) -> Any:
     """Freeze `model` and add adapters. A classifier's head trains fully, and so do the embedding rows of `tokens`.
 
     `settings` may change alpha, dropout, the target modules and the fully trained modules.
@@ -30,7 +37,6 @@ def add_lora(
     """
     import peft
 
-    settings = settings or TaskSettings()
     heads = classifier_heads(model) if source.is_image_classifier else {}
     options = _options(model, rank, source, settings)
     if tokens and (tables := _token_tables(model, options)):
@@ -66,7 +72,7 @@ def add_lora(
     return wrapped
 
 
-def _options(model: Any, rank: int, source: ModelSource, settings: TaskSettings) -> dict[str, Any]:
+def _options(model: Any, rank: int, source: ModelSource, settings: LoraSettings) -> dict[str, Any]:
     alpha = settings.lora_alpha or 2 * rank
     options: dict[str, Any] = {"lora_alpha": int(alpha) if alpha == int(alpha) else alpha}
     follows_structure = settings.model_version > 1 and not source.is_image_classifier

@@ -21,10 +21,10 @@ from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
+from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
 from isles.workers.models.structure import is_multimodal
 from isles.workers.models.token_rows import untrained_tokens
-from isles.workers.tasks.sharing import HUB_PREFIX
 from isles.workers.tensors.memory import is_out_of_memory
 
 CONFIG_FILES: Final = (

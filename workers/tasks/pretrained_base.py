@@ -16,6 +16,7 @@ from torch import nn
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
+from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.casting import cast_on_use
 from isles.workers.models.lora import add_lora, describe_lora
 from isles.workers.models.pretrained import ModelSource
@@ -25,7 +26,7 @@ from isles.workers.models.structure import freeze_other_towers, other_towers
 from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import GPT_ONLY, HUB_PREFIX
+from isles.workers.tasks.sharing import GPT_ONLY
 
 SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""

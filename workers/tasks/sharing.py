@@ -13,9 +13,9 @@ from typing import Final
 
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run_record import Scalar
+from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.tasks.settings import TaskSettings
 
-HUB_PREFIX: Final = "hf://"
 SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}
 """Settings that name a local path or a Hub repository, each with the setting for its revision."""
 HUB_PREFIXES: Final = {"model": HUB_PREFIX, "data": f"{HUB_PREFIX}datasets/", "eval_data": f"{HUB_PREFIX}datasets/"}
