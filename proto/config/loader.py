@@ -1,6 +1,6 @@
 """Load layered settings: defaults, a TOML file, ISLES_* variables and flags, in increasing precedence.
 
-Each section is a frozen model owned by the component it configures; only `run` is defined here. All sources share one
+Each section is a frozen model owned by the component it configures; `run` is in `settings.py`. All sources share one
 validation, and unknown keys are rejected. Explicit overrides are tracked because they must match the run record, while
 other settings may be adopted from it.
 
@@ -20,15 +20,19 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ValidationError
 
 from isles.proto.automatic import AUTO, AUTO_SETTINGS, is_auto
 from isles.proto.config.renamed import RENAMED_SETTINGS as RENAMED_SETTINGS  # noqa: PLC0414 - part of this module's API
+from isles.proto.config.settings import DEFAULT_RUN as DEFAULT_RUN  # noqa: PLC0414
+from isles.proto.config.settings import DEFAULT_TOKENS as DEFAULT_TOKENS  # noqa: PLC0414
+from isles.proto.config.settings import CustomTaskSettings as CustomTaskSettings  # noqa: PLC0414
+from isles.proto.config.settings import RunSettings as RunSettings  # noqa: PLC0414
 from isles.proto.errors import ConfigError, shown
-from isles.proto.ids import NAME_PATTERN, Name
-from isles.proto.run_record import BUDGET_MAX, Budget, SyncSettings
+from isles.proto.ids import NAME_PATTERN
+from isles.proto.run_record import SyncSettings
 
 VARIABLE_PREFIX: Final = "ISLES_"
 DASHBOARD_TOKEN_VARIABLE: Final = "ISLES_DASHBOARD__TOKEN"
@@ -47,60 +51,10 @@ TOML_ERRORS: Final = (ValueError, RecursionError)
 """Exceptions raised by invalid TOML, including huge numbers and deep nesting."""
 HUGE: Final = 2**53
 """Bounds this large only reflect the wire format and are left out of messages."""
-DEFAULT_RUN: Final = "main"
-DEFAULT_TOKENS: Final = 1_600_000
-"""Token budget of a run that sets no budget."""
 COUNT_SUFFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 _COUNT: Final = re.compile(r"([+-]?[0-9]{1,30}(?:\.[0-9]{1,30})?(?:e[+-]?[0-9]{1,2})?) *([kmbgt]?)")
 _Section = TypeVar("_Section", bound=BaseModel)
-
-
-class RunSettings(BaseModel):
-    """Identity, task and budget of a run, set by the process that creates it."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
-
-    id: Name = Field(default=DEFAULT_RUN, description="name of the run; processes of other runs are refused")
-    seed: Annotated[int, Field(ge=0, lt=2**63)] = Field(
-        default=1, description="random seed for the initial parameters and the data order"
-    )
-    task: Annotated[str, Field(min_length=1, max_length=256)] = Field(
-        default="gpt", description="training task: gpt, hf (implied by --model), or a custom module:function"
-    )
-    tokens: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
-        default=None,
-        description=f"budget in merged tokens; with no budget, one epoch for --model and {DEFAULT_TOKENS} otherwise",
-    )
-    rounds: Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None = Field(
-        default=None, description="budget in committed rounds, summed over the fragments, instead of tokens"
-    )
-    epochs: Annotated[float, Field(gt=0, le=1_000_000, allow_inf_nan=False)] | None = Field(
-        default=None, description="budget in passes over the training set, instead of tokens"
-    )
-    learners: Annotated[int, Field(ge=1, le=100_000)] = Field(
-        default=4, description="expected number of learners; used only to derive the sync interval of a short run"
-    )
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        given = list(self.model_dump(include={"tokens", "rounds", "epochs"}, exclude_none=True))
-        if len(given) > 1:
-            raise ValueError(f"run.{given[0]} and run.{given[1]} are two budgets for one run: give only one of them")
-        return self
-
-    @property
-    def budget(self) -> Budget:
-        """The budget in tokens or rounds. A budget in epochs needs the data; see `workers.training.run_plan`."""
-        if self.rounds is not None:
-            return Budget(rounds=self.rounds)
-        return Budget(tokens=self.tokens or DEFAULT_TOKENS)
-
-
-class CustomTaskSettings(BaseModel):
-    """The `task` section of a custom task. Accepts any key; the task validates it."""
-
-    model_config = ConfigDict(frozen=True, extra="allow")
 
 
 @dataclass(frozen=True, slots=True)

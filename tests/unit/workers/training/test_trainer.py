@@ -11,7 +11,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.config.loader import Override, RunSettings, resolve
+from isles.proto.config.loader import Override, resolve
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import (
     ConfigError,
     FencedError,
