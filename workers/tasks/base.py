@@ -56,8 +56,18 @@ class Task(Protocol):
 
     Equal settings must give the same model, data and losses in every process.
 
-    A custom task must define only `build_model`, `loss`, and either a map-style `dataset` or `batches`. `load_task`
-    adds defaults for the rest. docs/guides/custom-task.md lists them, and further optional members.
+    A custom task must define only three members: `build_model`, `loss`, and either a map-style `dataset` or `batches`.
+    `load_task` supplies a default for every other member of this protocol.
+
+    These optional members are not part of the protocol, and are used if a task has them:
+
+    - `collate(examples)`: Builds a batch from examples of `dataset`.
+    - `validation_dataset`: Held-out examples, instead of a part of `dataset`.
+    - `validation_metrics(model)`: A mapping with `loss` and further metrics to report.
+    - `count_tokens(batch)`: The tokens of a batch, instead of `tokens_per_batch`.
+    - `count_targets(batch)`: The weight of a batch in gradient accumulation, instead of its tokens.
+    - `tokens_per_epoch`: The tokens of the training set, for a budget in epochs.
+    - `supports_autocast`: Whether `--precision auto` may choose mixed precision.
 
     Example:
         In `regression.py`, for `--task regression:make_task`:
@@ -152,6 +162,7 @@ class Task(Protocol):
 
 
 REQUIRED: Final = tuple(sorted(name for name in vars(Task) if not name.startswith("_")))
+"""The members that a task needs to be used as it is. `load_task` wraps any other task to add the defaults."""
 
 
 def defines(task: object, name: str) -> bool:

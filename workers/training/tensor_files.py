@@ -36,7 +36,10 @@ def num_bytes(spec: TensorSpec) -> int:
 
 
 def split_into_shards(specs: Specs, shard_bytes: int) -> dict[str, Specs]:
-    """Group tensors into files named as on the Hugging Face Hub. A tensor above the limit gets its own file."""
+    """Group tensors into files named as on the Hugging Face Hub. A tensor above the limit gets its own file.
+
+    `huggingface_hub` has a similar function, but only the `hf` extra installs it, and every task's model is exported.
+    """
     shards: list[Specs] = []
     room = 0
     for name, spec in sorted(specs.items()):
