@@ -20,11 +20,16 @@ from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
 class LoraSettings(Protocol):
     """The task settings that shape the adapters. `TaskSettings` describes them."""
 
-    lora_alpha: float
-    lora_dropout: float
-    lora_target_modules: str
-    lora_modules_to_save: str
-    model_version: int
+    @property
+    def lora_alpha(self) -> float: ...
+    @property
+    def lora_dropout(self) -> float: ...
+    @property
+    def lora_target_modules(self) -> str: ...
+    @property
+    def lora_modules_to_save(self) -> str: ...
+    @property
+    def model_version(self) -> int: ...
 
 
 def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings, tokens: Sequence[int] = ()) -> Any:
