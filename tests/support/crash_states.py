@@ -106,53 +106,53 @@ class RecordingFiles(DiskFiles):
 
     def __init__(self, operations: list[Operation]) -> None:
         super().__init__()
-        self._operations = operations
+        self._notes = operations
         self._numbers: dict[int, int] = {}
 
     def create(self, path: Path) -> IO[bytes]:
         file = super().create(path)
-        number = self._numbers[id(file)] = len(self._operations)
-        self._operations.append(Created(path.name, number))
+        number = self._numbers[id(file)] = len(self._notes)
+        self._notes.append(Created(path.name, number))
         return file
 
     def reopen(self, path: Path) -> IO[bytes]:
         file = super().reopen(path)
-        number = self._numbers[id(file)] = len(self._operations)
-        self._operations.append(Reopened(path.name, number))
+        number = self._numbers[id(file)] = len(self._notes)
+        self._notes.append(Reopened(path.name, number))
         return file
 
     def write(self, file: IO[bytes], payload: Bytes) -> None:
         super().write(file, payload)
-        self._operations.append(Wrote(self._numbers[id(file)], bytes(payload)))
+        self._notes.append(Wrote(self._numbers[id(file)], bytes(payload)))
 
     def end(self, file: IO[bytes]) -> None:
         super().end(file)
-        self._operations.append(Truncated(self._numbers[id(file)]))
+        self._notes.append(Truncated(self._numbers[id(file)]))
 
     def sync(self, file: IO[bytes]) -> None:
         super().sync(file)
-        self._operations.append(Synced(self._numbers[id(file)]))
+        self._notes.append(Synced(self._numbers[id(file)]))
 
     def rename(self, path: Path, new_path: Path) -> None:
         super().rename(path, new_path)
-        self._operations.append(Renamed(path.name, new_path.name))
+        self._notes.append(Renamed(path.name, new_path.name))
 
     def sync_folder(self, folder: Path) -> None:
         super().sync_folder(folder)
-        self._operations.append(FolderSynced())
+        self._notes.append(FolderSynced())
 
     def delete(self, path: Path) -> None:
         super().delete(path)
-        self._operations.append(Deleted(path.name))
+        self._notes.append(Deleted(path.name))
 
 
 class RecordingIndex(SqliteIndex):
     """Records every commit that changes the database."""
 
     def __init__(self, path: Path, operations: list[Operation]) -> None:
-        self._operations: list[Operation] | None = None
+        self._notes: list[Operation] | None = None
         super().__init__(path)
-        self._operations = operations
+        self._notes = operations
         self._record_commit()
 
     @contextmanager
@@ -163,13 +163,13 @@ class RecordingIndex(SqliteIndex):
             self._record_commit()
 
     def _record_commit(self) -> None:
-        if self._operations is not None:
+        if self._notes is not None:
             image = self._db.serialize()
             if image != self._last_image():
-                self._operations.append(Committed(image))
+                self._notes.append(Committed(image))
 
     def _last_image(self) -> bytes | None:
-        found = (operation.image for operation in reversed(self._operations or []) if isinstance(operation, Committed))
+        found = (operation.image for operation in reversed(self._notes or []) if isinstance(operation, Committed))
         return next(found, None)
 
 
