@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from pydantic import BaseModel
 
-from isles.proto.auth.invites import apply_invite
+from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import Route
 from isles.proto.config.loader import RunSettings, public_key, resolve, variable_name
 from isles.proto.errors import ConfigError
@@ -59,8 +59,10 @@ def resolve_connection(
         return resolve_route(broker, key), worker_settings("region").region if isinstance(region, FromEnv) else region
     if isinstance(broker, Route):
         raise ConfigError(f"The invite {invite} and a Route both give addresses and a key. Pass only one of them.")
-    found = apply_invite({**given, "invite": invite})
-    return Route(found["broker"], found["key"], found.get("relay")), found["region"]
+    given["invite"] = invite
+    found = apply_invite(given)
+    route = Route(found["broker"], found["key"], found.get("relay"), follows_invite=gives_addresses(given))
+    return route, found["region"]
 
 
 def resolve_route(broker: str | Route | FromEnv, key: Path | FromEnv | None) -> Route:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -13,6 +14,8 @@ from pydantic import (
     ByteSize,
     ConfigDict,
     Field,
+    ModelWrapValidatorHandler,
+    PrivateAttr,
     TypeAdapter,
     ValidationError,
     WithJsonSchema,
@@ -20,7 +23,7 @@ from pydantic import (
     model_validator,
 )
 
-from isles.proto.auth.invites import apply_invite
+from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
@@ -186,10 +189,21 @@ class WorkerSettings(_ClientSettings):
     )
     log_every_seconds: Positive = Field(default=5.0, description="seconds between progress log lines")
 
-    @model_validator(mode="before")
+    _follows_invite: bool = PrivateAttr(default=False)
+
+    @property
+    def route(self) -> Route:
+        """The route to the run. It follows edits of the invite, unless an address was also given."""
+        return replace(super().route, follows_invite=self._follows_invite)
+
+    @model_validator(mode="wrap")
     @classmethod
-    def _read_invite(cls, given: Any) -> Any:
-        return apply_invite(given) if isinstance(given, dict) and given.get("invite") is not None else given
+    def _read_invite(cls, given: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        if not isinstance(given, dict) or given.get("invite") is None:
+            return validate(given)
+        settings = validate(apply_invite(given))
+        settings._follows_invite = gives_addresses(given)  # noqa: SLF001 - same class
+        return settings
 
     @field_validator("id")
     @classmethod

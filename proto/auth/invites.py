@@ -25,3 +25,8 @@ def apply_invite(given: Mapping[str, Any]) -> dict[str, Any]:
     invite = read_invite(path)
     addresses = {} if "broker" in given else {"broker": invite.broker, "relay": invite.relay}
     return {"region": invite.region, **addresses, **given, "invite": path, "key": path}
+
+
+def gives_addresses(given: Mapping[str, Any]) -> bool:
+    """Return whether all addresses come from `given["invite"]`, so that a running worker should follow its edits."""
+    return bool(given.get("invite")) and not given.get("broker") and not given.get("relay")

@@ -56,8 +56,13 @@ class Connection:
         clock: Clock,
         *,
         prove: Callable[[Message, str], Message] | None = None,
+        address: Callable[[], str] = str,
     ) -> None:
-        """Create the connection without sending anything. See `Client.prove` for `prove`."""
+        """Create the connection without sending anything.
+
+        See `Client.prove` for `prove`. `address` returns the peer's current address, if that can change.
+        """
+        self._address = address
         self.client = Client(hello, prove)
         self.cache: BlobCache | None = None
         """Keeps downloads across restarts of the process."""
@@ -74,8 +79,8 @@ class Connection:
 
     @property
     def address(self) -> str:
-        """Current peer address if the connection can fail over, else empty."""
-        return ""
+        """Current peer address if the connection can fail over or follows an invite, else empty."""
+        return self._address()
 
     def start(self) -> None:
         """Send HELLO. Call again to re-read the state of the run."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from isles.proto.auth.key_files import KeyWatch, read_client_key
 from isles.proto.auth.keys import ClientKey
@@ -16,6 +16,9 @@ from isles.proto.messages import Hello, Message
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.failover import FailoverTransport
 from isles.proto.transport.interface import ClientTransport
+
+if TYPE_CHECKING:
+    from isles.proto.transport.dial import InviteFollower
 
 RELAY_TIMEOUT_SECONDS: Final = 15.0
 """Default duration of relay silence after which the home broker is probed."""
@@ -33,6 +36,8 @@ class Route:
     """Address of the regional relay, or None to connect directly."""
     relay_timeout_seconds: float = RELAY_TIMEOUT_SECONDS
     """Duration of relay silence after which to try the home broker."""
+    follows_invite: bool = field(default=False, compare=False, kw_only=True)
+    """Whether `key` is an invite whose addresses replace these, and are read again while the peer is silent."""
 
     @property
     def address(self) -> str:
@@ -53,22 +58,46 @@ class Route:
             ConfigError: If an address or the key file is unusable.
         """
         clock = clock or SystemClock()
+        peers = _Peers(self)
         if self.relay is None:
-            return Connection(hello, self._dial(RouteKind.HOME), clock)
+            return peers.connect(RouteKind.HOME, hello, clock)
         prove = None if self.key is None else _FileProver(read_client_key(self.key)).prove
         if self.broker is None:
-            return Connection(hello, self._dial(RouteKind.RELAY), clock, prove=prove)
-        failover = FailoverTransport(self._dial, self.relay_timeout_seconds, clock)
-        return _FailoverConnection(
-            hello, failover, clock, prove, {RouteKind.RELAY: self.relay, RouteKind.HOME: self.broker}, tell
-        )
+            return peers.connect(RouteKind.RELAY, hello, clock, prove)
+        failover = FailoverTransport(peers.dial, self.relay_timeout_seconds, clock)
+        return _FailoverConnection(hello, failover, clock, prove, peers, tell)
 
-    def _dial(self, kind: RouteKind) -> ClientTransport:
+
+class _Peers:
+    """The home broker and the relay of one connection."""
+
+    def __init__(self, route: Route) -> None:
+        from isles.proto.transport.dial import InviteFollower
+
+        self._key = route.key
+        self._addresses = {RouteKind.HOME: route.broker or "", RouteKind.RELAY: route.relay or ""}
+        self._followers: dict[RouteKind, InviteFollower] = {}
+        for kind, address in self._addresses.items():
+            if address and route.follows_invite and route.key is not None:
+                self._followers[kind] = InviteFollower(address, route.key, is_relay=kind is RouteKind.RELAY)
+
+    def __getitem__(self, kind: RouteKind) -> str:
+        """Return a peer's current address."""
+        return self._followers[kind].address if kind in self._followers else self._addresses[kind]
+
+    def dial(self, kind: RouteKind) -> ClientTransport:
         from isles.proto.transport.dial import dial, dial_relay
 
-        if kind is RouteKind.RELAY:
-            return dial_relay(self.relay or "", self.key)
-        return dial(self.broker or "", self.key)
+        if kind in self._followers:
+            return self._followers[kind].dial()
+        return (dial_relay if kind is RouteKind.RELAY else dial)(self._addresses[kind], self._key)
+
+    def connect(
+        self, kind: RouteKind, hello: Hello, clock: Clock, prove: Callable[[Message, str], Message] | None = None
+    ) -> Connection:
+        """Create a connection that never fails over to the other peer."""
+        address = (lambda: self[kind]) if self._followers else str
+        return Connection(hello, self.dial(kind), clock, prove=prove, address=address)
 
 
 class _FailoverConnection(Connection):
@@ -80,19 +109,14 @@ class _FailoverConnection(Connection):
         failover: FailoverTransport,
         clock: Clock,
         prove: Callable[[Message, str], Message] | None,
-        addresses: Mapping[RouteKind, str],
+        addresses: _Peers | Mapping[RouteKind, str],
         tell: Callable[[str, float], None] | None,
     ) -> None:
-        super().__init__(hello, failover, clock, prove=prove)
+        super().__init__(hello, failover, clock, prove=prove, address=lambda: addresses[failover.selector.active])
         self._failover = failover
-        self._addresses = addresses
         self._on_route_change = tell
         self._is_sessionless = True
         """Whether HELLO was never sent. A client that only reads the run record gets no session with a worker key."""
-
-    @property
-    def address(self) -> str:
-        return self._addresses[self._failover.selector.active]
 
     def start(self) -> None:
         self._is_sessionless = False

@@ -2,7 +2,8 @@
 
 A standby does not listen, so the broker that answers is the active one. While none does, the client's latest control
 message goes to every address. That is safe because requests are idempotent, and a new broker's `unknown-session` reply
-makes the client rejoin, as after a restart.
+makes the client rejoin, as after a restart. The list of addresses may change during such a silence, so a broker can
+move.
 """
 
 from __future__ import annotations
@@ -24,9 +25,19 @@ SLICE_SECONDS: Final = 0.05
 class BrokerGroup:
     """Connects to one broker while it answers, and otherwise to all. Only `wake` is thread-safe."""
 
-    def __init__(self, addresses: Sequence[Address], dial: Callable[[Address], ClientTransport], clock: Clock) -> None:
-        """Start connecting to every address. Errors of `dial` propagate."""
+    def __init__(
+        self,
+        addresses: Sequence[Address],
+        dial: Callable[[Address], ClientTransport],
+        clock: Clock,
+        reread: Callable[[], Sequence[Address] | None] = lambda: None,
+    ) -> None:
+        """Start connecting to every address. Errors of `dial` propagate.
+
+        `reread` is called while no broker answers. It returns the addresses to use from now on, or None to keep them.
+        """
         self._addresses = addresses
+        self._reread = reread
         self._dial = dial
         self._clock = clock
         self._current = dial(addresses[0])
@@ -34,6 +45,8 @@ class BrokerGroup:
         self._heard_at = clock.now()
         self._latest: bytes | None = None
         self._have_latest: set[ClientTransport] = set()
+        self._has_moved = False
+        """Whether the addresses were replaced, and no broker has answered since."""
         self._dial_others()
 
     @property
@@ -54,16 +67,18 @@ class BrokerGroup:
     def poll(self, timeout_seconds: float) -> list[Arrival]:
         """Return the messages of the first broker that has any, and disconnect from the others."""
         is_searching = len(self._open) > 1
-        if is_searching:
+        if is_searching or self._has_moved:
             self._send_latest()
         wait = min(timeout_seconds, SLICE_SECONDS if is_searching else SILENT_SECONDS)
         for address, transport in self._open.items():
             if arrivals := transport.poll(wait if transport is self._current else 0.0):
                 if is_searching:
                     self._keep_only(address)
-                self._heard_at = self._clock.now()
+                self._heard_at, self._has_moved = self._clock.now(), False
                 return arrivals
         if self._is_silent():
+            if addresses := self._reread():
+                self._move(addresses)
             self._dial_others()
         return []
 
@@ -80,6 +95,14 @@ class BrokerGroup:
     def _dial_others(self) -> None:
         # The dictionary is replaced, never changed, because a relay reads `denial` from another thread.
         self._open = self._open | {one: self._dial(one) for one in self._addresses if one not in self._open}
+
+    def _move(self, addresses: Sequence[Address]) -> None:
+        removed = [transport for one, transport in self._open.items() if one not in addresses]
+        self._addresses, self._has_moved = addresses, True
+        self._open = {one: self._open.get(one) or self._dial(one) for one in addresses}
+        self._current = self._open[addresses[0]]
+        for transport in removed:
+            transport.close()
 
     def _send_latest(self) -> None:
         for transport in self._open.values():

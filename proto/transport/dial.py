@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -36,9 +38,42 @@ def dial_with_key(address: str, key: ClientKey | None) -> ClientTransport:
     addresses = Address.parse_all(address)
     if len(addresses) == 1:
         return ZmqClient(addresses[0], key)
+    return BrokerGroup(addresses, partial(_dial_member, key), SystemClock())
 
-    def dial_one(one: Address) -> ZmqClient:
-        newest = None if key is None else KeyWatch(key).newer() or key  # it may have been rotated since the start
-        return ZmqClient(one, newest, STANDBY_RECONNECT_MILLISECONDS_MAX)
 
-    return BrokerGroup(addresses, dial_one, SystemClock())
+def _dial_member(key: ClientKey | None, address: Address) -> ZmqClient:
+    newest = None if key is None else KeyWatch(key).newer() or key  # it may have been rotated since the start
+    return ZmqClient(address, newest, STANDBY_RECONNECT_MILLISECONDS_MAX)
+
+
+class InviteFollower:
+    """Connects to the broker or the relay of an invite, and reads the file again while that peer is silent."""
+
+    def __init__(self, address: str, path: Path, *, is_relay: bool) -> None:
+        """Start at `address`, which the invite at `path` gave earlier. Raises ConfigError if the file is unusable."""
+        self.address = address
+        """The addresses in use."""
+        key = read_client_key(path)
+        self._key = key.for_relay() if is_relay else key
+        self._is_relay = is_relay
+        self._watch = KeyWatch(self._key)
+        self._adopt()
+
+    def dial(self) -> ClientTransport:
+        """Connect like the function `dial`."""
+        self._reread()
+        addresses = Address.parse_all(self.address)
+        return BrokerGroup(addresses, lambda one: _dial_member(self._key, one), SystemClock(), self._reread)
+
+    def _reread(self) -> Sequence[Address] | None:
+        """Return the invite's addresses if the file has changed. An unusable file, as during a copy, is ignored."""
+        key = self._watch.newer()
+        if key is None:
+            return None
+        self._key = key
+        self._adopt()
+        return Address.parse_all(self.address)
+
+    def _adopt(self) -> None:
+        if (invite := self._key.invite) is not None:
+            self.address = (invite.relay if self._is_relay else invite.broker) or self.address

@@ -1,0 +1,62 @@
+"""A broker transport with keys that runs in a thread, and echoes what it receives."""
+
+import threading
+import time
+from contextlib import closing, contextmanager
+
+from isles.proto.auth.key_files import generate_pair
+from isles.proto.auth.keys import BrokerKey, ClientKey
+from isles.proto.messages import Channel
+from isles.proto.transport.zmq_transport import ZmqBroker
+
+WAIT_SECONDS = 60
+"""Bounds a wait; no test passes because of it."""
+
+
+def make_keys():
+    """Return a broker's key and the key of one worker."""
+    broker = BrokerKey(**generate_pair().model_dump())
+    return broker, ClientKey(name="eu", role="worker", **generate_pair().model_dump(), broker=(broker.public,))
+
+
+@contextmanager
+def echo_broker(key, allowed, *, prepare=lambda broker: None, notice=b"notice"):
+    """Yield a broker that accepts the client key `allowed`, and publishes `notice` all the time."""
+    stop = threading.Event()
+
+    def work():
+        while not stop.is_set():
+            for one in broker.poll(0.02):
+                broker.send(one.channel, one.connection, bytes(one.header), one.payload)
+            broker.publish(notice)
+
+    with closing(ZmqBroker("127.0.0.1", keys=key, is_allowed=lambda public: public == allowed.public)) as broker:
+        prepare(broker)
+        thread = threading.Thread(target=work)
+        thread.start()
+        try:
+            yield broker
+        finally:
+            stop.set()
+            thread.join()
+
+
+def until(step):
+    """Call `step`, which must block briefly, until it returns a true value. Return that value."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not (result := step()):
+        assert time.monotonic() < deadline, "timed out"
+    return result
+
+
+def receive(client, channel, header):
+    """Poll until a message with this header arrives, and return it."""
+    return until(
+        lambda: next((one for one in client.poll(0.02) if (one.channel, one.header) == (channel, header)), None)
+    )
+
+
+def echo(client, channel=Channel.CONTROL, payload=None):
+    """Send one message as soon as the client is connected, and return the reply."""
+    until(lambda: (client.poll(0.02), client.send(channel, b"echo", payload))[1])
+    return receive(client, channel, b"echo")
