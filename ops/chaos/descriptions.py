@@ -31,12 +31,12 @@ def shown(scheduler: FaultScheduler) -> FaultProgress:
         num_faults=num_faults,
         num_begun=len(scheduler.injections),
         next_at=scheduler.next_at,
-        lasting=tuple(_lasting(injection, num_faults) for injection in scheduler.lasting),
+        active=tuple(_active_fault(injection, num_faults) for injection in scheduler.active),
         is_over=scheduler.is_finished,
     )
 
 
-def _lasting(injection: Injection, num_faults: int) -> ActiveFault:
+def _active_fault(injection: Injection, num_faults: int) -> ActiveFault:
     kind = injection.fault.kind
     target = ("broker",) if kind == "disk-full" else injection.targets
     text = f"{numbered(injection, num_faults)}: {_what(injection)}"
@@ -61,9 +61,9 @@ def happened(injection: Injection, num_faults: int, detail: str = "") -> str:
     if injection.failure:
         return f"{numbered(injection, num_faults)} is skipped: {_what(injection)}: {injection.failure}"
     kind = injection.fault.kind
-    lasting = "" if kind in MOMENTARY_KINDS else f" for {injection.fault.seconds:g} s"
+    duration = "" if kind in MOMENTARY_KINDS else f" for {injection.fault.seconds:g} s"
     more = f" ({detail})" if detail else ""
-    return f"{numbered(injection, num_faults)}: {_what(injection)}{lasting}{more}"
+    return f"{numbered(injection, num_faults)}: {_what(injection)}{duration}{more}"
 
 
 def numbered(injection: Injection, num_faults: int) -> str:

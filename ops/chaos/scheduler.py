@@ -205,7 +205,7 @@ class FaultScheduler:
         self._waiting = list(enumerate(ordered, 1))
 
     @property
-    def lasting(self) -> list[Injection]:
+    def active(self) -> list[Injection]:
         """Active faults, oldest first."""
         return [self.injections[number] for number in self._active]
 

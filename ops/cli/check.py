@@ -78,7 +78,8 @@ def build(name: str) -> click.Command:
 
 def read_lines(log: Path) -> list[Line]:
     """Parse a log, skipping lines from other programs. Raises UsageError if the file is unreadable."""
-    from isles.ops.monitor.logs import LINE_BYTES_MAX, parse
+    from isles.ops.monitor.log_file import LINE_BYTES_MAX
+    from isles.ops.monitor.logs import parse
 
     try:
         with click.open_file(str(log), "rb") as file:

@@ -109,8 +109,8 @@ def _init(
 
 def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> None:
     from isles.ops.admin.reconfigure import read_record
-    from isles.ops.cli.export import temporary_broker
     from isles.ops.launcher.run_config import bind_to_folder
+    from isles.ops.launcher.temporary_broker import temporary_broker
     from isles.ops.run_dir import RunFolder, State, atomic_write
 
     with RunFolder(run_dir) as folder:
@@ -140,7 +140,7 @@ def _start(endpoint: BrokerEndpoint, config: Config, weights: Path, timeout: flo
 
 def _with_settings_of(weights: Path, requested: Config) -> Config:
     """Fill in unset gpt task settings from the metadata of a weights file written by isles."""
-    from isles.ops.cli.export import read_description
+    from isles.ops.admin.export import read_description
     from isles.workers.tasks.base import BUILT_IN
     from isles.workers.tasks.sharing import ALWAYS_RECORDED
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from isles.ops.cli.export import local_settings
+from isles.ops.admin.export import local_settings
 from isles.ops.cli.options import Number
 from isles.proto.errors import UsageError
 from isles.workers.tasks.base import BUILT_IN_TASKS, PRETRAINED
@@ -158,7 +158,7 @@ def read_parameters(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
-    from isles.ops.cli.export import read_description
+    from isles.ops.admin.export import read_description
 
     description = read_description(path)
     try:

@@ -2,59 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from isles.brokers.settings import BrokerSettings
-from isles.ops.admin.reconfigure import (
-    Changes,
-    changed,
-    check_budget,
-    differences,
-    format_changes,
-    read_record,
-    write_record,
-)
-from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS
-from isles.ops.chaos.target_list import targets_of
+from isles.ops.chaos.plan import RANDOM_KINDS_WITH_LINKS, Plan
+from isles.ops.chaos.target_list import TargetList
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import load_config, set_option, setting_options, settings_command, shared_options
-from isles.ops.launcher.gpus import sharing_warning
-from isles.ops.launcher.prepare import absolute, prepare
-from isles.ops.launcher.relays import check_relays
+from isles.ops.launcher.prepare import absolute
 from isles.ops.launcher.run_config import (
-    BUDGET_KEYS,
     WORKER_KEY,
-    all_times,
-    bind_to_folder,
     check_local,
-    check_ranks,
-    check_saving,
-    check_worker_overrides,
-    merge_with_stored,
-    parse_worker_overrides,
-    with_default_workers,
-    with_derived,
-    with_token_budget,
 )
-from isles.ops.launcher.script import check_resume, check_script, default_run_dir, plan_script
-from isles.ops.run_dir import RunFolder
-from isles.ops.settings import UpSettings, section_models
+from isles.ops.launcher.script import check_script, default_run_dir
+from isles.ops.launcher.start import start_run
+from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override, RunSettings
-from isles.proto.config.timeouts import check_times
-from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.comm.run_record import task_name
-from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import SOURCES
 
 TEXT: Final = """Train on this machine with a broker, an outer optimizer, workers and an evaluator.
 
@@ -64,8 +35,6 @@ default folder is named after the model.
 
 `isles up -- python train.py` runs your own script as the workers, without an evaluator.
 """
-SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
-"""Settings that name the model and the data."""
 VERSIONS_KEPT_MAX: Final = 100_000
 """Upper limit of `broker.versions_kept`, more than a single-machine run produces."""
 CHAOS_DEFAULTS: Final = (
@@ -141,51 +110,11 @@ def _up(
     check_local(requested)
     if has_dashboard:
         require("aiohttp", "plotly", "prometheus_client")
-    run_dir = requested.section("up", UpSettings).run_dir
-    with RunFolder(run_dir) as folder:
-        state = folder.read_state()
-        record = read_record(folder.store)
-        check_resume(script, folder, state, record, requested)
-        config = with_default_workers(merge_with_stored(folder, with_derived(requested), record))
-        check_ranks(config, requested)
-        check_relays(config.section("up", UpSettings))
-        targets = targets_of(config.section("up", UpSettings))
-        plan = None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
-        per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
-        check_saving(config)
-        summary = folder.read_summary()
-        is_finished = _is_finished(summary, record, has_script=bool(script))
-        is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
-        if not is_over and task_name(config) == PRETRAINED:
-            check_hf_versions()
-        if not is_over and (warning := sharing_warning(config, per_worker)):
-            click.echo(f"warning: {warning}", err=True)
-        budget = _budget(config) if is_over or script else prepare(config, record, per_worker)
-        if record is not None and "run.epochs" in config.stated:
-            config = with_token_budget(config, budget)
-            check_budget(record, config)
-        sync = config.section("sync", SyncSettings)
-        new = None if record is None else changed(record, sync, budget, requested.stated_in("sync"))
-        changes = {} if record is None or new is None else differences(record, new)
-        if summary is not None and is_finished:
-            if record is None:
-                raise ConfigError(
-                    f"The run in {folder.path} has finished, but {folder.store} contains no run. Restore the store, "
-                    "or use another --run-dir."
-                )
-            if not BUDGET_KEYS & changes.keys():
-                return _report_finished(folder, summary, config, changes, has_plan=plan is not None, is_json=is_json)
-        check_task(config.section("run", RunSettings).task)
-        check_times(all_times(config))
-        folder.check_disk_space(config.section("broker", BrokerSettings).disk_free_bytes_min)
-        state = replace(state, num_starts=state.num_starts + 1, worker_settings=per_worker, has_script=bool(script))
-        config = bind_to_folder(folder, state, config, has_port="broker.port" in requested.stated)
-        if new is not None and changes:
-            write_record(folder.store, new)
-        from isles.ops.launcher.launch import Launch
 
-        planned = plan_script(script, folder, state, config, new) if script else None
-        return Launch(folder, state, config, new, changes, plan, budget, is_json, planned, has_dashboard).run()
+    def read_faults(targets: TargetList) -> Plan | None:
+        return None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
+
+    return start_run(requested, assignments, script, read_faults, is_json=is_json, has_dashboard=has_dashboard)
 
 
 def _load_requested(
@@ -222,34 +151,3 @@ def _implied_run_dir(requested: Config, script: Sequence[str]) -> Override | Non
         return None
     name = Path(absolute(requested.section("task", TaskSettings).model)).name
     return Override("up.run_dir", str(Path("runs", name)), "the flag --model")
-
-
-def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *, has_script: bool) -> bool:
-    """Whether the last start reached the budget. A script may finish before that, and can then run again."""
-    if summary is None or summary.get("status") != "finished":
-        return False
-    tokens, rounds = summary.get("tokens_merged"), summary.get("rounds_committed")
-    is_spent = True
-    if record is not None and isinstance(tokens, int) and isinstance(rounds, int):  # the budget may have been raised
-        is_spent = record.budget.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
-    return is_spent and (not has_script or summary.get("progress", 0) >= 1)
-
-
-def _report_finished(
-    folder: RunFolder, summary: Mapping[str, Any], config: Config, changes: Changes, *, has_plan: bool, is_json: bool
-) -> int:
-    from isles.ops.launcher.report import print_saved_summary
-
-    ineffective = [format_changes(changes)] if changes else []
-    if has_plan:
-        ineffective.append("the faults of --chaos")
-    if ineffective:
-        raise ConfigError(
-            f"The run in {folder.path} has reached its budget, so {' and '.join(ineffective)} would have no "
-            "effect. Also raise the budget with --tokens, --rounds or --epochs."
-        )
-    return print_saved_summary(folder, summary, _budget(config), is_json=is_json)
-
-
-def _budget(config: Config) -> Budget:
-    return config.section("run", RunSettings).budget

@@ -27,7 +27,7 @@ class Finalizer:
     def __init__(
         self,
         folder: RunFolder,
-        watch: StatusPoller,
+        poller: StatusPoller,
         endpoint: BrokerEndpoint,
         environment: Mapping[str, str],
         now: float,
@@ -37,7 +37,7 @@ class Finalizer:
     ) -> None:
         self._export_flags = export_flags
         self._folder = folder
-        self._poller = watch
+        self._poller = poller
         self._endpoint = endpoint
         self._environment = environment
         self._began_at = now
@@ -77,12 +77,12 @@ class Finalizer:
             self._deadline = now + 1.2 * EXPORT_SECONDS
         if code is None and now < self._deadline:
             return None
-        words = self._folder.last_output(EXPORTER)
+        output = self._folder.last_output(EXPORTER)
         self.close()
         if code == 0:
             self._folder.errors(EXPORTER).unlink(missing_ok=True)
             return Finalized()
-        return Finalized(f"the parameters could not be written: {words or 'isles export timed out'}")
+        return Finalized(f"the parameters could not be written: {output or 'isles export timed out'}")
 
     def close(self) -> None:
         """Kill and reap the export process, if any."""

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from isles.ops.admin.key_delivery import Delivery, deliver
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.cli.keys_deliver import Delivery, deliver
 from isles.ops.monitor.client import OPERATOR_NAME
 from isles.proto.auth.key_files import client_file
 from isles.proto.auth.keys import RELAY_KEYS_MAX, KeyRole

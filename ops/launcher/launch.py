@@ -27,7 +27,7 @@ from isles.ops.launcher.run_config import all_times, saving_flag
 from isles.ops.launcher.script import Script, unset_keys
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.ops.monitor.status_poller import StatusPoller, watch
+from isles.ops.monitor.status_poller import StatusPoller, poll_broker
 from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
@@ -73,7 +73,7 @@ class Launch:
         names = settings.relay_names
         relays = {worker: names[region] for worker, region in settings.worker_ids.items() if region in names}
         operator = make_run_keys(self.folder.keys, settings.worker_ids, relays)
-        poller = watch(BrokerEndpoint(self.state.address, operator))
+        poller = poll_broker(BrokerEndpoint(self.state.address, operator))
         with Signals() as signals:
             try:
                 self._announce_address()
@@ -136,7 +136,7 @@ class Launch:
         """Supervise all processes. Return the outcome, the child that caused a failure, and the chaos session."""
         settings, clock = self.config.section("up", UpSettings), SystemClock()
         children = commands(self.folder, self.config, self.state)
-        supervision = RestartPolicy.of(
+        policy = RestartPolicy.of(
             [(name, role) for name, (role, _) in children.items()],
             drain_seconds=settings.drain_seconds,
             stall_seconds=settings.stall_seconds,
@@ -145,15 +145,15 @@ class Launch:
             num_required=num_required(self.config),
         )
         lines = {name: line for name, (_, line) in children.items()}
-        chaos = self._chaos_session(lines, supervision)
+        chaos = self._chaos_session(lines, policy)
         supervisor = Supervisor(
-            supervision,
+            policy,
             lines,
             child_environment(len(settings.worker_ids) * settings.ranks) | device_variables(self.config, self.state),
             folder=self.folder,
             state=self.state,
-            watch=poller,
-            view=self._view(supervision, clock.now()),
+            poller=poller,
+            view=self._view(policy, clock.now()),
             display=make_display(make_console(), is_silent=self.is_json),
             logger=logger,
             clock=clock,
@@ -166,13 +166,13 @@ class Launch:
         )
         with chaos or nullcontext():
             end = supervisor.run()
-        return end, supervision.culprit, chaos
+        return end, policy.culprit, chaos
 
-    def _view(self, supervision: RestartPolicy, now: float) -> View:
+    def _view(self, policy: RestartPolicy, now: float) -> View:
         view = View(
             run_dir=self.folder.path,
             budget=self.budget,
-            children=supervision.children,
+            children=policy.children,
             regions=self.config.section("up", UpSettings).regions,
             started_at=now,
             task=self._task,
@@ -186,7 +186,7 @@ class Launch:
                 view.note(now, "no --tokens or --rounds: the script must set the budget")
         return view
 
-    def _chaos_session(self, lines: dict[str, list[str]], supervision: RestartPolicy) -> ChaosSession | None:
+    def _chaos_session(self, lines: dict[str, list[str]], policy: RestartPolicy) -> ChaosSession | None:
         """Create the session that injects the planned faults, if there is a plan."""
         if self.plan is None:
             return None
@@ -199,7 +199,7 @@ class Launch:
             broker=Address.parse(self.state.address),
             relays=self.state.relays,
             commands=lines,
-            is_ending=lambda: supervision.status is not None,
+            is_ending=lambda: policy.status is not None,
         )
 
     def _summarize(self, end: End, culprit: str, poller: StatusPoller, logger: Logger) -> str:

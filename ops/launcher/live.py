@@ -29,13 +29,15 @@ from isles.ops.format import (
     seconds_text,
     sparkline,
 )
+from isles.ops.launcher.child_logs import LoggedWarning
 from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import bits_down, bits_up
-from isles.ops.monitor.logs import LoggedWarning
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.terminal.alerts import SHOWN_MAX, alert_lines, stalled_learners
+from isles.ops.monitor.view import Finding, LearnerView, RunView
+from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.proto.messages import LearnerInfo, RelayInfo, Status
+from isles.ops.terminal.status import COLUMNS, STYLES
+from isles.proto.messages import RelayInfo, Status
 from isles.proto.run_record import Budget
 from isles.workers.tasks.base import BUILT_IN
 
@@ -49,8 +51,9 @@ BAR_WIDTH: Final = 24
 SPARK_WIDTH: Final = 24
 STALE_SECONDS: Final = 5.0
 """The status is marked as stale after this long without a reply from the broker."""
-ETA_PROGRESS_MIN: Final = 0.02
-"""Fraction of the run that must complete before the remaining time is estimated."""
+STOPPED_BY_LAUNCHER: Final = frozenset({"learners.missing", "outer.missing"})
+"""Findings that are expected while the run shuts down."""
+LEARNER_COLUMNS: Final = ("steps", "tokens/s", "s/step")
 REGION_COLOURS: Final = ("cyan", "magenta", "yellow", "green", "blue", "red")
 
 
@@ -65,7 +68,8 @@ class View:
     """Worker or relay -> region."""
     started_at: float
     task: str = BUILT_IN
-    status: Status | None = None
+    run: RunView | None = None
+    """The view of the run that `isles status` also shows."""
     status_at: float | None = None
     unix: float = 0.0
     """Current Unix time, for `last seen`."""
@@ -74,8 +78,6 @@ class View:
     phase: str = "starting"
     awaited: str = ""
     """Description of the pending shutdown step, if any."""
-    progress_at_start: tuple[float, float] | None = None
-    """First (progress, time) observed in this start: the baseline for estimating the remaining time."""
     events: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=EVENTS_KEPT))
 
     warned: LoggedWarning | None = None
@@ -98,13 +100,21 @@ class View:
         """Record an event."""
         self.events.append((now - self.started_at, text))
 
-    def seconds_left(self, now: float) -> float | None:
-        """Estimate the remaining time from the speed since the start. Return None if there is no estimate."""
-        if self.progress_at_start is None or self.status is None:
-            return None
-        first, at = self.progress_at_start
-        gained, left = self.status.progress - first, 1.0 - self.status.progress
-        return (now - at) * left / gained if gained >= ETA_PROGRESS_MIN and left > 0 else None
+    @property
+    def status(self) -> Status | None:
+        """The broker's latest status, or None if there is no run yet."""
+        return self.run.status if self.run is not None and self.run.run else None
+
+    @property
+    def findings(self) -> list[Finding]:
+        """The problems that `isles status` would report, except those caused by the shutdown."""
+        expected = frozenset() if self.phase == "training" else STOPPED_BY_LAUNCHER
+        findings = self.run.health.findings if self.run is not None else ()
+        return [one for one in findings if one.level != "info" and one.name not in expected]
+
+    def is_stale(self, now: float) -> bool:
+        """Return whether the broker has stopped answering."""
+        return self.status_at is not None and now - self.status_at > STALE_SECONDS
 
     @property
     def num_restarts(self) -> int:
@@ -207,7 +217,7 @@ def progress_line(view: View) -> str:
     """Format the state of the run as one line."""
     status = view.status
     phase = f"{view.phase}, waiting for {view.awaited}" if view.awaited else view.phase
-    if status is None or not status.run:
+    if status is None:
         return phase
     totals = status.totals
     live = sum(learner.is_live for learner in status.learners)
@@ -223,9 +233,18 @@ def progress_line(view: View) -> str:
         parts.append(f"{counted(sum(relay.is_live for relay in status.relays), 'relay')} linked")
     if view.num_restarts:
         parts.append(counted(view.num_restarts, "restart"))
-    if alerts := alert_lines(status):
-        parts.append(f"{counted(len(alerts), 'warning')}: {', '.join(line.partition(':')[0] for line in alerts)}")
+    if labels := [finding_label(one, status.unix) for one in view.findings]:
+        parts.append(f"{counted(len(labels), 'warning')}: {', '.join(labels)}")
+    elif waiting := _waiting_text(view):
+        parts.append(waiting)
     return ", ".join(parts if view.phase == "training" else [phase, *parts])
+
+
+def _waiting_text(view: View) -> str:
+    """Return why a run that has just started does not merge yet, or an empty string."""
+    if view.run is None or view.phase != "training" or view.run.health.verdict != "waiting":
+        return ""
+    return view.run.health.summary
 
 
 def warning_line(warned: LoggedWarning, num_others: int) -> str:
@@ -250,7 +269,7 @@ def render(view: View, now: float) -> RenderableType:
     if view.devices:
         devices = ", ".join(sorted(set(view.devices.values())))
         parts.append(Text.assemble(("device  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
-    if view.status is not None and view.status.run:
+    if view.status is not None:
         parts += [_metrics(view, view.status), Text()]
     parts += [_process_table(view, now)]
     parts += [Text(text, style="yellow") for text in view.failures]
@@ -258,8 +277,10 @@ def render(view: View, now: float) -> RenderableType:
         parts.append(Text(f"waiting for {view.awaited}", no_wrap=True, overflow="ellipsis"))
     if view.faults is not None:
         parts.append(_faults(view.faults, now))
-    if view.status is not None:
-        parts += [_alert(line) for line in alert_lines(view.status, num_max=SHOWN_MAX)]
+    if view.run is not None:
+        parts += [_alert(line) for line in finding_lines(view.findings, view.run.unix, num_max=SHOWN_MAX)]
+    if waiting := _waiting_text(view):
+        parts.append(Text(waiting, style="dim", no_wrap=True, overflow="ellipsis"))
     if view.warned is not None:
         parts.append(_warning(view, view.warned, now))
     for seconds, text in list(view.events)[-EVENTS_SHOWN:]:
@@ -269,8 +290,8 @@ def render(view: View, now: float) -> RenderableType:
 
 def _faults(faults: FaultProgress, now: float) -> Text:
     """Render one line per active fault, or the plan's progress if none is active."""
-    if faults.lasting:
-        lines = [f"{fault.text} ({_seconds_left(fault, now)} left)" for fault in faults.lasting]
+    if faults.active:
+        lines = [f"{fault.text} ({_seconds_left(fault, now)} left)" for fault in faults.active]
         return Text("\n".join(lines), style="bold yellow", no_wrap=True, overflow="ellipsis")
     so_far = f"{faults.num_begun} of {counted(faults.num_faults, 'fault')} so far"
     if faults.is_over:
@@ -301,21 +322,21 @@ def _warning(view: View, warned: LoggedWarning, now: float) -> Text:
 
 
 def _alert(line: str) -> Text:
-    """Render a broker alert, truncated to one line."""
+    """Render a finding, truncated to one line."""
     return Text(line, style="yellow", no_wrap=True, overflow="ellipsis")
 
 
 def _title(view: View, now: float) -> Text:
     title = Text.assemble(("isles", "bold cyan"))
-    if view.status is not None and view.status.run:
+    if view.status is not None:
         title.append(f" {view.status.run}", style="bold")
     title.append(f"  {view.phase}", style="green")
     title.append(f"  {seconds_text(now - view.started_at)}", style="dim")
-    left = view.seconds_left(now) if view.phase == "training" else None
+    left = view.run.eta_seconds if view.run and view.phase == "training" and not view.is_stale(now) else None
     if left is not None:
         title.append(f", {seconds_text(left)} left", style="dim")
     title.append(f"  {view.run_dir}", style="dim")
-    if view.status_at is not None and now - view.status_at > STALE_SECONDS:
+    if view.status_at is not None and view.is_stale(now):
         title.append(f"  the broker has not answered for {seconds_text(now - view.status_at)}", style="yellow")
     title.no_wrap = True
     return title
@@ -331,7 +352,7 @@ def _metrics(view: View, status: Status) -> RenderableType:
     else:
         budget = counted(view.budget.rounds or 0, "round")
         done = f"{amount(totals.tokens_merged)} in {totals.rounds_committed} of {budget}"
-    speed = sum(learner.tokens_per_second for learner in status.learners if learner.is_live)
+    speed = view.run.tokens_per_second if view.run else 0.0
     bar = Table.grid(padding=(0, 2))
     bar.add_row(
         ProgressBar(total=1.0, completed=status.progress, width=BAR_WIDTH),
@@ -372,50 +393,50 @@ def _loss(view: View) -> Text:
 
 
 def _process_table(view: View, now: float) -> RenderableType:
-    table = make_table(("process", "region", "state"), ("steps", "tokens/s", "s/step", "silent", "restarts"))
-    known = {learner.learner: learner for learner in view.status.learners} if view.status is not None else {}
+    table = make_table(("process", "region", "state"), (*LEARNER_COLUMNS, "silent", "restarts"))
+    learners = {learner.learner: learner for learner in view.run.learners} if view.run is not None else {}
     relays = {relay.relay: relay for relay in view.status.relays} if view.status is not None else {}
-    stalled = stalled_learners(view.status) if view.status is not None else frozenset()
+    seen_unix = {name: relay.last_seen_unix for name, relay in relays.items()}
+    if view.status is not None:
+        seen_unix |= {learner.learner: learner.last_seen_unix for learner in view.status.learners}
     order = list(dict.fromkeys(view.regions.values()))
-    lasting = view.faults.lasting if view.faults is not None else ()
-    hit = {name: fault for fault in lasting for name in fault.processes}
+    active = view.faults.active if view.faults is not None else ()
+    hit = {name: fault for fault in active for name in fault.processes}
     for child in view.children.values():
         region = view.regions.get(child.name, "")
-        learner = known.get(child.name) if child.role == "worker" else None
+        learner = learners.get(child.name) if child.role == "worker" else None
         colour = REGION_COLOURS[order.index(region) % len(REGION_COLOURS)] if region in order else ""
         restarts = f"[yellow]{child.num_restarts}[/]" if child.num_restarts else "[dim]0[/]"
         relay = relays.get(child.name) if child.role == "relay" else None
-        state = child_state(child, learner, now, view.unix, relay, is_stalled=child.name in stalled)
+        peer = learner or relay
+        silent_seconds = max(0.0, view.unix - seen_unix[child.name]) if peer and child.name in seen_unix else None
+        state = child_state(child, peer, now, silent_seconds)
         if child.is_running and child.name in hit and _is_hit(child, hit[child.name]):
             state = f"[bold yellow]{hit[child.name].state}, {_seconds_left(hit[child.name], now)}[/]"
         table.add_row(
             child.name, f"[{colour}]{region}[/]" if colour else region, state,
-            *_learner_cells(learner, relay, view.unix), restarts,
+            *_learner_cells(learner, silent_seconds), restarts,
         )  # fmt: skip
     return table
 
 
-def _learner_cells(learner: LearnerInfo | None, relay: RelayInfo | None, unix: float) -> tuple[str, str, str, str]:
-    heard = learner or relay
-    if heard is None:
-        return ("", "", "", "")
-    age = max(0.0, unix - heard.last_seen_unix)
-    seen = seconds_text(age) if age < STALE_SECONDS else f"[yellow]{seconds_text(age)}[/]"
-    if learner is None:
-        return ("", "", "", seen)
-    return (amount(learner.steps), rate(learner.tokens_per_second), f"{learner.step_seconds:.3g}", seen)
+def _learner_cells(learner: LearnerView | None, silent_seconds: float | None) -> list[str]:
+    cells = [COLUMNS[name](learner) if learner else "" for name in LEARNER_COLUMNS]
+    if silent_seconds is None:
+        return [*cells, ""]
+    silent = seconds_text(silent_seconds)
+    return [*cells, silent if silent_seconds < STALE_SECONDS else f"[yellow]{silent}[/]"]
 
 
-def child_state(
-    child: Child,
-    learner: LearnerInfo | None,
-    now: float,
-    unix: float,
-    relay: RelayInfo | None = None,
-    *,
-    is_stalled: bool = False,
-) -> str:
-    """Return a process's state with colour markup. `now` (monotonic) and `unix` are the same instant."""
+def child_state(child: Child, peer: LearnerView | RelayInfo | None, now: float, silent_seconds: float | None) -> str:
+    """Return a process's state with colour markup. A running worker has the state that `isles status` shows.
+
+    Args:
+        child: The process.
+        peer: The broker's record of it, if it is a worker or a relay.
+        now: Monotonic time.
+        silent_seconds: Time since the broker last had a message from it.
+    """
     if child.restart_at is not None:
         return f"[red]starts again in {max(0.0, child.restart_at - now):.0f} s[/]"
     if child.failure:
@@ -424,19 +445,18 @@ def child_state(
         return "[dim]finished[/]" if child.last_code == 0 else "[dim]stopped[/]"
     if child.killed_at is not None:
         return "[yellow]draining[/]" if child.role == "worker" else "[yellow]stopping[/]"
+    # A lease outlives its process, so the broker's record may describe the previous one.
+    is_current = silent_seconds is not None and silent_seconds <= now - child.started_at
     if child.role == "relay":
-        return _relay_state(child, relay, now, unix)
+        return _relay_state(peer if isinstance(peer, RelayInfo) else None, is_current=is_current)
     if child.role != "worker":
         return "[green]running[/]"
-    # A lease outlives its process, so check that the broker has seen the learner since this process started.
-    if learner is None or learner.last_seen_unix < unix - (now - child.started_at):
-        return "[yellow]joining[/]"
-    state = "[yellow]stalled[/]" if is_stalled else "[green]training[/]"
-    return state if learner.is_live else "[yellow]unheard[/]"
+    state = peer.state if isinstance(peer, LearnerView) and is_current else "starting"
+    return f"[{STYLES.get(state, 'yellow')}]{state}[/]"
 
 
-def _relay_state(child: Child, relay: RelayInfo | None, now: float, unix: float) -> str:
+def _relay_state(relay: RelayInfo | None, *, is_current: bool) -> str:
     """Return a relay's link state and outbox size, with colour markup."""
     waiting = f", holds {amount(relay.facts.num_waiting)}" if relay is not None and relay.facts.num_waiting else ""
-    is_heard = relay is not None and relay.is_live and relay.last_seen_unix >= unix - (now - child.started_at)
-    return f"[green]linked{waiting}[/]" if is_heard else f"[yellow]no link{waiting}[/]"
+    is_linked = relay is not None and relay.is_live and is_current
+    return f"[green]linked{waiting}[/]" if is_linked else f"[yellow]no link{waiting}[/]"

@@ -44,7 +44,7 @@ class RankGroup:
         self._kill_at = math.inf
         self._is_ending = False
         self._code: int | None = None
-        # Bound but not listening: rank 0 can bind the port seconds later, and nobody else is assigned it meanwhile.
+        # Bound but not listening: rank 0 can bind the port seconds later, and no other process gets it meanwhile.
         self._reservation = socket.socket()
         try:
             self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -95,9 +95,9 @@ class RankGroup:
         """Choose the exit code, and end the worker's output with the last line of that rank."""
         rank, code = max(self._failures.items(), key=lambda failure: _specificity(failure[1]))
         if rank:
-            words = self._folder.last_output(self._names[rank]) if code > 0 else ""
+            output = self._folder.last_output(self._names[rank]) if code > 0 else ""
             with suppress(OSError), self._folder.errors(self._names[0]).open("a", encoding="utf-8") as file:
-                file.write(f"rank {rank}: {words or describe_exit(code)}\n")
+                file.write(f"rank {rank}: {output or describe_exit(code)}\n")
         return code
 
     def terminate(self) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import click
 from rich.text import Text
 
-from isles.ops.cli.export import read_description
+from isles.ops.admin.export import read_description
 from isles.ops.format import make_console
 from isles.ops.launcher.restart_policy import End
 from isles.ops.launcher.summary import Summary, summarise
@@ -48,9 +48,9 @@ def write_summary(
     """Write `summary.json` from the broker's last status. `culprit` names the child that failed the run, if any."""
     text = end.text
     if culprit:
-        words = folder.last_output(culprit)
+        output = folder.last_output(culprit)
         log = folder.log(culprit) if task else folder.errors(culprit)  # a script writes no structured log
-        text += (f": {words}" if words else "") + f" (more in {log})"
+        text += (f": {output}" if output else "") + f" (more in {log})"
     try:
         corpus_digest = str(read_description(folder.model).get("corpus_digest", ""))
     except UsageError:

@@ -62,10 +62,10 @@ DISPENSABLE: Final = ("worker", "evaluator")
 TERMINATED: Final = -15
 """Exit code of a process that was asked to end before it could handle SIGTERM."""
 
-AWAITED: Final[dict[Role | Literal["conclude"], str]] = {
+AWAITED: Final[dict[Role | Literal["finalize"], str]] = {
     "worker": "{names} to submit remaining work",
     "evaluator": "the last validation",
-    "conclude": "the parameters to be written to a file",
+    "finalize": "the parameters to be written to a file",
     "outer": "{names} to end",
     "relay": "{names} to end",
     "broker": "{names} to close the store",
@@ -248,7 +248,7 @@ class RestartPolicy:
     _cycle_seconds: float = 0.0
     """Longest cycle reported since the last round, so that a restarting learner does not shorten the timeout."""
     _completed_at: float | None = None
-    _stages: list[Role | Literal["conclude"]] = field(default_factory=list)
+    _stages: list[Role | Literal["finalize"]] = field(default_factory=list)
     _is_stage_begun: bool = False
     _busy_until: float | None = None
     _has_committed: bool = False
@@ -283,7 +283,7 @@ class RestartPolicy:
         members = [child for child in self.children.values() if child.role == stage]
         names = [child.name for child in members if child.is_running or (is_finishing and child.restart_at is not None)]
         names += self._invited if is_finishing else []
-        if stage is None or not (names or stage == "conclude"):
+        if stage is None or not (names or stage == "finalize"):
             return ""
         if len(names) > NAMES_SHOWN:
             names = [*names[:NAMES_SHOWN], f"{len(names) - NAMES_SHOWN} more"]
@@ -470,7 +470,7 @@ class RestartPolicy:
         if self.status is not None and not (self.status == "finished" and status == "failed"):
             return
         if self.status is None:
-            self._stages = ["worker", "evaluator", "conclude", "outer", "relay", "broker"]
+            self._stages = ["worker", "evaluator", "finalize", "outer", "relay", "broker"]
         self.status, self.text = status, text
         for child in self.children.values():
             if status == "failed" and child.killed_at is not None:
@@ -490,8 +490,8 @@ class RestartPolicy:
             members = [child for child in self.children.values() if child.role == stage and child.is_running]
             if not self._is_stage_begun:
                 self._is_stage_begun = True
-                instructions += [Finalize()] if stage == "conclude" else self._terminate(members, now)
-            if members or stage == "conclude":
+                instructions += [Finalize()] if stage == "finalize" else self._terminate(members, now)
+            if members or stage == "finalize":
                 return instructions
             self._next_stage()
         if self.status is not None:
@@ -529,7 +529,7 @@ class RestartPolicy:
         return [Terminate(child.name) for child in members]
 
     def _handle_finalized(self, finalized: Finalized) -> None:
-        if self._stages and self._stages[0] == "conclude":
+        if self._stages and self._stages[0] == "finalize":
             if finalized.fault and self.status == "finished":
                 self.status, self.text = "failed", finalized.fault
             elif finalized.fault and self.status == "interrupted":

@@ -196,11 +196,11 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
 
 
 def _link(relay: RelayInfo) -> RelayLink:
-    facts = relay.facts
+    stats = relay.facts
     return RelayLink(
         relay=relay.relay,
-        region=facts.region,
-        bytes_up=facts.bytes_up,
-        bytes_down=facts.bytes_down,
-        num_waiting=facts.num_waiting,
+        region=stats.region,
+        bytes_up=stats.bytes_up,
+        bytes_down=stats.bytes_down,
+        num_waiting=stats.num_waiting,
     )

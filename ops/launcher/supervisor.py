@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.launcher.child_logs import ChildLogs
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
 from isles.ops.launcher.failure_text import failure_text
 from isles.ops.launcher.finalize import Finalizer
@@ -35,7 +36,6 @@ from isles.ops.launcher.script import Script
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
-from isles.ops.monitor.logs import LogFollower
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
@@ -103,13 +103,13 @@ class Supervisor:
 
     def __init__(
         self,
-        supervision: RestartPolicy,
+        policy: RestartPolicy,
         commands: Mapping[str, Sequence[str]],
         environment: Mapping[str, str],
         *,
         folder: RunFolder,
         state: State,
-        watch: StatusPoller,
+        poller: StatusPoller,
         view: View,
         display: Display,
         logger: Logger,
@@ -127,12 +127,12 @@ class Supervisor:
         supplies injected faults for display. `export_flags` are added to the final `isles export`. Each worker has
         `num_ranks` processes, which run `script` if there is one. `saves_models` means that the evaluator keeps models.
         """
-        self._policy = supervision
+        self._policy = policy
         self._commands = commands
         self._environment = environment
         self._folder = folder
         self._state = state
-        self._poller = watch
+        self._poller = poller
         self._view = view
         self._display = display
         self._logger = logger
@@ -151,7 +151,7 @@ class Supervisor:
         self._budget: Budget | None = None
         self._failed: set[str] = set()
         self._live: frozenset[str] = frozenset()
-        self._logs = LogFollower({name: folder.log(name) for name in commands})
+        self._logs = ChildLogs({name: folder.log(name) for name in commands})
         self._num_choices_shown = 0
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = self._is_refused = False
@@ -228,7 +228,6 @@ class Supervisor:
         before, budget = self._budget, status.run_state.budget
         self._budget = self._view.budget = budget
         if before is not None and budget.exceeds(before):
-            self._view.progress_at_start = None
             self._view.note(self._clock.now(), f"budget raised from {before.amount} to {budget.amount} {budget.unit}")
 
     def _check_script(self) -> list[Event]:
@@ -350,7 +349,11 @@ class Supervisor:
         """Describe a learner that is no longer live, which may simply have finished."""
         child = self._policy.children.get(learner)
         is_over = self._poller.status is not None and self._poller.status.progress >= 1
-        return "has finished" if is_over or (child is not None and child.is_done) else "is gone"
+        if is_over or (child is not None and child.is_done):
+            return "has finished"
+        run = self._poller.view
+        state = next((one.state for one in run.learners if one.learner == learner), "gone") if run else "gone"
+        return "has left" if state == "left" else f"is {state}"
 
     def _is_live(self, learner: LearnerInfo) -> bool:
         """Return whether a learner is live, ignoring leases left over from an earlier start."""
@@ -392,10 +395,8 @@ class Supervisor:
         self._num_choices_shown = len(self._logs.choices)
         view.devices = self._logs.devices
         view.faults = self._faults.shown()
-        view.status, view.status_at, view.curve = status, self._poller.status_at, self._poller.curve
+        view.run, view.status_at, view.curve = self._poller.view, self._poller.status_at, self._poller.curve
         view.unix = self._clock.unix()
-        if view.progress_at_start is None and self._live and status is not None:
-            view.progress_at_start = (status.progress, self._clock.now())
         view.awaited = self._policy.awaited
         if view.awaited or self._policy.status is not None:
             view.phase = PHASES[self._policy.status or "finished"]

@@ -82,13 +82,28 @@ def unreachable(text: str, remedy: str = "") -> Health:
     return Health("unreachable", text, (Finding("broker.unreachable", "critical", text, remedy),))
 
 
-def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
+def broker_alerts(view: RunView, status: Status) -> list[Finding]:
+    """Return the findings that need no history: missing required learners, silent relays and the broker's alerts."""
+    alerts = list(_alerts(view, status))
+    if status.run and status.progress < 1:
+        return [*_missing_required(view, status), *alerts]
+    return [one for one in alerts if one.name != "relay.silent"]
+
+
+def _num_working(view: RunView, status: Status) -> int:
     live = {one.learner for one in status.learners if one.is_live}
-    working = sum(one.state in WORKING_STATES and one.learner in live for one in view.learners)
-    if working < status.num_required:
+    return sum(one.state in WORKING_STATES and one.learner in live for one in view.learners)
+
+
+def _missing_required(view: RunView, status: Status) -> Iterator[Finding]:
+    if (working := _num_working(view, status)) < status.num_required:
         text = f"Rounds wait: {working} of {status.num_required} required learners are live."
         yield Finding("learners.missing", "critical", text, "Start more workers, or lower outer.require_learners.")
-    elif not working:
+
+
+def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
+    yield from _missing_required(view, status)
+    if not status.num_required and not _num_working(view, status):
         remedy = "Start workers. If they are running, check their logs and run `isles doctor` on their machines."
         yield Finding("learners.missing", "critical", "No learner is training.", remedy)
     left = {lease.fragment: lease.expires_seconds for lease in status.leases}

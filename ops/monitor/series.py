@@ -10,6 +10,7 @@ from typing import Final
 from isles.ops.monitor.view import History, Point, Series
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
 from isles.proto.observability.validation import LOSS_NAME
+from isles.proto.run_record import Budget
 
 POINTS_MAX: Final = 1000
 RATE_SECONDS_MIN: Final = 10.0
@@ -62,20 +63,24 @@ class Trends:
                 self.cycle_seconds = (last.seconds - first.seconds) * num_fragments / (last.rounds - first.rounds)
         self._window = max(RATE_SECONDS_MIN, RATE_CYCLES * (self.cycle_seconds or 0.0))
 
-    def seconds_left(self, progress: float) -> float | None:
-        """Extrapolate the progress between recent rounds. Return None until there are two to compare."""
+    def seconds_left(self, progress: float, budget: Budget | None = None) -> float | None:
+        """Extrapolate the progress between recent rounds. Return None until there are two to compare.
+
+        A sample's own progress refers to the budget of its time. With the current `budget`, it is recomputed, so that
+        the estimate stays right after the budget was raised.
+        """
         if not self._samples or not self._samples[-1].rounds:
             return None
         last = self._reaching(self._samples[-1].rounds)
         first = self._reaching(max(1, self._before(last, TREND_FACTOR * self._window).rounds))
-        gained = last.progress - first.progress
+        gained = _progress(last, budget) - _progress(first, budget)
         return (1 - progress) * (last.seconds - first.seconds) / gained if gained > 0 else None
 
     def history(self, evaluations: Mapping[str, ThinnedSeries]) -> History:
         curves: dict[str, list[Point]] = defaultdict(list)
         metrics: dict[str, list[Point]] = defaultdict(list)
         for sample in self._samples:
-            for name, value in self._figures(sample):
+            for name, value in self._measurements(sample):
                 curves[name].append(Point(sample.unix, sample.tokens_merged, value))
             for name, value in sample.metrics.items():
                 metrics[name].append(Point(sample.unix, sample.tokens_merged, value))
@@ -90,7 +95,7 @@ class Trends:
             **{name: tuple(points) for name, points in curves.items()},
         )
 
-    def _figures(self, sample: Sample) -> Iterator[tuple[str, float]]:
+    def _measurements(self, sample: Sample) -> Iterator[tuple[str, float]]:
         yield from ((name, sample.gauges[name]) for name in GAUGES if name in sample.gauges)
         base = self._before(sample, self._window)
         if (seconds := sample.seconds - base.seconds) > 0:
@@ -109,3 +114,9 @@ class Trends:
     def _before(self, sample: Sample, seconds: float) -> Sample:
         """Return the newest sample that is at least `seconds` older, or else the first."""
         return self._samples[max(0, bisect_right(self._times, sample.seconds - seconds) - 1)]
+
+
+def _progress(sample: Sample, budget: Budget | None) -> float:
+    if budget is None:
+        return sample.progress
+    return budget.progress(tokens_merged=sample.tokens_merged, rounds_committed=sample.rounds)

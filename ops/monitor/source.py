@@ -7,19 +7,16 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import unreachable
+from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view import Health, RunView
-from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.run_dir import RunFolder
-from isles.proto.client.connection import raise_if_refused
-from isles.proto.client.protocol import Answered, Notified, as_error
-from isles.proto.errors import IslesError, StoreError, UsageError, unanswered
-from isles.proto.messages import AskStatus, Status
+from isles.proto.errors import IslesError, UsageError, unanswered
 from isles.proto.runtime.file_locks import is_locked
 
 POLL_SECONDS: Final = 0.5
@@ -49,7 +46,7 @@ class RunSource:
         self._place = str(target) if isinstance(target, Path) else target.address
         self._wants_newest = wants_newest
         self._folder = _Folder(target, key) if isinstance(target, Path) else None
-        self._link = None if isinstance(target, Path) else _Link(target, self._place, wants_newest=wants_newest)
+        self._link = None if isinstance(target, Path) else self._connect(target)
         self.view = RunView(self._place, Health("waiting", f"Connecting to {self._place}."))
         self.error: IslesError | None = None
         """Why there is no current view, if waiting is unlikely to help: a refused key or an unreadable store."""
@@ -86,14 +83,15 @@ class RunSource:
             return self.view
 
     def first(self, timeout_seconds: float) -> RunView:
-        """Wait for a view with figures. Raises `error`, or UnreachableError if the broker is silent for the timeout."""
+        """Wait for the first status. Raises `error`, or UnreachableError if the broker is silent for the timeout."""
         began = time.monotonic()
         while (view := self.view).status is None:
             if self.error is not None:
                 raise self.error
             link = self._link
             is_reading = self._folder is not None and not self._folder.is_running and self._thread.is_alive()
-            if not is_reading and time.monotonic() - max(began, link.heard_at if link else began) >= timeout_seconds:
+            since = max(began, link.poller.answered_at) if link else began
+            if not is_reading and time.monotonic() - since >= timeout_seconds:
                 raise unanswered(link.endpoint.address if link else self._place, timeout_seconds)
             self.wait(view.revision, SLICE_SECONDS)
         return view
@@ -119,12 +117,14 @@ class RunSource:
         if (link := self._link) is None:
             return
         while not self._closed.is_set():
-            if view := link.poll(SLICE_SECONDS):
-                self._publish(view)
+            is_new = link.poller.poll(SLICE_SECONDS)
+            link.poller.raise_failure(link.endpoint.address)
+            if is_new and link.poller.view is not None:
+                self._publish(link.poller.view)
                 return
             if time.monotonic() >= due:
                 break
-        if (silent := time.monotonic() - link.heard_at) >= UNREACHABLE_SECONDS:
+        if (silent := time.monotonic() - link.poller.answered_at) >= UNREACHABLE_SECONDS:
             text = f"The broker at {link.endpoint.address} has not answered for {seconds_text(silent)}."
             remedy = "Check that it is running, or run `isles doctor`. Learners keep training without it."
             health = self.view.health if self.view.health.verdict == "finished" else unreachable(text, remedy)
@@ -139,7 +139,11 @@ class RunSource:
         if not folder.is_running:
             self._publish(read_stored_run(folder.path))
         elif endpoint is not None and self._link is None:
-            self._link = _Link(endpoint, self._place, wants_newest=self._wants_newest)
+            self._link = self._connect(endpoint)
+
+    def _connect(self, endpoint: BrokerEndpoint) -> _Link:
+        poller = StatusPoller(endpoint.dial(), self._place, every_seconds=0.0, wants_newest=self._wants_newest)
+        return _Link(endpoint, poller)
 
     def _fail(self, error: IslesError) -> None:
         self._publish(replace(self.view, health=unreachable(str(error)), is_live=False, eta_seconds=None), error)
@@ -152,45 +156,14 @@ class RunSource:
     def _disconnect(self) -> None:
         link, self._link = self._link, None
         if link is not None:
-            link.connection.close()
+            link.poller.close()
 
 
-class _Link:
-    """Reads one broker incrementally."""
+class _Link(NamedTuple):
+    """A broker and its poller."""
 
-    def __init__(self, endpoint: BrokerEndpoint, place: str, *, wants_newest: bool) -> None:
-        self.endpoint = endpoint
-        self.connection = endpoint.connect()
-        self.heard_at = time.monotonic()
-        self._place = place
-        self._wants_newest = wants_newest
-        self._builder = ViewBuilder(place)
-        self._incarnation = self._notifier = ""
-
-    def poll(self, timeout_seconds: float) -> RunView | None:
-        """Ask unless a request is in flight, and return a view if the last page has arrived."""
-        if not self.connection.client.is_asking(AskStatus):
-            self.connection.ask(self._builder.request().changed(wants_newest=self._wants_newest))
-        for event in self.connection.poll(timeout_seconds):
-            raise_if_refused(event, self.endpoint.address)
-            if isinstance(event, Answered):
-                self.heard_at = time.monotonic()
-                if not isinstance(event.reply, Status):
-                    text = as_error(event.reply).text
-                    raise StoreError(f"The broker at {self.endpoint.address} cannot report its status: {text}")
-                return self._take(event.reply)
-            if isinstance(event, Notified) and self._notifier not in ("", event.hint.broker_incarnation):
-                self._notifier = event.hint.broker_incarnation
-                self.connection.resend_status_request()  # it was lost in a restart, and retries are seconds apart
-        return None
-
-    def _take(self, status: Status) -> RunView | None:
-        is_restarted = self._incarnation not in ("", status.broker_incarnation)
-        self._incarnation = self._notifier = status.broker_incarnation
-        if is_restarted:  # read everything again: this may be another run, or a restored backup
-            self._builder = ViewBuilder(self._place)
-            return None
-        return self._builder.build(status) if self._builder.take(status) else None
+    endpoint: BrokerEndpoint
+    poller: StatusPoller
 
 
 class _Folder:

@@ -1,5 +1,7 @@
 """Poll a broker for the run's status, tolerating outages.
 
+`isles up` polls from its own loop, and `RunSource` from a thread for all other commands.
+
 At most one request is in flight, so polling adds no backlog to a slow broker. Polling stops if the broker refuses this
 client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 """
@@ -8,75 +10,113 @@ from __future__ import annotations
 
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.view import RunView
+from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.client.connection import Connection, raise_if_refused
-from isles.proto.client.protocol import Refused, Welcomed
-from isles.proto.errors import unanswered
-from isles.proto.messages import AskStatus, Message, ReportInfo, Status
+from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed, as_error
+from isles.proto.errors import StoreError, unanswered
+from isles.proto.messages import AskStatus, ReportInfo, Status
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 
 
 class StatusPoller:
-    """Tracks a broker's latest status and the loss curve. Not thread-safe."""
+    """Reads a broker's status page by page and keeps the latest `RunView`. Not thread-safe.
+
+    Args:
+        transport: The connection to the broker.
+        place: The broker's address or run folder, for messages.
+        every_seconds: Interval between requests. Further pages are requested at once.
+        wants_newest: Fetch only the latest page of metrics instead of all, oldest first.
+        clock: The time source.
+    """
 
     def __init__(
         self,
         transport: ClientTransport,
+        place: str = "",
         *,
         every_seconds: float = 1.0,
         wants_newest: bool = False,
         clock: Clock | None = None,
     ) -> None:
-        """Create a poller that fetches all metrics oldest first, or with `wants_newest` only the latest page."""
         self._clock: Clock = clock or SystemClock()
         self._connection = Connection(operator_hello(), transport, self._clock)
+        self._place = place
         self._every_seconds = every_seconds
         self._wants_newest = wants_newest
-        self._asked_at: float | None = None
-        self.status: Status | None = None
+        self._builder = ViewBuilder(place)
+        self._incarnation = self._notifier = ""
+        self._asked_at = 0.0
+        self._due_at = self._clock.now()
+        self._last_seq = 0
+        self.view: RunView | None = None
+        """The latest complete view. It is kept while the broker does not answer."""
         self.status_asked_at = 0.0
         """Request time of the latest status, which bounds its age."""
         self.status_at: float | None = None
         """Arrival time of the latest status."""
+        self.answered_at = self._clock.now()
+        """Arrival time of the last reply of any kind. Initially, the time of creation."""
         self.reports: tuple[ReportInfo, ...] = ()
-        """New metrics in the latest status."""
+        """Metrics that are new in the latest view."""
         self.curve = LossCurve()
-        self._last_seq = 0
         self.record: RunRecord | None = None
         """The run record, once the reply to `ask_record` has arrived."""
         self.refusal: Refused | None = None
         """The broker's refusal of this client, if any."""
+        self._error_text: str | None = None
+
+    @property
+    def status(self) -> Status | None:
+        """The broker's reply behind the latest view."""
+        return self.view.status if self.view else None
 
     def poll(self, timeout_seconds: float) -> bool:
-        """Wait up to the timeout and return whether a new status arrived."""
+        """Wait up to the timeout and return whether there is a new view."""
         now = self._clock.now()
-        is_due = self._asked_at is None or now - self._asked_at >= self._every_seconds
-        if is_due and self.refusal is None and not self._connection.client.is_asking(AskStatus):
-            self._ask(now)
+        if now >= self._due_at and self.refusal is None and not self._connection.client.is_asking(AskStatus):
+            self._connection.ask(self._builder.request().changed(wants_newest=self._wants_newest))
+            self._asked_at, self._due_at = now, now + self._every_seconds
         is_new = False
         for event in self._connection.poll(timeout_seconds):
             if isinstance(event, Welcomed):
                 self.record = event.welcome.run_record
-            if isinstance(event, Refused):
+            elif isinstance(event, Refused):
                 self.refusal = event
-            reply: Message | None = getattr(event, "reply", None)
-            if isinstance(reply, Status):
-                self._handle_status(reply)
-                is_new = True
+            elif isinstance(event, Answered):
+                self.answered_at = self._clock.now()
+                if isinstance(event.reply, Status):
+                    is_new |= self._add_page(event.reply)
+                else:
+                    self._error_text = as_error(event.reply).text
+            elif isinstance(event, Notified):
+                before, self._notifier = self._notifier, event.hint.broker_incarnation
+                if before not in ("", self._notifier):  # the request was lost in a restart; retries are seconds apart
+                    self._connection.resend_status_request()
         return is_new
+
+    def raise_failure(self, address: str) -> None:
+        """Raise a pending refusal as RefusedError, or an error reply as StoreError. The next `poll` tries again."""
+        refusal, text = self.refusal, self._error_text
+        self.refusal = self._error_text = None
+        if refusal is not None:
+            raise_if_refused(refusal, address)
+        if text is not None:
+            raise StoreError(f"The broker at {address} cannot report its status: {text}")
 
     def wait(self, timeout_seconds: float, *, address: str) -> Status:
         """Wait for the first status. Raises UnreachableError on timeout, or RefusedError if refused."""
         deadline = self._clock.now() + timeout_seconds
-        while self.status is None:
+        while (status := self.status) is None:
             left = deadline - self._clock.now()
             if left <= 0:
                 raise unanswered(address, timeout_seconds)
             self.poll(left)
             if self.refusal is not None:
                 raise_if_refused(self.refusal, address)
-        return self.status
+        return status
 
     def ask_record(self) -> None:
         """Request the run record, which may be large. A later `poll` stores it in `record`."""
@@ -85,20 +125,25 @@ class StatusPoller:
     def close(self) -> None:
         self._connection.close()
 
-    def _ask(self, now: float) -> None:
-        self._connection.ask(AskStatus(reports_after=self._last_seq, wants_newest=self._wants_newest))
-        self._asked_at = now
+    def _add_page(self, status: Status) -> bool:
+        """Add one reply, and return whether it completes a view."""
+        is_restarted = self._incarnation not in ("", status.broker_incarnation)
+        self._incarnation = status.broker_incarnation
+        if is_restarted or not self._notifier:
+            self._notifier = status.broker_incarnation
+        self._error_text = None
+        if is_restarted:  # read everything again: this may be another run, or a restored backup
+            self._builder = ViewBuilder(self._place)
+        if is_restarted or not self._builder.take(status):
+            self._due_at = self._clock.now()
+            return False
+        self.view, self.curve = self._builder.build(status), self._builder.losses
+        self.reports = tuple(report for report in self._builder.reports if report.seq > self._last_seq)
+        self._last_seq = self._builder.request().reports_after
+        self.status_asked_at, self.status_at = self._asked_at, self._clock.now()
+        return True
 
-    def _handle_status(self, status: Status) -> None:
-        reports = sorted(status.reports, key=lambda one: one.seq)
-        self.reports = tuple(report for report in reports if report.seq > self._last_seq)
-        self._last_seq = max([self._last_seq, *(report.seq for report in self.reports)])
-        self.curve.take(self.reports)
-        self.status = status
-        self.status_asked_at = self._asked_at or 0.0
-        self.status_at = self._clock.now()
 
-
-def watch(endpoint: BrokerEndpoint, *, wants_newest: bool = False) -> StatusPoller:
+def poll_broker(endpoint: BrokerEndpoint) -> StatusPoller:
     """Create a poller over ZeroMQ. Raises ConfigError for an invalid address or key file."""
-    return StatusPoller(endpoint.dial(), wants_newest=wants_newest)
+    return StatusPoller(endpoint.dial(), endpoint.address)

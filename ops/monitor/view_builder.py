@@ -54,16 +54,17 @@ class ViewBuilder:
         self._samples: list[Sample] = []
         self._entries: list[TimelineEntry] = []
         self._events: tuple[TimelineEvent, ...] = ()
-        self._reports: tuple[ReportInfo, ...] = ()
+        self.reports: tuple[ReportInfo, ...] = ()
+        """The newest reports, oldest first."""
         self._evaluations = {LOSS_NAME: ThinnedSeries()}
-        self._losses = LossCurve()
+        self.losses = LossCurve()
         self._trend = LossTrend()
         self._history: History | None = None
 
     def request(self) -> AskStatus:
         """Ask for what is new."""
         return AskStatus(
-            reports_after=_last_seq(self._reports), telemetry_after=(_last_seq(self._samples), _last_seq(self._entries))
+            reports_after=_last_seq(self.reports), telemetry_after=(_last_seq(self._samples), _last_seq(self._entries))
         )
 
     def take(self, status: Status) -> bool:
@@ -83,8 +84,11 @@ class ViewBuilder:
             self._events = tuple(known.get(entry.seq) or describe_entry(entry) for entry in self._entries)
 
     def add_reports(self, reports: Sequence[ReportInfo]) -> None:
-        self._reports = (*self._reports, *reports)[-REPORTS_MAX:]
-        self._losses.take(reports)
+        """Add the reports that are newer than all earlier ones."""
+        last = _last_seq(self.reports)
+        reports = sorted((one for one in reports if one.seq > last), key=lambda one: one.seq)
+        self.reports = (*self.reports, *reports)[-REPORTS_MAX:]
+        self.losses.take(reports)
         self._trend.take(reports)
         for report in (one for one in reports if one.name != NOT_FINITE_NAME):
             if report.name in self._evaluations or len(self._evaluations) < METRICS_MAX:
@@ -112,7 +116,7 @@ class ViewBuilder:
             totals=totals,
             tokens_per_second=sum(region.tokens_per_second for region in regions),
             train_loss=_last(history.train_loss),
-            validation_loss=self._losses.last,
+            validation_loss=self.losses.last,
             participation=(is_active and _last(history.participation)) or totals.participation_mean or None,
             goodput=min(1.0, totals.tokens_merged / max(1, totals.tokens_produced)) if totals.merged else None,
             bytes_up_per_second=(is_active and _last(history.bytes_up_per_second)) or 0.0,
@@ -122,11 +126,13 @@ class ViewBuilder:
             regions=regions,
             history=history,
             events=self._events,
-            status=status.changed(reports=self._reports),
+            status=status.changed(reports=self.reports),
         )
         health = assess(view, status, trends, self._trend)
         is_advancing = health.verdict in ("healthy", "warning")
-        return replace(view, health=health, eta_seconds=trends.seconds_left(view.progress) if is_advancing else None)
+        budget = status.run_state.budget if status.run_state else None
+        left = trends.seconds_left(view.progress, budget) if is_advancing else None
+        return replace(view, health=health, eta_seconds=left)
 
 
 def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:

@@ -37,7 +37,7 @@ class Record:
 
 def parse_record(text: str) -> Record | None:
     """Parse a line, which may have a prefix from Docker, kubectl or srun. Return None if isles did not write it."""
-    for start in {text.find("{"), text.rfind(LINE_BEGIN.decode())} - {-1}:
+    for start in {text.find("{"), text.rfind(LINE_BEGIN)} - {-1}:
         with suppress(ValueError, RecursionError):
             line, _ = json.JSONDecoder().raw_decode(text, start)
             if all(isinstance(line.get(key), str) for key in HEADER_FIELDS) and line["level"] in LEVELS:

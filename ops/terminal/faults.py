@@ -30,7 +30,7 @@ class FaultProgress:
     num_begun: int = 0
     next_at: float | None = None
     """Monotonic time of the next fault; None if unknown or no fault is left."""
-    lasting: tuple[ActiveFault, ...] = ()
+    active: tuple[ActiveFault, ...] = ()
     """Active faults, oldest first."""
     is_over: bool = False
     """Whether all faults have ended."""

@@ -25,6 +25,7 @@ from isles.ops.format import (
 )
 from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
+from isles.ops.terminal.alerts import finding_label
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.validation import NOT_FINITE_NAME
 
@@ -67,7 +68,7 @@ def render(view: RunView) -> list[RenderableType]:
     status = view.status
     if status is None or not view.run:
         return [_plain(view.health.summary)]
-    parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_figures(view)]
+    parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_metric_lines(view)]
     parts += [_finding(one, view) for one in view.health.findings]
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
     parts.append(
@@ -92,13 +93,13 @@ def render_screen(view: RunView, console: Console) -> list[RenderableType]:
     findings = [_finding(one, view) for one in view.health.findings[:FINDINGS_ON_SCREEN]]
     if not view.run:
         return [*findings] or [_plain(view.health.summary)]
-    top = [*_headline(view), *_one_line(_figures(view)), *findings]
-    room = console.height - TABLE_HEAD_LINES - 1 - sum(len(console.render_lines(part)) for part in top)
-    num_events = min(len(view.events), max(room // 3, room - len(view.learners), 0))
+    top = [*_headline(view), *_one_line(_metric_lines(view)), *findings]
+    height = console.height - TABLE_HEAD_LINES - 1 - sum(len(console.render_lines(part)) for part in top)
+    num_events = min(len(view.events), max(height // 3, height - len(view.learners), 0))
     learners = sorted(view.learners, key=lambda one: STATE_ORDER.get(one.state, 0))
     bottom = list(map(_event, view.events[len(view.events) - num_events :]))
-    if len(learners) > room - num_events:
-        num_shown = max(0, room - num_events - 1)
+    if len(learners) > height - num_events:
+        num_shown = max(0, height - num_events - 1)
         learners, hidden = learners[:num_shown], Counter(one.state for one in learners[num_shown:])
         bottom.insert(0, Text("not shown: " + ", ".join(f"{num} {state}" for state, num in hidden.items()), "dim"))
     return [*top, _widest_table(learners, console), *_one_line(bottom)]
@@ -114,10 +115,10 @@ def _widest_table(learners: Sequence[LearnerView], console: Console) -> Table:
 
 def render_line(view: RunView) -> Text:
     """Summarise a view in one line, for files and pipes."""
-    figures = [_progress(view), f"{rate(view.tokens_per_second)} tokens/s"] if view.run else []
-    figures += [] if view.train_loss is None else [f"loss {_number(view.train_loss)}"]
-    figures += [] if view.sync is None else [f"H {view.sync.interval_steps}"]
-    return _plain(f"{time.strftime('%X')} {view.health.verdict}: {view.health.summary} {', '.join(figures)}".strip())
+    parts = [_progress(view), f"{rate(view.tokens_per_second)} tokens/s"] if view.run else []
+    parts += [] if view.train_loss is None else [f"loss {_number(view.train_loss)}"]
+    parts += [] if view.sync is None else [f"H {view.sync.interval_steps}"]
+    return _plain(f"{time.strftime('%X')} {view.health.verdict}: {view.health.summary} {', '.join(parts)}".strip())
 
 
 def _headline(view: RunView) -> list[Text]:
@@ -159,7 +160,7 @@ def _settings_line(epoch: int) -> str:
     return f"settings were changed {times}; `isles history` says how\n" if epoch else ""
 
 
-def _figures(view: RunView) -> list[Text]:
+def _metric_lines(view: RunView) -> list[Text]:
     history, lines = view.history, []
     if view.tokens_per_second:
         up, down = bytes_text(view.bytes_up_per_second), bytes_text(view.bytes_down_per_second)
@@ -179,11 +180,9 @@ def _figures(view: RunView) -> list[Text]:
 
 
 def _finding(finding: Finding, view: RunView) -> Text:
-    subject = f" {finding.subjects[0]}" if len(finding.subjects) == 1 else ""
-    age = _known(finding.since_unix, lambda since: f" for {seconds_text(max(0.0, view.unix - since))}")
     is_headline = finding.remedy and view.run and finding.text == view.health.summary
     text = finding.remedy if is_headline else f"{finding.text} {finding.remedy}"
-    return _plain(f"{finding.name}{subject}{age}: {text}", finding.level)
+    return _plain(f"{finding_label(finding, view.unix)}: {text}", finding.level)
 
 
 def _event(event: TimelineEvent) -> Text:

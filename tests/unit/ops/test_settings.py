@@ -30,7 +30,7 @@ def test_a_region_without_workers_is_left_out() -> None:
         ("../us=1", "write it as region=count"),
     ],
 )
-def test_a_wrong_list_of_workers_is_refused_with_the_right_form(text: str, part: str) -> None:
+def test_invalid_worker_list_error_shows_the_format(text: str, part: str) -> None:
     with pytest.raises(ValueError, match=part):
         UpSettings(workers=text)
 
@@ -47,7 +47,7 @@ def test_all_sections_are_frozen_and_refuse_unknown_keys() -> None:
         assert model.model_config.get("extra") == "forbid"
 
 
-def test_only_a_task_of_ones_own_takes_any_key() -> None:
+def test_only_a_custom_task_accepts_any_key() -> None:
     models = section_models(has_own_task=True)
     assert models["task"] is CustomTaskSettings
     assert set(models) == set(SECTIONS)

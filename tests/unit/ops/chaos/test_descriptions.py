@@ -30,11 +30,11 @@ def fault(kind: str, at: float = 0.0) -> Fault:
 
 def test_every_kind_that_lasts_says_what_its_victims_are_meanwhile() -> None:
     for kind in KINDS:
-        lasting = shown(scheduler(fault(kind), fault("kill", 50.0))).lasting
+        active = shown(scheduler(fault(kind), fault("kill", 50.0))).active
         if kind in MOMENTARY_KINDS:
-            assert lasting == ()
+            assert active == ()
             continue
-        (one,) = lasting
+        (one,) = active
         assert one.text.startswith(f"fault 1 of 2: {kind}")
         assert one.state
         assert one.processes <= {process.name for process in PROCESSES}
@@ -44,7 +44,7 @@ def test_every_kind_that_lasts_says_what_its_victims_are_meanwhile() -> None:
 def test_a_region_is_named_instead_of_its_workers() -> None:
     found = scheduler(fault("cut"))
     assert happened(found.injections[1], 1) == "fault 1 of 1: cut us for 15 s"
-    assert shown(found).lasting == (ActiveFault("fault 1 of 1: cut us", 115.0, frozenset({"us-0", "us-1"}), "cut off"),)
+    assert shown(found).active == (ActiveFault("fault 1 of 1: cut us", 115.0, frozenset({"us-0", "us-1"}), "cut off"),)
 
 
 def test_what_hits_the_whole_run_names_nobody_and_tells_what_else_is_known() -> None:

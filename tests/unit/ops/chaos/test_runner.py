@@ -113,11 +113,11 @@ def test_each_fault_is_told_when_it_happens_and_shown_while_it_lasts(world: Worl
         "the faults are over, 3 in all",
     ]
     assert [at for at, _ in told] == pytest.approx([0.0, 1.0, 2.0, 4.0, 4.0], abs=0.15)
-    (frozen,) = shown[1.5].lasting
+    (frozen,) = shown[1.5].active
     assert (frozen.text, frozen.processes, frozen.state) == ("fault 1 of 3: freeze us-0", {"us-0"}, "frozen")
     assert frozen.ends_at == pytest.approx(3.0, abs=0.15)
     assert (shown[1.5].num_begun, shown[1.5].next_at) == (1, pytest.approx(2.0, abs=0.15))
-    assert shown[3.5].lasting == ()
+    assert shown[3.5].active == ()
     assert (found.shown.is_over, found.shown.next_at) == (True, None)
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from isles.ops.admin.key_delivery import Delivery, deliver
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.cli.keys_deliver import Delivery, deliver
 from isles.ops.cli.main import run
 from isles.ops.launcher.keys import ROLES, make_run_keys
 from isles.proto.auth.key_files import client_file, read_broker_key, read_client_key

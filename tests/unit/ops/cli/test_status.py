@@ -157,7 +157,8 @@ def answer(monkeypatch):
         connection, left = mock.Mock(), iter([Answered(None, reply)] for reply in replies)
         connection.client.is_asking.return_value = False
         connection.poll = lambda _: next(left, [])
-        monkeypatch.setattr("isles.ops.monitor.client.BrokerEndpoint.connect", lambda _: connection)
+        monkeypatch.setattr("isles.ops.monitor.client.BrokerEndpoint.dial", lambda _: None)
+        monkeypatch.setattr("isles.ops.monitor.status_poller.Connection", lambda *_: connection)
         return connection
 
     return connect

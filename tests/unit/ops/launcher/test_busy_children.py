@@ -31,7 +31,7 @@ def test_loading_delays_a_stall_but_training_without_rounds_does_not(policy, has
 @pytest.mark.parametrize(
     ("busy", "until", "killed_at"), [("us-0", 400, 460), ("broker", 400, 460), ("us-0", 9e9, 3656)]
 )
-def test_a_stopping_worker_is_killed_once_nothing_moves(policy, busy, until, killed_at):
+def test_stopping_worker_is_killed_once_idle(policy, busy, until, killed_at):
     policy.handle(Interrupted(), 0.0)
     events = ((Busy(busy, False) if now <= until else Tick(), now) for now in range(0, 5000, 4))
     assert [now for event, now in events if Kill("us-0") in policy.handle(event, now)] == [killed_at]

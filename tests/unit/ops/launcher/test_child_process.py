@@ -27,11 +27,11 @@ def test_computing_children_share_the_cores() -> None:
     assert child_environment(1, {}) == {}
 
 
-def test_a_number_of_threads_that_somebody_chose_is_kept() -> None:
+def test_explicit_thread_count_is_kept() -> None:
     assert child_environment(64, {"OMP_NUM_THREADS": "3"})["OMP_NUM_THREADS"] == "3"
 
 
-def test_a_run_folder_that_was_removed_is_one_sentence(tmp_path: Path) -> None:
+def test_removed_run_folder_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"broker\.err cannot be written"):
         ChildProcess(["--version"], output=tmp_path / "gone" / "broker.err", environment={})
 

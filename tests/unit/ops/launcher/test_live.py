@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from rich.console import Console
 
+from isles.ops.launcher.child_logs import LoggedWarning
 from isles.ops.launcher.live import (
     LINE_SECONDS,
     LineDisplay,
@@ -23,10 +25,19 @@ from isles.ops.launcher.live import (
 from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import summarise
 from isles.ops.launcher.summary_text import render_summary
-from isles.ops.monitor.logs import LoggedWarning
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo
+from isles.proto.messages import (
+    LearnerActivity,
+    LearnerInfo,
+    LeaseInfo,
+    ReportInfo,
+    Status,
+    Telemetry,
+    Totals,
+    VersionInfo,
+)
 from isles.proto.run_record import Budget
 
 TRAINED: dict[str, Any] = {"task": "gpt", "num_fragments": 1}
@@ -49,6 +60,19 @@ LEARNER = LearnerInfo(
 )
 
 
+def run_view(status):
+    return ViewBuilder("here").build(status)
+
+
+def learner_view(presence="active", *, is_live=True):
+    status = Status(
+        run="demo", broker_incarnation="ab" * 8, uptime_seconds=1, progress=0.25, unix=1002.0,
+        learners=(LEARNER.changed(is_live=is_live),),
+        telemetry=Telemetry(learners=(LearnerActivity(learner="us-0", presence=presence),)),
+    )  # fmt: skip
+    return run_view(status).learners[0]
+
+
 @pytest.fixture
 def view() -> View:
     """Forty seconds into a run."""
@@ -61,6 +85,8 @@ def view() -> View:
         broker_incarnation="ab" * 8,
         uptime_seconds=1,
         progress=0.25,
+        unix=1001.0,
+        leases=(LeaseInfo(fragment=0, holder="outer", epoch=1, expires_seconds=5.0),),
         num_parameters=1000,
         learners=(LEARNER,),
         fragments=(VersionInfo(fragment=0, version=3, parameters_digest="0" * 64),),
@@ -75,7 +101,7 @@ def view() -> View:
         ),
     )
     made = View(Path("runs/x"), Budget(tokens=1_000_000), children, {"us-0": "us"}, started_at=10.0)
-    made.status, made.status_at, made.unix, made.phase = status, 50.0, 1001.0, "training"
+    made.run, made.status_at, made.unix, made.phase = run_view(status), 50.0, 1001.0, "training"
     made.curve = LossCurve.of([report(1, 5.5), report(2, 3.25)])
     return made
 
@@ -108,13 +134,11 @@ def test_the_screen_shows_progress_loss_participants_bits_and_every_process(view
         assert part in text, part
 
 
-def test_the_time_that_is_left_is_told_once_the_pace_is_known(view: View) -> None:
-    assert view.seconds_left(50.0) is None
-    view.progress_at_start = (0.05, 30.0)
-    assert view.seconds_left(50.0) == pytest.approx(20 * 0.75 / 0.2)
+def test_time_left_is_shown_while_the_estimate_is_current(view: View) -> None:
+    assert "left" not in text_of(render(view, 50.0))
+    view.run = replace(view.run, eta_seconds=75.0)
     assert "1 min 15 s left" in text_of(render(view, 50.0))
-    view.progress_at_start = (0.24, 30.0)
-    assert view.seconds_left(50.0) is None
+    assert "left" not in text_of(render(view, 59.0))  # the broker has stopped answering
 
 
 def test_the_screen_fits_eighty_columns(view: View) -> None:
@@ -122,13 +146,13 @@ def test_the_screen_fits_eighty_columns(view: View) -> None:
 
 
 def test_the_screen_before_the_run_began_shows_the_processes(view: View) -> None:
-    view.status, view.phase = None, "starting"
+    view.run, view.phase = None, "starting"
     text = text_of(render(view, 12.0))
     assert "starting" in text
-    assert "joining" in text
+    assert "starting" in line_of(text, "us-0")
 
 
-def test_figures_of_a_broker_that_does_not_answer_are_marked(view: View) -> None:
+def test_stale_status_is_marked(view: View) -> None:
     assert "the broker has not answered for 9.0 s" in text_of(render(view, 59.0))
 
 
@@ -136,26 +160,42 @@ def test_figures_of_a_broker_that_does_not_answer_are_marked(view: View) -> None
     ("changes", "state"),
     [
         ({}, "training"),
-        ({"started_at": 51.0}, "joining"),
+        ({"started_at": 51.0}, "starting"),
         ({"killed_at": 99.0}, "draining"),
         ({"is_running": False, "restart_at": 54.0}, "starts again in 4 s"),
         ({"is_running": False, "last_code": 0}, "finished"),
         ({"is_running": False, "last_code": 1}, "stopped"),
     ],
 )
-def test_the_state_of_a_worker_is_told(changes: dict[str, float], state: str) -> None:
+def test_worker_state(changes: dict[str, float], state: str) -> None:
     child = Child("us-0", "worker", is_running=True, started_at=40.0)
     for name, value in changes.items():
         setattr(child, name, value)
-    assert state in child_state(child, LEARNER, 50.0, 1002.0)
+    assert state in child_state(child, learner_view(), 50.0, 2.0)
 
 
-def test_a_worker_that_the_broker_hears_no_more_is_not_taken_for_a_new_one() -> None:
-    child = Child("us-0", "worker", is_running=True, started_at=40.0)
-    assert "unheard" in child_state(child, LEARNER.model_copy(update={"is_live": False}), 50.0, 1002.0)
+@pytest.mark.parametrize(
+    ("presence", "is_live", "state"),
+    [("silent", False, "silent"), ("silent", True, "silent"), ("joined", True, "starting"), ("left", False, "left")],
+)
+def test_running_worker_has_the_state_that_isles_status_shows(presence, is_live, state):
+    child, learner = Child("us-0", "worker", is_running=True, started_at=40.0), learner_view(presence, is_live=is_live)
+    assert learner.state == state
+    assert f"]{state}[" in child_state(child, learner, 50.0, 2.0)
 
 
-def test_a_line_tells_the_state_of_the_run(view: View) -> None:
+def test_missing_processes_are_reported_except_during_shutdown(view):
+    status = view.status.changed(num_required=2, fragments=())
+    view.run = run_view(status)
+    assert progress_line(view).endswith("The run is starting. Rounds wait: 1 of 2 required learners are live.")
+    view.run = run_view(status.changed(uptime_seconds=100))
+    assert progress_line(view).endswith("1 warning: learners.missing")
+    assert "learners.missing: Rounds wait: 1 of 2" in text_of(render(view, 50.0))
+    view.phase = "draining"
+    assert "learners.missing" not in progress_line(view) + text_of(render(view, 50.0))
+
+
+def test_progress_line(view: View) -> None:
     line = progress_line(view)
     assert line.startswith("25.0 %, 250 k tokens, 3 rounds of 2.0, loss 5.500 -> 3.250, 4.00 bits up, 4.00 down")
     assert line.endswith("1 learner live, 2 restarts")
@@ -166,7 +206,7 @@ def test_a_line_tells_the_state_of_the_run(view: View) -> None:
     assert "waiting for us-0 to submit remaining work" in text_of(render(view, 50.0), width=80)
 
 
-def test_without_a_terminal_a_line_is_printed_now_and_then_and_events_at_once(view: View) -> None:
+def test_line_display_prints_progress_periodically_and_events_at_once(view: View) -> None:
     console = Console(file=io.StringIO(), width=200)
     display = LineDisplay(console)
     assert isinstance(console.file, io.StringIO)
@@ -182,7 +222,7 @@ def test_without_a_terminal_a_line_is_printed_now_and_then_and_events_at_once(vi
     display.close()
 
 
-def test_without_a_terminal_no_event_is_lost_however_many_come_at_once(view: View) -> None:
+def test_line_display_keeps_a_burst_of_events(view: View) -> None:
     console = Console(file=io.StringIO(), width=200)
     display = LineDisplay(console)
     display.update(view, 50.0)
@@ -197,9 +237,9 @@ def test_without_a_terminal_no_event_is_lost_however_many_come_at_once(view: Vie
 def test_the_last_warning_is_one_line_that_fits_eighty_columns(view: View) -> None:
     assert "warning of" not in text_of(render(view, 50.0))
     view.warn(40.0, LoggedWarning("us-0", "warning", "checkpoint.failed: the disk is full"))
-    view.warn(45.0, LoggedWarning("outer", "error", "process.failed: " + "no room " * 20))
+    view.warn(45.0, LoggedWarning("outer", "error", "process.failed: " + "no space " * 20))
     lines = text_of(render(view, 50.0), width=80).splitlines()
-    assert [line for line in lines if "error of outer: process.failed: no room" in line]
+    assert [line for line in lines if "error of outer: process.failed: no space" in line]
     assert not [line for line in lines if "checkpoint.failed" in line]
     assert max(map(len, lines)) <= 80
 
@@ -212,8 +252,8 @@ def line_of(text: str, begin: str) -> str:
     return next(line.strip() for line in text.splitlines() if line.strip().startswith(begin))
 
 
-def test_a_fault_is_shown_while_it_lasts_beside_its_process_and_below(view: View) -> None:
-    view.faults = FaultProgress(12, 4, next_at=80.0, lasting=(FROZEN, FULL))
+def test_active_fault_is_shown_beside_its_process_and_below(view: View) -> None:
+    view.faults = FaultProgress(12, 4, next_at=80.0, active=(FROZEN, FULL))
     text = text_of(render(view, 50.0), width=80)
     assert "frozen, 4 s" in line_of(text, "us-0")
     assert "disk full, 12 s" in line_of(text, "broker")
@@ -222,8 +262,8 @@ def test_a_fault_is_shown_while_it_lasts_beside_its_process_and_below(view: View
     assert max(map(len, text.splitlines())) <= 80
 
 
-def test_a_process_that_died_meanwhile_is_not_called_frozen(view: View) -> None:
-    view.faults = FaultProgress(12, 3, lasting=(FROZEN,))
+def test_restarted_process_is_not_shown_as_frozen(view: View) -> None:
+    view.faults = FaultProgress(12, 3, active=(FROZEN,))
     child = view.children["us-0"]
     child.is_running, child.restart_at = False, 52.0
     assert "starts again in 2 s" in line_of(text_of(render(view, 50.0)), "us-0")
@@ -232,7 +272,7 @@ def test_a_process_that_died_meanwhile_is_not_called_frozen(view: View) -> None:
 
 
 @pytest.mark.parametrize(
-    ("faults", "words"),
+    ("faults", "expected"),
     [
         (FaultProgress(12), "12 faults to come, once the first round is committed"),
         (FaultProgress(12, 0, next_at=53.0), "0 of 12 faults so far, the next in 3 s"),
@@ -240,16 +280,16 @@ def test_a_process_that_died_meanwhile_is_not_called_frozen(view: View) -> None:
         (FaultProgress(1, 1, is_over=True), "1 fault, all over"),
     ],
 )
-def test_between_two_faults_it_is_told_how_many_there_are(faults: FaultProgress, words: str, view: View) -> None:
+def test_fault_count_is_shown_between_faults(faults: FaultProgress, expected: str, view: View) -> None:
     view.faults = faults
-    assert words in text_of(render(view, 50.0))
+    assert expected in text_of(render(view, 50.0))
 
 
-def test_a_run_without_faults_says_nothing_about_them(view: View) -> None:
+def test_no_fault_line_without_a_plan(view: View) -> None:
     assert "fault" not in text_of(render(view, 50.0))
 
 
-def test_without_a_terminal_warnings_are_told_with_the_next_line(view: View) -> None:
+def test_line_display_prints_warnings_with_the_next_progress_line(view: View) -> None:
     console = Console(file=io.StringIO(), width=200)
     display = LineDisplay(console)
     display.update(view, 50.0)
@@ -259,11 +299,11 @@ def test_without_a_terminal_warnings_are_told_with_the_next_line(view: View) -> 
     display.update(view, 50.0 + LINE_SECONDS)
     display.update(view, 51.0 + 2 * LINE_SECONDS)
     assert isinstance(console.file, io.StringIO)
-    told = [line for line in console.file.getvalue().splitlines() if "warning of" in line]
-    assert told == ["  0:42  warning of us-0: broker.lost: silent (1 more in the logs)"]
+    warnings = [line for line in console.file.getvalue().splitlines() if "warning of" in line]
+    assert warnings == ["  0:42  warning of us-0: broker.lost: silent (1 more in the logs)"]
 
 
-def test_the_place_decides_about_the_display() -> None:
+def test_display_depends_on_the_console() -> None:
     assert isinstance(make_display(Console(file=io.StringIO()), is_silent=False), LineDisplay)
     assert isinstance(make_display(Console(file=io.StringIO()), is_silent=True), SilentDisplay)
     live = make_display(Console(file=io.StringIO(), force_terminal=True), is_silent=False)
@@ -271,7 +311,7 @@ def test_the_place_decides_about_the_display() -> None:
     live.close()
 
 
-def test_the_summary_tells_what_came_of_the_run(view: View) -> None:
+def test_summary_shows_the_results(view: View) -> None:
     assert view.status is not None
     summary = summarise(
         view.status,
@@ -295,16 +335,16 @@ def test_the_summary_tells_what_came_of_the_run(view: View) -> None:
         assert part in text, part
 
 
-def test_the_summary_tells_if_the_loss_is_not_that_of_the_last_parameters(view: View) -> None:
+def test_summary_marks_a_loss_of_earlier_parameters(view: View) -> None:
     assert view.status is not None
-    for tokens_merged, is_told in ((view.curve.points[-1].tokens, False), (view.curve.points[-1].tokens + 1000, True)):
+    for tokens_merged, is_shown in ((view.curve.points[-1].tokens, False), (view.curve.points[-1].tokens + 1000, True)):
         totals = view.status.totals.model_copy(update={"tokens_merged": tokens_merged})
         status = view.status.model_copy(update={"totals": totals})
         summary = summarise(status, view.curve, ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
-        assert ("the last parameters have none" in text_of(render_summary(summary))) == is_told
+        assert ("the last parameters have none" in text_of(render_summary(summary))) == is_shown
 
 
-def test_a_loss_has_the_unit_of_what_is_trained(view: View) -> None:
+def test_custom_task_loss_has_no_unit(view: View) -> None:
     assert view.status is not None
     view.task = "spirals:make"
     summary = summarise(
@@ -316,7 +356,7 @@ def test_a_loss_has_the_unit_of_what_is_trained(view: View) -> None:
         assert "nats" not in text
 
 
-def test_buffers_that_are_merged_are_named_beside_the_fragments(view: View) -> None:
+def test_summary_lists_buffers_beside_fragments(view: View) -> None:
     assert view.status is not None
     both = tuple(VersionInfo(fragment=n, version=3, parameters_digest="0" * 64) for n in range(2))
     status = view.status.model_copy(update={"fragments": both})
@@ -324,7 +364,7 @@ def test_buffers_that_are_merged_are_named_beside_the_fragments(view: View) -> N
     assert "1,000 parameters in 1 fragment and buffers" in text_of(render_summary(summary))
 
 
-def test_the_time_of_earlier_starts_is_told_as_such() -> None:
+def test_summary_counts_earlier_starts() -> None:
     summary = summarise(
         None, LossCurve(), ended="failed", text="no broker", wall_seconds=46.0, starts=2, restarts={}, **TRAINED
     )

@@ -1,4 +1,4 @@
-"""Restart backoff, failure conditions and shutdown order."""
+"""Restart backoff, failure conditions and shutdown one."""
 
 from __future__ import annotations
 
@@ -40,29 +40,29 @@ CHILDREN = (
 DRAIN_SECONDS = 60.0
 
 
-class World:
-    """A supervision and a clock that moves when told to."""
+class Harness:
+    """A restart policy with a manual clock."""
 
     def __init__(self, *, stall_seconds: float = 0.0) -> None:
         self.now = 100.0
-        self.supervision = RestartPolicy.of(CHILDREN, drain_seconds=DRAIN_SECONDS, stall_seconds=stall_seconds)
-        self.orders: list[Instruction] = self.supervision.start(self.now)
+        self.policy = RestartPolicy.of(CHILDREN, drain_seconds=DRAIN_SECONDS, stall_seconds=stall_seconds)
+        self.instructions: list[Instruction] = self.policy.start(self.now)
 
     def handle(self, event: Event) -> list[Instruction]:
-        orders = self.supervision.handle(event, self.now)
-        self.orders += orders
-        return orders
+        instructions = self.policy.handle(event, self.now)
+        self.instructions += instructions
+        return instructions
 
     def wait(self, seconds: float) -> list[Instruction]:
-        """Looks all the time, as `isles up` does."""
-        orders, until = [], self.now + seconds
+        """Advance the clock with regular ticks, as `isles up` does."""
+        instructions, until = [], self.now + seconds
         while self.now < until:
             self.now = min(until, self.now + PAUSE_SECONDS)
-            orders += self.handle(Tick())
-        return orders
+            instructions += self.handle(Tick())
+        return instructions
 
-    def stand_still(self, seconds: float) -> list[Instruction]:
-        """Ctrl-Z, and `fg` some time later."""
+    def suspend(self, seconds: float) -> list[Instruction]:
+        """Advance the clock without ticks, as between Ctrl-Z and `fg`."""
         self.now += seconds
         return self.handle(Tick())
 
@@ -74,7 +74,7 @@ class World:
         self.wait(120)
         return self.handle(ChildExited(child, code, message))
 
-    def sees_steps(self, steps: int, rounds: int = 0) -> None:
+    def observes_steps(self, steps: int, rounds: int = 0) -> None:
         self.handle(Observed(0.5, rounds, self.now, work={"us-0": steps}))
 
     def shut_down(self) -> End:
@@ -92,27 +92,27 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def harness() -> Harness:
+    return Harness()
 
 
-def names(orders: Sequence[Instruction], kind: type[Start | Terminate | Kill]) -> list[str]:
-    return [order.child for order in orders if isinstance(order, kind)]
+def names(instructions: Sequence[Instruction], kind: type[Start | Terminate | Kill]) -> list[str]:
+    return [one.child for one in instructions if isinstance(one, kind)]
 
 
-def ends(orders: Sequence[Instruction]) -> list[End]:
-    return [order for order in orders if isinstance(order, End)]
+def ends(instructions: Sequence[Instruction]) -> list[End]:
+    return [one for one in instructions if isinstance(one, End)]
 
 
-def test_everything_is_started_broker_first(world: World) -> None:
-    assert names(world.orders, Start) == [name for name, _ in CHILDREN]
+def test_broker_starts_first(harness: Harness) -> None:
+    assert names(harness.instructions, Start) == [name for name, _ in CHILDREN]
 
 
-def test_what_the_end_waits_for_is_told_at_every_stage(world: World) -> None:
-    assert world.supervision.awaited == ""
-    told = []
+def test_awaited_text_follows_the_shutdown_stages(harness: Harness) -> None:
+    assert harness.policy.awaited == ""
+    awaited = []
     for event in (
-        Observed(1.0, 1, world.now),
+        Observed(1.0, 1, harness.now),
         ChildExited("us-0", 0),
         ChildExited("eu-0", 0),
         ChildExited("evaluator", 0),
@@ -120,9 +120,9 @@ def test_what_the_end_waits_for_is_told_at_every_stage(world: World) -> None:
         ChildExited("outer", 0),
         ChildExited("broker", 0),
     ):
-        world.handle(event)
-        told.append(world.supervision.awaited)
-    assert told == [
+        harness.handle(event)
+        awaited.append(harness.policy.awaited)
+    assert awaited == [
         "us-0 and eu-0 to submit remaining work",
         "eu-0 to submit remaining work",
         "the last validation",
@@ -133,299 +133,299 @@ def test_what_the_end_waits_for_is_told_at_every_stage(world: World) -> None:
     ]
 
 
-def test_of_many_that_are_waited_for_some_are_named() -> None:
+def test_awaited_text_names_only_a_few_children() -> None:
     children: list[tuple[str, Role]] = [(f"us-{number}", "worker") for number in range(9)]
-    supervision = RestartPolicy.of(children, drain_seconds=DRAIN_SECONDS, stall_seconds=0)
-    supervision.start(0.0)
-    supervision.handle(Interrupted(), 0.0)
-    assert supervision.awaited == "us-0, us-1, us-2 and 6 more to submit remaining work"
+    policy = RestartPolicy.of(children, drain_seconds=DRAIN_SECONDS, stall_seconds=0)
+    policy.start(0.0)
+    policy.handle(Interrupted(), 0.0)
+    assert policy.awaited == "us-0, us-1, us-2 and 6 more to submit remaining work"
 
 
-def test_a_child_that_dies_is_restarted_at_once(world: World) -> None:
-    world.wait(HEALTHY_SECONDS)
-    assert world.exits("us-0", -9) == [Start("us-0")]
-    assert world.supervision.num_restarts == 1
+def test_a_child_that_dies_is_restarted_at_once(harness: Harness) -> None:
+    harness.wait(HEALTHY_SECONDS)
+    assert harness.exits("us-0", -9) == [Start("us-0")]
+    assert harness.policy.num_restarts == 1
 
 
-def test_deaths_in_a_row_are_answered_later_and_later(world: World) -> None:
+def test_consecutive_crashes_back_off(harness: Harness) -> None:
     for delay in BACKOFF_SECONDS:
-        orders = world.exits("outer", 1)
+        instructions = harness.exits("outer", 1)
         if delay:
-            assert orders == []
-            assert world.wait(delay * 0.99) == []
-            assert world.wait(delay * 0.01) == [Start("outer")]
+            assert instructions == []
+            assert harness.wait(delay * 0.99) == []
+            assert harness.wait(delay * 0.01) == [Start("outer")]
         else:
-            assert orders == [Start("outer")]
+            assert instructions == [Start("outer")]
 
 
-def test_ten_healthy_seconds_make_the_next_restart_immediate_again(world: World) -> None:
-    world.exits("outer", 1)
-    world.exits("outer", 1)
-    world.wait(BACKOFF_SECONDS[1])
-    world.wait(HEALTHY_SECONDS)
-    assert world.exits("outer", 1) == [Start("outer")]
+def test_ten_healthy_seconds_make_the_next_restart_immediate_again(harness: Harness) -> None:
+    harness.exits("outer", 1)
+    harness.exits("outer", 1)
+    harness.wait(BACKOFF_SECONDS[1])
+    harness.wait(HEALTHY_SECONDS)
+    assert harness.exits("outer", 1) == [Start("outer")]
 
 
-def test_a_child_that_dies_at_once_again_and_again_ends_the_run_with_a_sentence(world: World) -> None:
+def test_crash_loop_fails_the_run(harness: Harness) -> None:
     for _ in range(CRASHES_MAX):
-        orders = world.exits("outer", 1)
-        while world.supervision.status is None and not world.supervision.children["outer"].is_running:
-            world.wait(1.0)
-    assert world.supervision.status == "failed"
-    assert "outer died" in world.supervision.text
-    assert names(orders, Terminate) == ["us-0", "eu-0"]
+        instructions = harness.exits("outer", 1)
+        while harness.policy.status is None and not harness.policy.children["outer"].is_running:
+            harness.wait(1.0)
+    assert harness.policy.status == "failed"
+    assert "outer died" in harness.policy.text
+    assert names(instructions, Terminate) == ["us-0", "eu-0"]
 
 
-def test_a_broker_that_has_no_room_on_its_disk_is_tried_for_as_long_as_it_takes(world: World) -> None:
+def test_broker_with_full_disk_is_retried_without_limit(harness: Harness) -> None:
     for _ in range(3 * CRASHES_MAX):
-        world.exits("broker", StoreFullError.exit_code)
-        world.wait(BACKOFF_SECONDS[-1])
-        assert world.supervision.children["broker"].is_running
-    world.wait(HEALTHY_SECONDS)
-    assert world.exits("broker", 1) == [Start("broker")], "once there was room it is like any other"
+        harness.exits("broker", StoreFullError.exit_code)
+        harness.wait(BACKOFF_SECONDS[-1])
+        assert harness.policy.children["broker"].is_running
+    harness.wait(HEALTHY_SECONDS)
+    assert harness.exits("broker", 1) == [Start("broker")], "once there was room it is like any other"
 
 
-def test_a_quarantined_worker_costs_the_others_nothing(world: World) -> None:
+def test_quarantined_worker_does_not_affect_the_others(harness: Harness) -> None:
     for _ in range(3 * CRASHES_MAX):
-        world.exits("us-0", QuarantinedError.exit_code)
-        world.observes(0.5, rounds=world.supervision.rounds + 1)
-        world.wait(BACKOFF_SECONDS[-1])
-        assert world.supervision.children["us-0"].is_running, "it is tried for as long as the run takes"
-        world.exits("us-0", QuarantinedError.exit_code)
-        world.wait(BACKOFF_SECONDS[-1])
-    world.exits("us-0", QuarantinedError.exit_code)
-    world.exits("us-0", QuarantinedError.exit_code)
-    world.observes(1.0)
-    world.exits("eu-0", 0)
-    assert world.supervision.status == "finished", "and not waited for at the end"
+        harness.exits("us-0", QuarantinedError.exit_code)
+        harness.observes(0.5, rounds=harness.policy.rounds + 1)
+        harness.wait(BACKOFF_SECONDS[-1])
+        assert harness.policy.children["us-0"].is_running, "it is tried for as long as the run takes"
+        harness.exits("us-0", QuarantinedError.exit_code)
+        harness.wait(BACKOFF_SECONDS[-1])
+    harness.exits("us-0", QuarantinedError.exit_code)
+    harness.exits("us-0", QuarantinedError.exit_code)
+    harness.observes(1.0)
+    harness.exits("eu-0", 0)
+    assert harness.policy.status == "finished", "and not waited for at the end"
 
 
-def test_a_worker_that_lost_its_broker_is_restarted_and_never_given_up(world: World) -> None:
+def test_a_worker_that_lost_its_broker_is_restarted_and_never_given_up(harness: Harness) -> None:
     for _ in range(2 * CRASHES_MAX):
-        world.fails("us-0", BrokerLostError.exit_code, "the broker has not answered")
-        assert world.supervision.children["us-0"].is_running
-    assert world.supervision.status is None
+        harness.fails("us-0", BrokerLostError.exit_code, "the broker has not answered")
+        assert harness.policy.children["us-0"].is_running
+    assert harness.policy.status is None
 
 
 @pytest.mark.parametrize("code", [2, 3, 4, 6])
-def test_a_refused_child_is_tried_a_few_times_only(world: World, code: int) -> None:
+def test_refused_child_has_limited_retries(harness: Harness, code: int) -> None:
     for _ in range(REFUSALS_MAX):
-        assert world.supervision.status is None
-        world.exits("eu-0", code)
-        world.exits("us-0", code)
-        world.wait(BACKOFF_SECONDS[-1] / 2)
-    assert world.supervision.status == "failed"
-    assert f"no worker is left: us-0 cannot run (exit code {code}" in world.supervision.text
+        assert harness.policy.status is None
+        harness.exits("eu-0", code)
+        harness.exits("us-0", code)
+        harness.wait(BACKOFF_SECONDS[-1] / 2)
+    assert harness.policy.status == "failed"
+    assert f"no worker is left: us-0 cannot run (exit code {code}" in harness.policy.text
 
 
-def test_a_worker_that_was_asked_to_leave_by_somebody_else_is_started_again(world: World) -> None:
-    world.wait(HEALTHY_SECONDS)
-    assert world.exits("us-0", 0) == []
-    world.now += 1
-    assert world.observes(0.5) == [Start("us-0")]
+def test_externally_stopped_worker_is_restarted(harness: Harness) -> None:
+    harness.wait(HEALTHY_SECONDS)
+    assert harness.exits("us-0", 0) == []
+    harness.now += 1
+    assert harness.observes(0.5) == [Start("us-0")]
 
 
-def test_a_worker_is_not_judged_by_what_was_asked_before_it_ended(world: World) -> None:
-    world.wait(HEALTHY_SECONDS)
-    world.exits("us-0", 0)
-    assert world.handle(Observed(0.99, 7, world.now - 0.5)) == []
+def test_status_requested_before_a_worker_exited_is_ignored(harness: Harness) -> None:
+    harness.wait(HEALTHY_SECONDS)
+    harness.exits("us-0", 0)
+    assert harness.handle(Observed(0.99, 7, harness.now - 0.5)) == []
 
 
-def test_workers_that_ended_do_not_end_the_run_before_the_broker_says_it_is_complete(world: World) -> None:
-    world.exits("us-0", 0)
-    world.exits("eu-0", 0)
-    assert world.supervision.status is None
-    world.now += 1
-    assert world.observes(1.0)[0] == Terminate("evaluator")
+def test_run_ends_only_when_the_broker_reports_completion(harness: Harness) -> None:
+    harness.exits("us-0", 0)
+    harness.exits("eu-0", 0)
+    assert harness.policy.status is None
+    harness.now += 1
+    assert harness.observes(1.0)[0] == Terminate("evaluator")
 
 
-def test_a_finished_run_ends_in_order(world: World) -> None:
-    assert world.finish_training() == [Terminate("evaluator")]
-    assert world.exits("evaluator", 0) == [Finalize()]
-    assert world.handle(Finalized()) == [Terminate("outer")]
-    assert world.exits("outer", 0) == [Terminate("broker")]
-    assert world.exits("broker", 0) == [End("finished", "the budget is reached")]
-    assert ends(world.orders)[0].exit_code == 0
-    assert world.supervision.num_restarts == 0
+def test_a_finished_run_ends_in_order(harness: Harness) -> None:
+    assert harness.finish_training() == [Terminate("evaluator")]
+    assert harness.exits("evaluator", 0) == [Finalize()]
+    assert harness.handle(Finalized()) == [Terminate("outer")]
+    assert harness.exits("outer", 0) == [Terminate("broker")]
+    assert harness.exits("broker", 0) == [End("finished", "the budget is reached")]
+    assert ends(harness.instructions)[0].exit_code == 0
+    assert harness.policy.num_restarts == 0
 
 
-def test_the_broker_is_still_restarted_while_others_stop(world: World) -> None:
-    world.wait(HEALTHY_SECONDS)
-    world.handle(Interrupted())
-    assert world.exits("broker", -9) == [Start("broker")]
+def test_the_broker_is_still_restarted_while_others_stop(harness: Harness) -> None:
+    harness.wait(HEALTHY_SECONDS)
+    harness.handle(Interrupted())
+    assert harness.exits("broker", -9) == [Start("broker")]
 
 
-def test_an_interrupt_drains_the_workers_first(world: World) -> None:
-    assert world.handle(Interrupted()) == [Terminate("us-0"), Terminate("eu-0")]
-    assert world.exits("us-0", 0) == []
-    assert world.exits("eu-0", 0) == [Terminate("evaluator")]
-    world.exits("evaluator", 0)
-    world.handle(Finalized())
-    world.exits("outer", 0)
-    (end,) = ends(world.exits("broker", 0))
+def test_an_interrupt_drains_the_workers_first(harness: Harness) -> None:
+    assert harness.handle(Interrupted()) == [Terminate("us-0"), Terminate("eu-0")]
+    assert harness.exits("us-0", 0) == []
+    assert harness.exits("eu-0", 0) == [Terminate("evaluator")]
+    harness.exits("evaluator", 0)
+    harness.handle(Finalized())
+    harness.exits("outer", 0)
+    (end,) = ends(harness.exits("broker", 0))
     assert end.exit_code == 130
 
 
-def test_a_worker_that_died_before_the_interrupt_is_not_started_for_it(world: World) -> None:
-    world.exits("us-0", 1)
-    world.exits("us-0", 1)
-    world.handle(Interrupted())
-    world.wait(BACKOFF_SECONDS[-1])
-    assert names(world.orders, Start).count("us-0") == 2
+def test_interrupt_cancels_a_pending_restart(harness: Harness) -> None:
+    harness.exits("us-0", 1)
+    harness.exits("us-0", 1)
+    harness.handle(Interrupted())
+    harness.wait(BACKOFF_SECONDS[-1])
+    assert names(harness.instructions, Start).count("us-0") == 2
 
 
-def test_a_worker_that_does_not_drain_in_time_is_killed(world: World) -> None:
-    world.handle(Interrupted())
-    assert world.wait(DRAIN_SECONDS * 0.9) == []
-    assert world.wait(DRAIN_SECONDS * 0.1) == [Kill("us-0"), Kill("eu-0")]
-    world.exits("us-0", -9)
-    assert world.exits("eu-0", -9) == [Terminate("evaluator")]
+def test_a_worker_that_does_not_drain_in_time_is_killed(harness: Harness) -> None:
+    harness.handle(Interrupted())
+    assert harness.wait(DRAIN_SECONDS * 0.9) == []
+    assert harness.wait(DRAIN_SECONDS * 0.1) == [Kill("us-0"), Kill("eu-0")]
+    harness.exits("us-0", -9)
+    assert harness.exits("eu-0", -9) == [Terminate("evaluator")]
 
 
-def test_a_second_interrupt_kills_everything_at_once(world: World) -> None:
-    world.handle(Interrupted())
-    orders = world.handle(Interrupted())
-    assert names(orders, Kill) == [name for name, _ in CHILDREN]
-    assert ends(orders)[0].exit_code == 130
+def test_a_second_interrupt_kills_everything_at_once(harness: Harness) -> None:
+    harness.handle(Interrupted())
+    instructions = harness.handle(Interrupted())
+    assert names(instructions, Kill) == [name for name, _ in CHILDREN]
+    assert ends(instructions)[0].exit_code == 130
 
 
-def test_a_worker_that_never_notices_the_end_is_asked_and_then_killed(world: World) -> None:
-    world.observes(1.0)
-    world.exits("us-0", 0)
-    assert world.wait(DRAIN_SECONDS) == [Terminate("eu-0")]
-    assert world.wait(DRAIN_SECONDS) == [Kill("eu-0")]
-    assert world.exits("eu-0", -9) == [Terminate("evaluator")]
-    assert world.supervision.status == "finished"
+def test_worker_that_misses_the_end_is_terminated_then_killed(harness: Harness) -> None:
+    harness.observes(1.0)
+    harness.exits("us-0", 0)
+    assert harness.wait(DRAIN_SECONDS) == [Terminate("eu-0")]
+    assert harness.wait(DRAIN_SECONDS) == [Kill("eu-0")]
+    assert harness.exits("eu-0", -9) == [Terminate("evaluator")]
+    assert harness.policy.status == "finished"
 
 
 def test_a_run_without_new_rounds_ends_after_the_stall_time() -> None:
-    world = World(stall_seconds=300.0)
-    world.observes(0.1, rounds=3)
-    world.wait(299)
-    assert world.observes(0.1, rounds=3) == []
-    assert names(world.wait(1), Terminate) == ["us-0", "eu-0"]
-    assert world.supervision.text == "no round was committed for 300 s"
+    harness = Harness(stall_seconds=300.0)
+    harness.observes(0.1, rounds=3)
+    harness.wait(299)
+    assert harness.observes(0.1, rounds=3) == []
+    assert names(harness.wait(1), Terminate) == ["us-0", "eu-0"]
+    assert harness.policy.text == "no round was committed for 300 s"
 
 
 def test_the_stall_time_covers_long_automatic_cycles():
-    world = World(stall_seconds=300.0)
+    harness = Harness(stall_seconds=300.0)
     for rounds, cycle_seconds in ((2, 900.0), (3, 200.0), (3, 0.0)):
-        world.supervision.handle(Observed(0.1, rounds, world.now, cycle_seconds=cycle_seconds), world.now)
-    assert world.wait(599) == []
-    assert names(world.wait(1), Terminate) == ["us-0", "eu-0"]
-    assert world.supervision.text == "no round was committed for 600 s"
+        harness.policy.handle(Observed(0.1, rounds, harness.now, cycle_seconds=cycle_seconds), harness.now)
+    assert harness.wait(599) == []
+    assert names(harness.wait(1), Terminate) == ["us-0", "eu-0"]
+    assert harness.policy.text == "no round was committed for 600 s"
 
 
-def test_a_run_that_nobody_begins_is_given_up_sooner_and_names_the_last_warning() -> None:
-    world = World(stall_seconds=300.0)
-    world.supervision.last_warning = "last warning of us-0: no corpus"
-    assert world.wait(99) == []
-    world.wait(1)
-    assert world.supervision.text == "no worker started the run in 100 s; last warning of us-0: no corpus"
+def test_uninitialised_run_times_out_sooner_and_names_the_last_warning() -> None:
+    harness = Harness(stall_seconds=300.0)
+    harness.policy.last_warning = "last warning of us-0: no corpus"
+    assert harness.wait(99) == []
+    harness.wait(1)
+    assert harness.policy.text == "no worker started the run in 100 s; last warning of us-0: no corpus"
 
 
 def test_a_new_round_resets_the_stall_time() -> None:
-    world = World(stall_seconds=300.0)
+    harness = Harness(stall_seconds=300.0)
     for rounds in range(5):
-        world.observes(0.1, rounds=rounds)
-        world.wait(299)
-    assert world.supervision.status is None
+        harness.observes(0.1, rounds=rounds)
+        harness.wait(299)
+    assert harness.policy.status is None
 
 
 @pytest.mark.parametrize("rounds", [-1, 3])
-def test_a_run_is_not_ended_as_stalled_for_the_time_in_which_nobody_looked(rounds: int) -> None:
-    world = World(stall_seconds=300.0)
+def test_launcher_suspension_does_not_count_as_a_stall(rounds: int) -> None:
+    harness = Harness(stall_seconds=300.0)
     if rounds >= 0:
-        world.observes(0.1, rounds=rounds)
-    world.wait(60)
-    assert world.stand_still(36_000) == []
-    assert world.wait(30) == []
-    world.wait(300)
-    assert world.supervision.status == "failed", "a stall is still one"
+        harness.observes(0.1, rounds=rounds)
+    harness.wait(60)
+    assert harness.suspend(36_000) == []
+    assert harness.wait(30) == []
+    harness.wait(300)
+    assert harness.policy.status == "failed", "a stall is still one"
 
 
-def test_a_drain_is_not_cut_short_by_the_time_in_which_nobody_looked(world: World) -> None:
-    world.handle(Interrupted())
-    world.wait(DRAIN_SECONDS / 2)
-    assert world.stand_still(3600) == []
-    assert world.wait(DRAIN_SECONDS * 0.4) == []
-    assert world.wait(DRAIN_SECONDS * 0.1) == [Kill("us-0"), Kill("eu-0")]
+def test_launcher_suspension_does_not_shorten_the_drain(harness: Harness) -> None:
+    harness.handle(Interrupted())
+    harness.wait(DRAIN_SECONDS / 2)
+    assert harness.suspend(3600) == []
+    assert harness.wait(DRAIN_SECONDS * 0.4) == []
+    assert harness.wait(DRAIN_SECONDS * 0.1) == [Kill("us-0"), Kill("eu-0")]
 
 
-def test_workers_of_a_complete_run_keep_their_time_though_nobody_looked(world: World) -> None:
-    world.observes(1.0)
-    assert world.stand_still(3600) == []
-    assert names(world.wait(DRAIN_SECONDS), Terminate) == ["us-0", "eu-0"]
+def test_launcher_suspension_does_not_shorten_the_finish_timeout(harness: Harness) -> None:
+    harness.observes(1.0)
+    assert harness.suspend(3600) == []
+    assert names(harness.wait(DRAIN_SECONDS), Terminate) == ["us-0", "eu-0"]
 
 
-def test_a_failed_run_does_not_wait_long_for_anybody(world: World) -> None:
+def test_failed_run_has_a_short_shutdown_timeout(harness: Harness) -> None:
     for _ in range(REFUSALS_MAX):
-        world.exits("outer", 2)
-        world.wait(BACKOFF_SECONDS[2])
-    assert names(world.wait(FAILED_DRAIN_SECONDS), Kill) == ["us-0", "eu-0"]
+        harness.exits("outer", 2)
+        harness.wait(BACKOFF_SECONDS[2])
+    assert names(harness.wait(FAILED_DRAIN_SECONDS), Kill) == ["us-0", "eu-0"]
 
 
-def test_results_that_cannot_be_written_make_the_run_fail(world: World) -> None:
-    world.finish_training()
-    world.exits("evaluator", 0)
-    world.handle(Finalized(fault="the disk is full"))
-    world.exits("outer", 0)
-    (end,) = ends(world.exits("broker", 0))
+def test_results_that_cannot_be_written_make_the_run_fail(harness: Harness) -> None:
+    harness.finish_training()
+    harness.exits("evaluator", 0)
+    harness.handle(Finalized(fault="the disk is full"))
+    harness.exits("outer", 0)
+    (end,) = ends(harness.exits("broker", 0))
     assert (end.status, end.text, end.exit_code) == ("failed", "the disk is full", 1)
 
 
-def test_nothing_is_ordered_after_the_end(world: World) -> None:
-    world.handle(Interrupted())
-    world.handle(Interrupted())
-    assert world.exits("broker", -9) == []
-    assert world.wait(1e6) == []
+def test_no_instructions_after_the_end(harness: Harness) -> None:
+    harness.handle(Interrupted())
+    harness.handle(Interrupted())
+    assert harness.exits("broker", -9) == []
+    assert harness.wait(1e6) == []
 
 
-def test_no_way_of_dying_leaves_the_run_waiting_for_ever(world: World) -> None:
-    """Whatever a child does, killing is the last word."""
-    world.handle(Interrupted())
+def test_run_ends_after_any_kind_of_exit(harness: Harness) -> None:
+    """A child that ignores every request is killed in the end."""
+    harness.handle(Interrupted())
     for _ in range(40):
-        orders = world.wait(DRAIN_SECONDS)
-        for name in names(orders, Kill):
-            world.exits(name, -9)
-        if Finalize() in world.orders and not ends(world.orders):
-            world.handle(Finalized(fault="nobody answered"))
-        if ends(world.orders):
+        instructions = harness.wait(DRAIN_SECONDS)
+        for name in names(instructions, Kill):
+            harness.exits(name, -9)
+        if Finalize() in harness.instructions and not ends(harness.instructions):
+            harness.handle(Finalized(fault="nobody answered"))
+        if ends(harness.instructions):
             break
-    assert ends(world.orders) == [End("interrupted", "stopped as asked; nobody answered")]
+    assert ends(harness.instructions) == [End("interrupted", "stopped as asked; nobody answered")]
 
 
 @pytest.mark.parametrize(("rounds", "limit"), [((), 1200), ((7,), 1800), ((7, 8), 900)])
 def test_ranks_that_load_in_turns_get_more_time_until_the_first_round(rounds, limit):
-    world = World(stall_seconds=900)
-    world.supervision.num_load_turns = 4
+    harness = Harness(stall_seconds=900)
+    harness.policy.num_load_turns = 4
     for count in rounds:
-        world.observes(0.1, count)
-    world.wait(limit - 1)
-    assert world.supervision.status is None
-    world.wait(2)
-    assert world.supervision.status == "failed"
+        harness.observes(0.1, count)
+    harness.wait(limit - 1)
+    assert harness.policy.status is None
+    harness.wait(2)
+    assert harness.policy.status == "failed"
 
 
 @pytest.mark.parametrize("code", [1, 2, 70, -6, -11])
-def test_the_same_error_three_times_stops_a_worker_and_the_last_worker_ends_the_run(world, code):
-    assert [world.fails("us-0", code) for _ in range(3)] == [[Start("us-0")], [Start("us-0")], []]
-    assert (world.wait(600), world.supervision.status) == ([], None)
+def test_the_same_error_three_times_stops_a_worker_and_the_last_worker_ends_the_run(harness, code):
+    assert [harness.fails("us-0", code) for _ in range(3)] == [[Start("us-0")], [Start("us-0")], []]
+    assert (harness.wait(600), harness.policy.status) == ([], None)
     for _ in range(3):
-        world.fails("eu-0", code)
-    assert (world.supervision.status, world.supervision.culprit) == ("failed", "eu-0")
-    assert world.supervision.text.startswith("no worker is left: eu-0 failed 3 times with the same error")
+        harness.fails("eu-0", code)
+    assert (harness.policy.status, harness.policy.culprit) == ("failed", "eu-0")
+    assert harness.policy.text.startswith("no worker is left: eu-0 failed 3 times with the same error")
 
 
 @pytest.mark.parametrize("code", [-9, -15, 137, 143, 5, 7, 9, 11])
-def test_kills_lost_links_and_waits_are_no_repeated_errors(world, code):
-    assert all(world.fails("us-0", code) == [Start("us-0")] for _ in range(10))
+def test_kills_lost_links_and_waits_do_not_count_as_repeated_errors(harness, code):
+    assert all(harness.fails("us-0", code) == [Start("us-0")] for _ in range(10))
 
 
-def test_errors_are_compared_without_their_numbers_and_counted_across_other_exits(world):
+def test_errors_are_compared_without_their_numbers_and_counted_across_other_exits(harness):
     for code, message in ((70, "at 0x7f3a in 2 s"), (70, "other"), (-9, ""), (70, "rank 1: at 0x55bc in 13 s")):
-        assert world.fails("us-0", code, message) == [Start("us-0")]
-    assert world.fails("us-0", 70, "at 0x1 in 4 s") == []
+        assert harness.fails("us-0", code, message) == [Start("us-0")]
+    assert harness.fails("us-0", 70, "at 0x1 in 4 s") == []
 
 
 @pytest.mark.parametrize(
@@ -437,56 +437,56 @@ def test_errors_are_compared_without_their_numbers_and_counted_across_other_exit
         (lambda start: [(0, start), (500, start + 1)], True),  # only restores its checkpoint, while others train
     ],
 )
-def test_only_progress_resets_the_count_of_an_error(world, observations, is_stopped):
+def test_only_progress_resets_the_count_of_an_error(harness, observations, is_stopped):
     for start in range(1, 4):
         for steps, rounds in observations(start):
-            world.sees_steps(steps, rounds)
-        world.fails("us-0")
-    assert world.supervision.children["us-0"].is_running != is_stopped
+            harness.observes_steps(steps, rounds)
+        harness.fails("us-0")
+    assert harness.policy.children["us-0"].is_running != is_stopped
 
 
-def test_a_worker_without_memory_stops_alone_and_is_not_awaited(world):
-    assert world.exits("us-0", 10) == world.observes(0.5) == world.observes(1.0) == []
-    assert world.supervision.awaited == "eu-0 to submit remaining work"
-    assert world.exits("eu-0", 0) == [Terminate("evaluator")]
-    world.exits("evaluator", 0)
-    assert world.shut_down() == End("finished", "the budget is reached")
+def test_a_worker_without_memory_stops_alone_and_is_not_awaited(harness):
+    assert harness.exits("us-0", 10) == harness.observes(0.5) == harness.observes(1.0) == []
+    assert harness.policy.awaited == "eu-0 to submit remaining work"
+    assert harness.exits("eu-0", 0) == [Terminate("evaluator")]
+    harness.exits("evaluator", 0)
+    assert harness.shut_down() == End("finished", "the budget is reached")
 
 
-def test_invited_learners_keep_a_run_without_local_workers_going(world):
-    world.handle(Observed(0.5, 1, world.now, {"guest": True}))
-    assert world.exits("us-0", 10) == world.exits("eu-0", 10) == []
-    world.handle(Observed(0.5, 1, world.now, {"guest": False}))
-    assert world.supervision.status == "failed"
+def test_invited_learners_keep_a_run_without_local_workers_going(harness):
+    harness.handle(Observed(0.5, 1, harness.now, {"guest": True}))
+    assert harness.exits("us-0", 10) == harness.exits("eu-0", 10) == []
+    harness.handle(Observed(0.5, 1, harness.now, {"guest": False}))
+    assert harness.policy.status == "failed"
 
 
-def test_a_run_ends_if_it_loses_a_required_learner(world):
-    world.supervision.num_required = 2
-    world.exits("us-0", 10)
-    assert world.supervision.text == "--require-learners 2 cannot be met: us-0 ran out of memory"
+def test_a_run_ends_if_it_loses_a_required_learner(harness):
+    harness.policy.num_required = 2
+    harness.exits("us-0", 10)
+    assert harness.policy.text == "--require-learners 2 cannot be met: us-0 ran out of memory"
 
 
-def test_an_outer_without_memory_ends_the_run(world):
-    world.exits("outer", 10)
-    assert (world.supervision.status, world.supervision.text) == ("failed", "outer ran out of memory")
+def test_an_outer_without_memory_ends_the_run(harness):
+    harness.exits("outer", 10)
+    assert (harness.policy.status, harness.policy.text) == ("failed", "outer ran out of memory")
 
 
-def test_a_requested_restart_is_always_immediate(world):
-    assert all(world.exits("us-0", RestartError.exit_code) == [Start("us-0")] for _ in range(2 * CRASHES_MAX))
+def test_a_requested_restart_is_always_immediate(harness):
+    assert all(harness.exits("us-0", RestartError.exit_code) == [Start("us-0")] for _ in range(2 * CRASHES_MAX))
 
 
 @pytest.mark.parametrize(("code", "seconds"), [(10, 1), (3, 1), (70, 120), (-9, 1)])
-def test_a_run_finishes_without_its_evaluator(world, code, seconds):
+def test_a_run_finishes_without_its_evaluator(harness, code, seconds):
     for _ in range(200):
-        world.wait(seconds)
-        if world.supervision.children["evaluator"].is_running:
-            world.exits("evaluator", code)
-    assert world.supervision.children["evaluator"].failure
-    assert world.finish_training() == [Finalize()]
-    assert world.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
+        harness.wait(seconds)
+        if harness.policy.children["evaluator"].is_running:
+            harness.exits("evaluator", code)
+    assert harness.policy.children["evaluator"].failure
+    assert harness.finish_training() == [Finalize()]
+    assert harness.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
 
 
-def test_a_failure_of_the_last_validation_is_recorded(world):
-    world.finish_training()
-    assert world.exits("evaluator", 10) == [Finalize()]
-    assert world.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
+def test_a_failure_of_the_last_validation_is_recorded(harness):
+    harness.finish_training()
+    assert harness.exits("evaluator", 10) == [Finalize()]
+    assert harness.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)

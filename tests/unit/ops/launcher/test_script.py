@@ -62,7 +62,7 @@ def test_a_learner_reads_the_settings_that_were_given(tmp_path, monkeypatch):
     assert environment.default_budget() is None
 
 
-def test_gpus_are_dealt_to_the_ranks(tmp_path, monkeypatch):
+def test_gpus_are_assigned_to_the_ranks(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
     _, variables = variables_of(tmp_path, "up.workers=3", "up.ranks=2")
     assert [one["CUDA_VISIBLE_DEVICES"] for one in variables.values()] == ["4,5", "6,7", "4,5"]

@@ -66,7 +66,7 @@ def test_bits_of_a_run_without_any_contribution_are_zero(status: Status) -> None
     assert (bits_up(empty), bits_down(empty)) == (0.0, 0.0)
 
 
-def test_a_summary_has_what_others_read_from_it(status: Status) -> None:
+def test_summary_has_the_documented_fields(status: Status) -> None:
     made = summarise(
         status,
         LossCurve.of([report(1, 5.5, 0, 0), report(2, 2.0, 2, 2)]),
@@ -86,7 +86,7 @@ def test_a_summary_has_what_others_read_from_it(status: Status) -> None:
     assert [loss["value"] for loss in made["losses"]] == [5.5, 2.0]
 
 
-def test_without_a_word_from_the_broker_there_is_still_a_summary() -> None:
+def test_summary_without_a_status() -> None:
     made = summarise(
         None, LossCurve(), ended="failed", text="no broker", wall_seconds=1.0, restarts={"broker": 7}, **TRAINED
     )

@@ -1,110 +1,44 @@
-"""Following logs for warnings as the files appear, grow and rotate."""
-
-from __future__ import annotations
+"""Incremental reading of a log's events."""
 
 import json
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from isles.ops.monitor.logs import CHARACTERS_MAX, LogFollower, LoggedWarning
+from isles.ops.monitor.log_file import READ_BYTES
+from isles.ops.monitor.logs import LogReader
 
 
-@pytest.fixture
-def log(tmp_path: Path) -> Path:
-    """A log that has a warning already."""
-    path = tmp_path / "us-0.jsonl"
-    say(path, level="warning", event="broker.lost", silent_seconds=9)
-    return path
+def lines(*events):
+    return "".join(json.dumps({"event": event}) + "\n" for event in events)
 
 
-def say(path: Path, **fields: Any) -> None:
-    with path.open("a", encoding="utf-8") as file:
-        file.write(json.dumps({"timestamp": "now", "process": "worker", "id": "us-0"} | fields) + "\n")
+def events(reader, bytes_max=None):
+    return [line["event"] for line in reader.read(bytes_max)]
 
 
-def test_only_what_comes_after_the_start_is_told(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    assert watch.poll() == []
-    say(log, level="warning", event="checkpoint.failed", text="the disk is full")
-    say(log, level="info", event="version.applied", version=3)
-    say(log, level="error", event="process.failed", error="OSError")
-    assert watch.poll() == [
-        LoggedWarning("us-0", "warning", "checkpoint.failed: the disk is full"),
-        LoggedWarning("us-0", "error", "process.failed: OSError"),
-    ]
-    assert watch.poll() == []
+def test_reader_follows_rotation_and_truncation(tmp_path):
+    log = tmp_path / "broker.jsonl"
+    reader = LogReader(log)
+    log.write_text(lines("a") + '{"event": "unfinis')
+    assert events(reader) == ["a"]
+    log.rename(tmp_path / "broker.jsonl.1")
+    assert events(reader) == []
+    log.write_text(lines("b", "c", "d"))
+    assert events(reader) == ["b", "c", "d"]
+    log.write_text(lines("e"))
+    assert events(reader) == ["e"]
 
 
-def test_a_log_that_begins_later_is_read_from_its_beginning(tmp_path: Path) -> None:
-    watch = LogFollower({"eu-0": tmp_path / "eu-0.jsonl"})
-    assert watch.poll() == []
-    say(tmp_path / "eu-0.jsonl", level="warning", event="learner.reset", reason="too old")
-    assert [warned.text for warned in watch.poll()] == ["learner.reset: too old"]
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_byte_order_mark_and_crlf_are_accepted(tmp_path, encoding):
+    (tmp_path / "log").write_text(lines("a", "b"), encoding=encoding, newline="\r\n")
+    assert events(LogReader(tmp_path / "log")) == ["a", "b"]
 
 
-def test_a_log_that_was_moved_away_is_followed_in_its_new_file(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    log.rename(log.with_suffix(".old"))
-    say(log, level="warning", event="round.alone")
-    assert [warned.text for warned in watch.poll()] == ["round.alone"]
-
-
-def test_a_log_that_was_cut_short_is_read_anew(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    log.write_text("")
-    assert watch.poll() == []
-    say(log, level="warning", event="round.alone")
-    assert len(watch.poll()) == 1
-
-
-def test_a_line_that_is_still_being_written_is_read_when_it_is_whole(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    line = json.dumps({"level": "warning", "event": "round.alone"})
-    with log.open("a", encoding="utf-8") as file:
-        file.write(line[:20])
-        file.flush()
-        assert watch.poll() == []
-        file.write(line[20:] + "\n")
-    assert len(watch.poll()) == 1
-
-
-@pytest.mark.parametrize("garbage", [b"\xff\xfe\n", b"[]\n", b"{\n", b"3\n", b'{"level": ["warning"]}\n'])
-def test_lines_that_are_no_events_are_passed_over(garbage: bytes, log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    with log.open("ab") as file:
-        file.write(garbage)
-    say(log, level="warning", event="round.alone")
-    assert [warned.text for warned in watch.poll()] == ["round.alone"]
-
-
-def test_an_event_without_a_reason_is_told_with_its_fields(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    say(log, level="warning", event="broker.lost", address="tcp://x", silent_seconds=5)
-    assert watch.poll()[0].text == "broker.lost: address tcp://x, silent_seconds 5"
-
-
-def test_a_long_text_is_one_shortened_line(log: Path) -> None:
-    watch = LogFollower({"us-0": log})
-    say(log, level="error", event="process.failed", text="no\nroom " * 500)
-    text = watch.poll()[0].text
-    assert len(text) == CHARACTERS_MAX
-    assert text.startswith("process.failed: no room no room")
-    assert text.endswith("…")
-
-
-def test_devices_are_collected_and_data_warnings_are_not_repeated(log):
-    watch = LogFollower({"us-0": log})
-    say(log, level="info", event="device.selected", device="cuda:1", name="A100", threads=4)
-    say(log, level="warning", event="data.warning", text="skipped 2 rows")
-    assert watch.poll() == []
-    assert watch.devices == {"us-0": "cuda:1 (A100)"}
-
-
-def test_a_repeated_memory_plan_is_shown_once_although_the_free_memory_changed(log):
-    watch = LogFollower({"us-0": log})
-    for peak, free in ((3, 11), (3, 10), (2, 3)):
-        say(log, level="info", event="memory.planned", text=f"{peak} of {free}", peak_bytes=peak, budget_bytes=free)
-    watch.poll()
-    assert list(watch.choices.values()) == ["us-0: 3 of 11", "us-0: 2 of 3"]
+def test_bounded_reads_lose_no_event(tmp_path):
+    names = [str(number) for number in range(READ_BYTES // 12)]
+    (tmp_path / "log").write_text(lines(*names))
+    reader = LogReader(tmp_path / "log")
+    first = events(reader, READ_BYTES)
+    assert 0 < len(first) < len(names)
+    assert first + events(reader, READ_BYTES) == names

@@ -19,6 +19,7 @@ from isles.ops.monitor.view import Point
 from isles.ops.run_dir import choose_address, ports_of
 from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
+from isles.proto.run_record import Budget
 from support.releases import ARCHIVES
 
 
@@ -113,3 +114,11 @@ def test_a_reader_of_the_store_is_not_a_broker(released):
 def test_a_partial_first_cycle_is_not_measured():
     samples = [Sample(seq=t, unix=t, seconds=t, rounds=n) for t, n in ((2, 400), (4, 404), (604, 408))]
     assert [Trends(samples[:n], 4).cycle_seconds for n in (2, 3)] == [None, 600]
+
+
+def test_time_left_follows_a_raised_budget():
+    """One round per second. The budget is raised from 100 to 200 rounds after 50."""
+    samples = [Sample(seq=t, unix=t, seconds=t, rounds=t, progress=t / (100 if t <= 50 else 200)) for t in range(1, 61)]
+    assert Trends(samples[:1], 1).seconds_left(0.01, Budget(rounds=100)) is None
+    assert Trends(samples[:50], 1).seconds_left(0.5, Budget(rounds=100)) == pytest.approx(50)
+    assert Trends(samples, 1).seconds_left(0.3, Budget(rounds=200)) == pytest.approx(140)

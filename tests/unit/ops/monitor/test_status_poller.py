@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.ops.monitor.status_poller import StatusPoller
+from isles.ops.monitor.view_builder import REPORTS_PAGE_MIN
 from isles.proto.client.protocol import RETRY_SECONDS_MAX
 from isles.proto.errors import RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, Channel, Limits, ReportInfo, Status, Welcome, pack, unpack
@@ -13,14 +14,14 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 
 
-class Stage:
-    """A watch, and the broker's side of its connection, played by the test."""
+class Harness:
+    """A poller, and the broker's side of its connection."""
 
     def __init__(self, *, wants_newest: bool = False) -> None:
         self.clock = ManualClock(50.0)
         self.broker = MemoryBroker()
         self.transport = self.broker.connect()
-        self.watch = StatusPoller(self.transport, every_seconds=1.0, wants_newest=wants_newest, clock=self.clock)
+        self.poller = StatusPoller(self.transport, every_seconds=1.0, wants_newest=wants_newest, clock=self.clock)
 
     def asked(self) -> list[tuple[bytes, AskStatus]]:
         found = []
@@ -30,19 +31,19 @@ class Stage:
             found.append((arrival.connection, message))
         return found
 
-    def answer(self, *reports: ReportInfo) -> AskStatus:
-        """Answers the newest question and lets the watch hear it."""
+    def answer(self, *reports: ReportInfo, incarnation: str = "ab", is_last: bool = True) -> AskStatus:
+        """Answer the newest request, and poll."""
         connection, ask = self.asked()[-1]
         status = Status(
             request=ask.request,
             run="demo",
-            broker_incarnation="ab" * 8,
+            broker_incarnation=incarnation * 8,
             uptime_seconds=1,
             progress=0.5,
             reports=reports,
         )
         self.broker.send(Channel.CONTROL, connection, pack(status))
-        assert self.watch.poll(0.0)
+        assert self.poller.poll(0.0) == is_last
         return ask
 
 
@@ -51,72 +52,72 @@ def report(seq: int) -> ReportInfo:
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_the_first_look_asks_at_once(stage: Stage) -> None:
-    assert not stage.watch.poll(0.0)
-    assert len(stage.asked()) == 1
+def test_first_poll_asks_at_once(harness: Harness) -> None:
+    assert not harness.poller.poll(0.0)
+    assert len(harness.asked()) == 1
 
 
-def test_an_answered_watch_asks_once_a_second_only(stage: Stage) -> None:
-    stage.watch.poll(0.0)
-    stage.answer()
-    stage.clock.advance(0.9)
-    stage.watch.poll(0.0)
-    assert stage.asked() == []
-    stage.clock.advance(0.2)
-    stage.watch.poll(0.0)
-    assert len(stage.asked()) == 1
+def test_requests_are_one_interval_apart(harness: Harness) -> None:
+    harness.poller.poll(0.0)
+    harness.answer()
+    harness.clock.advance(0.9)
+    harness.poller.poll(0.0)
+    assert harness.asked() == []
+    harness.clock.advance(0.2)
+    harness.poller.poll(0.0)
+    assert len(harness.asked()) == 1
 
 
-def test_a_question_that_got_lost_is_repeated_with_patience_and_the_same_number(stage: Stage) -> None:
-    stage.watch.poll(0.0)
-    stage.answer()
+def test_lost_request_is_retried_with_backoff_and_the_same_id(harness: Harness) -> None:
+    harness.poller.poll(0.0)
+    harness.answer()
     for _ in range(200):
-        stage.clock.advance(0.1)
-        stage.watch.poll(0.0)
-    numbers = [ask.request for _, ask in stage.asked()]
+        harness.clock.advance(0.1)
+        harness.poller.poll(0.0)
+    numbers = [ask.request for _, ask in harness.asked()]
     assert 2 <= len(numbers) <= 5
     assert len(set(numbers)) == 1
-    stage.clock.advance(RETRY_SECONDS_MAX)
-    stage.watch.poll(0.0)
-    stage.answer()
+    harness.clock.advance(RETRY_SECONDS_MAX)
+    harness.poller.poll(0.0)
+    harness.answer()
 
 
-def test_each_figure_is_kept_once_and_only_newer_ones_are_asked_for(stage: Stage) -> None:
-    stage.watch.poll(0.0)
-    stage.answer(report(2), report(1))
-    stage.clock.advance(1.0)
-    stage.watch.poll(0.0)
-    ask = stage.answer(report(2), report(3))
+def test_metrics_are_deduplicated_and_requested_incrementally(harness: Harness) -> None:
+    harness.poller.poll(0.0)
+    harness.answer(report(2), report(1))
+    harness.clock.advance(1.0)
+    harness.poller.poll(0.0)
+    ask = harness.answer(report(2), report(3))
     assert ask.reports_after == 2
-    assert [one.seq for one in stage.watch.reports] == [3]
-    assert len(stage.watch.curve.points) == 3
+    assert [one.seq for one in harness.poller.reports] == [3]
+    assert len(harness.poller.curve.points) == 3
     assert not ask.wants_newest
 
 
-def test_who_looks_once_asks_for_the_newest_figures() -> None:
-    stage = Stage(wants_newest=True)
-    stage.watch.poll(0.0)
-    assert stage.answer(report(7), report(8)).wants_newest
-    assert [one.seq for one in stage.watch.reports] == [7, 8]
+def test_wants_newest_is_passed_to_the_broker() -> None:
+    harness = Harness(wants_newest=True)
+    harness.poller.poll(0.0)
+    assert harness.answer(report(7), report(8)).wants_newest
+    assert [one.seq for one in harness.poller.reports] == [7, 8]
 
 
-def test_a_status_remembers_when_it_was_asked_for(stage: Stage) -> None:
-    stage.watch.poll(0.0)
-    stage.clock.advance(0.05)
-    stage.answer()
-    assert (stage.watch.status_asked_at, stage.watch.status_at) == (50.0, 50.05)
+def test_request_and_arrival_times_are_recorded(harness: Harness) -> None:
+    harness.poller.poll(0.0)
+    harness.clock.advance(0.05)
+    harness.answer()
+    assert (harness.poller.status_asked_at, harness.poller.status_at) == (50.0, 50.05)
 
 
-def test_the_record_of_the_run_comes_only_to_those_who_ask_for_it(stage: Stage) -> None:
-    stage.watch.poll(0.0)
-    stage.answer()
-    assert (stage.broker.poll(0.0), stage.watch.record) == ([], None)
-    stage.watch.ask_record()
-    (arrival,) = stage.broker.poll(0.0)
+def test_run_record_is_fetched_only_on_request(harness: Harness) -> None:
+    harness.poller.poll(0.0)
+    harness.answer()
+    assert (harness.broker.poll(0.0), harness.poller.record) == ([], None)
+    harness.poller.ask_record()
+    (arrival,) = harness.broker.poll(0.0)
     record = RunRecord(
         run="demo", seed=1, sync=SyncSettings(), budget=Budget(tokens=9), manifest_digest="0" * 64, manifest="{}"
     )
@@ -129,24 +130,46 @@ def test_the_record_of_the_run_comes_only_to_those_who_ask_for_it(stage: Stage) 
         limits=Limits(),
         run_record=record,
     )
-    stage.broker.send(Channel.CONTROL, arrival.connection, pack(welcome))
-    stage.watch.poll(0.0)
-    assert stage.watch.record == record
+    harness.broker.send(Channel.CONTROL, arrival.connection, pack(welcome))
+    harness.poller.poll(0.0)
+    assert harness.poller.record == record
 
 
-def test_waiting_for_a_status_gives_up_in_one_sentence(stage: Stage) -> None:
-    stage.clock.advance(5.0)
+def test_wait_times_out(harness: Harness) -> None:
+    harness.clock.advance(5.0)
     with pytest.raises(UnreachableError, match="No broker answered at nowhere within 0 s"):
-        stage.watch.wait(0.0, address="nowhere")
+        harness.poller.wait(0.0, address="nowhere")
 
 
-def test_a_watch_that_is_denied_ends_at_once_and_asks_no_more(stage: Stage) -> None:
-    stage.transport.denial = "the key of operator me was revoked"
+def test_denied_poller_raises_and_stops_asking(harness: Harness) -> None:
+    harness.transport.denial = "the key of operator me was revoked"
     with pytest.raises(
         RefusedError, match=r"at memory refused this process \(denied\): the key of operator me was revoked"
     ):
-        stage.watch.wait(1000.0, address="memory")
-    stage.asked()
-    stage.clock.advance(100.0)
-    stage.watch.poll(0.0)
-    assert stage.asked() == []
+        harness.poller.wait(1000.0, address="memory")
+    harness.asked()
+    harness.clock.advance(100.0)
+    harness.poller.poll(0.0)
+    assert harness.asked() == []
+
+
+def test_view_is_published_after_the_last_page(harness):
+    harness.poller.poll(0.0)
+    harness.answer(*map(report, range(1, REPORTS_PAGE_MIN + 1)), is_last=False)
+    assert harness.poller.view is None
+    harness.poller.poll(0.0)
+    assert harness.answer(report(REPORTS_PAGE_MIN + 1)).reports_after == REPORTS_PAGE_MIN
+    assert len(harness.poller.reports) == len(harness.poller.view.history.validation_loss) == REPORTS_PAGE_MIN + 1
+
+
+def test_restarted_broker_is_read_again_without_repeating_metrics(harness):
+    harness.poller.poll(0.0)
+    harness.answer(report(1), report(2))
+    harness.clock.advance(1.0)
+    harness.poller.poll(0.0)
+    harness.answer(report(3), incarnation="cd", is_last=False)
+    assert len(harness.poller.curve.points) == 2
+    harness.poller.poll(0.0)
+    assert harness.answer(report(1), report(2), report(3), incarnation="cd").reports_after == 0
+    assert [one.seq for one in harness.poller.reports] == [3]
+    assert len(harness.poller.curve.points) == 3

@@ -46,9 +46,9 @@ def test_each_warning_is_a_line_with_its_name_its_subject_its_age_and_what_it_me
 def test_rounds_that_wait_for_required_learners_come_first(status: Status) -> None:
     assert alert_lines(status.model_copy(update={"num_required": 1})) == alert_lines(status)
     first = alert_lines(status.model_copy(update={"num_required": 2}))[0]
-    assert first == "learners.missing: 1 of 2 required learners are live, rounds wait"
+    assert first.startswith("learners.missing: Rounds wait: 1 of 2 required learners are live.")
     over = status.model_copy(update={"num_required": 2, "progress": 1.0})
-    assert alert_lines(over) == alert_lines(status)  # whoever is done may go
+    assert alert_lines(over) == alert_lines(status)  # workers exit once the run has finished
 
 
 def test_a_region_is_named_whose_relays_are_all_silent(status: Status) -> None:
@@ -57,7 +57,7 @@ def test_a_region_is_named_whose_relays_are_all_silent(status: Status) -> None:
 
     relays = (relay("us-a", "us", is_live=False), relay("us-b", "us", is_live=True), relay("eu-a", "eu", is_live=False))
     cut = status.model_copy(update={"relays": relays})
-    assert [line.partition(":")[0] for line in alert_lines(cut)[2:]] == ["relay.silent eu-a for 45 s"]
+    assert [line.partition(":")[0] for line in alert_lines(cut)[:-2]] == ["relay.silent eu-a for 45 s"]
     assert alert_lines(cut.model_copy(update={"progress": 1.0})) == alert_lines(status)
 
 
@@ -69,7 +69,7 @@ def test_more_warnings_than_there_is_room_for_are_counted(status: Status) -> Non
 
 
 def test_a_run_on_this_machine_shows_them_in_its_display_and_its_lines(status: Status) -> None:
-    view = View(Path("runs/demo"), Budget(tokens=1000), {}, {}, started_at=0.0, status=status)
+    view = View(Path("runs/demo"), Budget(tokens=1000), {}, {}, started_at=0.0, run=ViewBuilder("here").build(status))
     console = Console(file=io.StringIO(), width=60)
     console.print(render_view(view, 40.0))
     assert isinstance(console.file, io.StringIO)
@@ -91,7 +91,7 @@ def test_the_status_shows_them_to_people_and_programs(status: Status) -> None:
 
 def test_a_stalled_learner_is_marked_and_does_not_count_as_required(status):
     status = status.changed(warnings=(warning("learner.stalled", "us-0"),), num_required=1)
-    assert alert_lines(status)[0].startswith("learners.missing: 0 of 1")
+    assert alert_lines(status)[0].startswith("learners.missing: Rounds wait: 0 of 1")
     console = Console(file=io.StringIO(), width=100)
     console.print(*render(ViewBuilder("here").build(status)))
     assert "us us-0 stalled" in " ".join(console.file.getvalue().split())

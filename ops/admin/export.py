@@ -1,0 +1,170 @@
+"""Read the global parameters from a broker or a store, and write them as a model folder or safetensors."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from isles.brokers.store.urls import IndexUrl
+from isles.ops.format import amount
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.run_dir import RunFolder
+from isles.ops.settings import section_models
+from isles.proto.config.loader import resolve
+from isles.proto.errors import IslesError, UsageError
+from isles.proto.messages import AskStatus, ReportInfo, Status
+from isles.proto.run_record import Scalar
+from isles.workers.tasks.base import METADATA_KEY, PRETRAINED
+from isles.workers.tasks.discovery import load_task
+from isles.workers.tasks.sharing import adopt
+
+if TYPE_CHECKING:
+    from isles.brokers.store.places import Place
+    from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
+
+HEADER_BYTES_MAX: Final = 100 << 20
+"""Header limit of the safetensors library."""
+
+PROGRESS_SECONDS: Final = 30.0
+"""Interval between progress lines."""
+
+
+@contextmanager
+def open_parameters(
+    source: Path | IndexUrl | BrokerEndpoint, timeout: float, on_progress: Callable[[str], None] | None = None
+) -> Iterator[tuple[GlobalParameters, Callable[[], Sequence[ReportInfo]]]]:
+    """Yield the parameters of a broker, a store folder or a shared store, and a reader of the newest reports."""
+    if isinstance(source, BrokerEndpoint):
+        with stream_parameters(source, timeout, on_progress) as parameters:
+            yield parameters, partial(_ask_reports, source, timeout)
+        return
+    from isles.brokers.store.places import store_of
+
+    place = store_of(source) if isinstance(source, Path) else source  # fails before the slow import of torch
+    from isles.ops.admin.stored_parameters import read_parameters
+
+    yield read_parameters(place), partial(_stored_reports, place)
+
+
+def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInfo]:
+    """Return the newest reports, or none: a model card without a loss is no reason to fail."""
+    from isles.workers.comm.global_parameters import ASK_SECONDS, ask
+
+    with closing(endpoint.connect()) as connection, suppress(IslesError):
+        request = AskStatus(wants_newest=True)
+        return ask(connection, request, Status, min(timeout, ASK_SECONDS), address=endpoint.address).reports
+    return ()
+
+
+def _stored_reports(place: Place) -> Sequence[ReportInfo]:
+    from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX
+    from isles.brokers.store.places import read_store
+
+    with read_store(place) as store:
+        return store.index.reports(0, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=True)
+
+
+def read_description(path: Path) -> dict[str, Any]:
+    """Read the isles metadata of a safetensors file without a tensor library. Raises UsageError for other files."""
+    try:
+        with path.open("rb") as file:
+            length = int.from_bytes(file.read(8), "little")
+            if length > HEADER_BYTES_MAX:
+                raise ValueError(f"its header claims {length} bytes")
+            description = json.loads(json.loads(file.read(length))["__metadata__"][METADATA_KEY])
+    except FileNotFoundError:
+        raise UsageError(
+            f"there is no file {path}: a run writes it when it ends, `isles export` writes one while it runs"
+        ) from None
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from error
+    except (ValueError, KeyError, TypeError) as error:
+        raise UsageError(
+            f"{path} is not a safetensors file written by isles ({type(error).__name__}: {error})"
+        ) from error
+    if not isinstance(description, dict) or not {"task", "task_settings", "seed"} <= description.keys():
+        raise UsageError(f"{path} has no task metadata. Use a file written by `isles export`.")
+    return description
+
+
+@contextmanager
+def stream_parameters(
+    endpoint: BrokerEndpoint, timeout: float, on_progress: Callable[[str], None] | None = None
+) -> Iterator[GlobalParameters]:
+    """Yield the newest parameters, whose fragments are fetched one at a time while they are read."""
+    from isles.workers.comm.global_parameters import ParameterFetcher, StreamedParameters
+
+    address, connection = endpoint.address, endpoint.connect()
+    try:
+        welcome = connection.wait_for_welcome(timeout, address=address).welcome
+        if (record := welcome.run_record) is None:
+            raise UsageError(f"The broker at {address} has no parameters yet. Start a worker first.")
+        fetcher = ParameterFetcher(connection, record, address=address, timeout_seconds=timeout)
+        shown_at = time.monotonic()
+
+        def fetch(fragment: int) -> FragmentValues:
+            nonlocal shown_at
+            if on_progress and fragment and time.monotonic() - shown_at >= PROGRESS_SECONDS:
+                shown_at = time.monotonic()
+                on_progress(f"exported {fragment} of {len(welcome.heads)} fragments")
+            return fetcher.fragment(fragment)
+
+        yield StreamedParameters(record, fetch)
+    finally:
+        connection.close()
+
+
+def write_parameters(parameters: GlobalParameters, output: Path, shard_bytes: int | None = None) -> str:
+    """Write a safetensors file, or a folder of shards of `shard_bytes`, and return a message for the user."""
+    from isles.workers.training.saving import save_shards, save_tensors
+
+    if shard_bytes:
+        save_shards(parameters, output, shard_bytes)
+    elif output.is_dir():
+        raise UsageError(
+            f"--output {output} is a directory. Pass a file name such as {output / 'model.safetensors'}, or "
+            f"{output}{os.sep} for shards."
+        )
+    else:
+        save_tensors(parameters, output)
+    num_values = sum(fragment.num_values for fragment in parameters.manifest.fragments)  # tied tensors count once
+    return f"wrote {amount(num_values)} parameters to {output}"
+
+
+def write_model(
+    parameters: GlobalParameters,
+    output: Path,
+    own: Mapping[str, Scalar],
+    file: Path | None,
+    shard_bytes: int,
+    *,
+    merge: bool,
+    reports: Sequence[ReportInfo] = (),
+) -> str:
+    """Write a folder for `from_pretrained` and return a message.
+
+    `own` holds this machine's task settings, and `file` is where `parameters` were just written, if anywhere.
+    """
+    from isles.workers.training.saving import save_pretrained
+
+    record = parameters.record
+    task = load_task(PRETRAINED, adopt(record.task_settings, own))
+    save_pretrained(task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes, reports=reports)
+    return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
+
+
+def local_settings(run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "") -> dict[str, Scalar]:
+    """Return the given `--model` and `--chat-template`, or else those with which `isles up` was started in a folder."""
+    if isinstance(run_dir, Path) and (run_dir / "config.toml").is_file():
+        config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
+        model = model or str(getattr(config.sections["task"], "model", ""))
+        if not chat_template and (original := getattr(config.sections["task"], "chat_template", "")):
+            saved = RunFolder(run_dir).model_dir / "chat_template.jinja"  # the original may have been edited since
+            chat_template = str(saved if saved.is_file() else original)
+    return {"model": model, "chat_template": chat_template}

@@ -1,0 +1,83 @@
+"""Pick from the children's logs what `isles up` displays: warnings, errors, devices and automatic choices."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from isles.ops.format import counted
+from isles.ops.monitor.logs import Line, LogReader
+
+READ_BYTES_MAX: Final = 1 << 20
+"""Maximum bytes read from one log per poll. A healthy process logs less in the second between polls."""
+LEVELS: Final = frozenset({"warning", "error", "critical"})
+SHOWN_FIRST: Final = ("text", "reason", "error")
+"""Fields that describe a problem, most informative first."""
+OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "source", "event", "traceback", "exception"})
+CHARACTERS_MAX: Final = 200
+
+
+@dataclass(frozen=True)
+class LoggedWarning:
+    """A warning or error that a process logged."""
+
+    child: str
+    level: str
+    text: str
+    """Event and reason, shortened."""
+
+
+class ChildLogs:
+    """Follows the logs of the children."""
+
+    def __init__(self, logs: Mapping[str, Path]) -> None:
+        """Start at the current end of each file. `logs` maps process names to files."""
+        self._readers = {child: LogReader(path, skips_existing=True) for child, path in logs.items()}
+        self.joining: dict[str, str] = {}
+        """Process -> the progress of its join, until the reader removes it."""
+        self.devices: dict[str, str] = {}
+        """Process -> the device that it last reported."""
+        self.choices: dict[str, str] = {}
+        """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
+
+    def poll(self) -> list[LoggedWarning]:
+        """Return the warnings and errors since the last call, grouped by process."""
+        warnings = []
+        for child, reader in self._readers.items():
+            for line in reader.read(READ_BYTES_MAX):
+                if line["event"] == "device.selected":
+                    self.devices[child] = _device_text(line)
+                elif line["event"] == "join.progressed":
+                    self.joining[child] = str(line.get("text"))
+                elif line["event"] == "model.prepared":
+                    self.choices[str(line.get("text"))] = str(line.get("text"))
+                elif line["event"] == "memory.planned" and line.get("level") == "info":
+                    # A worker that loses the race to start the run plans again, with the free memory of that moment.
+                    self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
+                elif (warned := _warned(child, line)) is not None:
+                    warnings.append(warned)
+        return warnings
+
+
+def _device_text(line: Line) -> str:
+    device, threads = line.get("device"), line.get("threads")
+    detail = counted(threads, "thread") if device == "cpu" and isinstance(threads, int) else line.get("name")
+    return f"{device} ({detail})"
+
+
+def _warned(child: str, line: Line) -> LoggedWarning | None:
+    if line["event"] == "data.warning":  # `isles up` prints these before it starts any process
+        return None
+    level = line.get("level")
+    return LoggedWarning(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
+
+
+def _text(entry: Line) -> str:
+    event = entry["event"]
+    detail = next((str(entry[name]) for name in SHOWN_FIRST if entry.get(name)), "")
+    if not detail:
+        detail = ", ".join(f"{name} {value}" for name, value in entry.items() if name not in OWN_FIELDS)
+    text = " ".join(f"{event}: {detail}".split() if detail else event.split())
+    return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"

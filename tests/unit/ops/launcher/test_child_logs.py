@@ -1,0 +1,112 @@
+"""Following logs for warnings as the files appear, grow and rotate."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from isles.ops.launcher.child_logs import CHARACTERS_MAX, ChildLogs, LoggedWarning
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Path:
+    """A log that has a warning already."""
+    path = tmp_path / "us-0.jsonl"
+    write_event(path, level="warning", event="broker.lost", silent_seconds=9)
+    return path
+
+
+def write_event(path: Path, **fields: Any) -> None:
+    with path.open("a", encoding="utf-8") as file:
+        file.write(json.dumps({"timestamp": "now", "process": "worker", "id": "us-0"} | fields) + "\n")
+
+
+def test_existing_lines_are_skipped(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    assert logs.poll() == []
+    write_event(log, level="warning", event="checkpoint.failed", text="the disk is full")
+    write_event(log, level="info", event="version.applied", version=3)
+    write_event(log, level="error", event="process.failed", error="OSError")
+    assert logs.poll() == [
+        LoggedWarning("us-0", "warning", "checkpoint.failed: the disk is full"),
+        LoggedWarning("us-0", "error", "process.failed: OSError"),
+    ]
+    assert logs.poll() == []
+
+
+def test_log_created_later_is_read_from_the_start(tmp_path: Path) -> None:
+    logs = ChildLogs({"eu-0": tmp_path / "eu-0.jsonl"})
+    assert logs.poll() == []
+    write_event(tmp_path / "eu-0.jsonl", level="warning", event="learner.reset", reason="too old")
+    assert [warned.text for warned in logs.poll()] == ["learner.reset: too old"]
+
+
+def test_rotated_log_is_followed(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    log.rename(log.with_suffix(".old"))
+    write_event(log, level="warning", event="round.alone")
+    assert [warned.text for warned in logs.poll()] == ["round.alone"]
+
+
+def test_truncated_log_is_read_again(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    log.write_text("")
+    assert logs.poll() == []
+    write_event(log, level="warning", event="round.alone")
+    assert len(logs.poll()) == 1
+
+
+def test_partial_line_is_read_once_complete(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    line = json.dumps({"level": "warning", "event": "round.alone"})
+    with log.open("a", encoding="utf-8") as file:
+        file.write(line[:20])
+        file.flush()
+        assert logs.poll() == []
+        file.write(line[20:] + "\n")
+    assert len(logs.poll()) == 1
+
+
+@pytest.mark.parametrize("garbage", [b"\xff\xfe\n", b"[]\n", b"{\n", b"3\n", b'{"level": ["warning"]}\n'])
+def test_invalid_lines_are_skipped(garbage: bytes, log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    with log.open("ab") as file:
+        file.write(garbage)
+    write_event(log, level="warning", event="round.alone")
+    assert [warned.text for warned in logs.poll()] == ["round.alone"]
+
+
+def test_event_without_reason_shows_its_fields(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    write_event(log, level="warning", event="broker.lost", address="tcp://x", silent_seconds=5)
+    assert logs.poll()[0].text == "broker.lost: address tcp://x, silent_seconds 5"
+
+
+def test_a_long_text_is_one_shortened_line(log: Path) -> None:
+    logs = ChildLogs({"us-0": log})
+    write_event(log, level="error", event="process.failed", text="no\nspace " * 500)
+    text = logs.poll()[0].text
+    assert len(text) == CHARACTERS_MAX
+    assert text.startswith("process.failed: no space no space")
+    assert text.endswith("…")
+
+
+def test_devices_are_collected_and_data_warnings_are_not_repeated(log):
+    logs = ChildLogs({"us-0": log})
+    write_event(log, level="info", event="device.selected", device="cuda:1", name="A100", threads=4)
+    write_event(log, level="warning", event="data.warning", text="skipped 2 rows")
+    assert logs.poll() == []
+    assert logs.devices == {"us-0": "cuda:1 (A100)"}
+
+
+def test_a_repeated_memory_plan_is_shown_once_although_the_free_memory_changed(log):
+    logs = ChildLogs({"us-0": log})
+    for peak, free in ((3, 11), (3, 10), (2, 3)):
+        write_event(
+            log, level="info", event="memory.planned", text=f"{peak} of {free}", peak_bytes=peak, budget_bytes=free
+        )
+    logs.poll()
+    assert list(logs.choices.values()) == ["us-0: 3 of 11", "us-0: 2 of 3"]
