@@ -174,14 +174,14 @@ GOLDEN: dict[str, str] = json.loads((Path(__file__).parent / "golden_vectors.jso
 
 
 @pytest.mark.parametrize("name", MESSAGES_BY_NAME)
-def test_a_message_is_packed_to_the_bytes_it_always_was(name: str) -> None:
+def test_message_packs_to_golden_bytes(name: str) -> None:
     assert pack(MESSAGES_BY_NAME[name]).hex() == GOLDEN[name]
 
 
 @pytest.mark.parametrize("name", MESSAGES_BY_NAME)
-def test_bytes_of_long_ago_mean_what_they_always_meant(name: str) -> None:
+def test_golden_bytes_unpack_to_message(name: str) -> None:
     assert unpack(bytes.fromhex(GOLDEN[name])) == MESSAGES_BY_NAME[name]
 
 
-def test_tags_keep_their_meaning() -> None:
+def test_tags_are_unchanged() -> None:
     assert {tag: cls.__name__ for tag, cls in MESSAGES.items()} == TAGS

@@ -45,7 +45,7 @@ SLICES = (TensorSlice("a", 0, DELTA.size, DELTA.shape),)
 SYNC = SyncSettings(outer_learning_rate=1.0, outer_momentum=0.0)
 
 
-def recipe_of(features, sync=SYNC, fraction=1.0):
+def merge_record_of(features, sync=SYNC, fraction=1.0):
     name, digest = ContributionId("a", 0, "ab" * 8, 1), digest_of(encode("fp32", DELTA))
     one = MergeInput(id=name, digest=digest, base_version=0, tokens=1, steps=1, weight=1)
     return MergeRecord(
@@ -54,7 +54,7 @@ def recipe_of(features, sync=SYNC, fraction=1.0):
 
 
 def version_of(features):
-    return make_version(START, [DELTA], recipe_of(features), SYNC, SLICES)
+    return make_version(START, [DELTA], merge_record_of(features), SYNC, SLICES)
 
 
 def digest_of_versions():
@@ -63,7 +63,7 @@ def digest_of_versions():
         sync = SyncSettings(codec_down=codec)
         state = START
         for scale in (2.0**-70, 1.0, 0.3):
-            versions.append(make_version(state, [DELTA * scale], recipe_of(FEATURES, sync, 0.3), sync, SLICES))
+            versions.append(make_version(state, [DELTA * scale], merge_record_of(FEATURES, sync, 0.3), sync, SLICES))
             state = versions[-1].state
     return digest_of("".join(one.parameters_digest + one.optimizer_digest for one in versions).encode())
 
@@ -71,9 +71,9 @@ def digest_of_versions():
 def digest_of_bounded_version():
     sync, half = SyncSettings(bounded_influence=True), DELTA.size // 2
     slices = (TensorSlice("a", 0, half, (half,)), TensorSlice("b", half, DELTA.size, (half,), "embedding"))
-    recipe, deltas = recipe_of(("fixed-order-sums",), sync), [np.roll(DELTA, n) * n for n in (1, 3, 7, 500)]
-    made = make_version(START, deltas, recipe.changed(ingredients=4 * recipe.ingredients), sync, slices)
-    return digest_of((made.parameters_digest + made.optimizer_digest).encode())
+    record, deltas = merge_record_of(("fixed-order-sums",), sync), [np.roll(DELTA, n) * n for n in (1, 3, 7, 500)]
+    version = make_version(START, deltas, record.changed(ingredients=4 * record.ingredients), sync, slices)
+    return digest_of((version.parameters_digest + version.optimizer_digest).encode())
 
 
 def use_another_blas(monkeypatch):
@@ -93,7 +93,7 @@ def test_new_versions_have_the_same_bits_with_the_kernels_of_an_old_processor():
     assert subprocess.check_output([sys.executable, __file__], env=old, text=True).split() == [GOLDEN, BOUNDED_GOLDEN]
 
 
-def test_sums_follow_their_stated_order():
+def test_sums_follow_the_documented_order():
     terms = list(DELTA[:960])
     while len(terms) % 2 == 0:
         terms = list(map(add, terms[::2], terms[1::2]))
@@ -107,15 +107,15 @@ def test_a_sum_of_squares_is_accurate(size):
     assert sum_of_squares(DELTA[:size], np.float32) == pytest.approx(np.square(DELTA[:size], dtype=float).sum())
 
 
-def recover(made, features, failure=None):
+def recover(version, features, failure=None):
     """Recover version 1 from version 0. `failure` is the answer to a fetch of its update."""
-    stored = [with_blob_ref(one) for one in (encode("fp32", START.parameters), encode("fp32", DELTA), made.update)]
-    blobs = {one.blob.digest: one.payload for one in stored} | {stored[2].blob.digest: failure or made.update}
+    stored = [with_blob_ref(one) for one in (encode("fp32", START.parameters), encode("fp32", DELTA), version.update)]
+    blobs = {one.blob.digest: one.payload for one in stored} | {stored[2].blob.digest: failure or version.update}
     first = VersionInfo(
         fragment=0, version=0, parameters_digest=parameters_digest(START.parameters), parameters=stored[0].blob
     )
-    digests = {"parameters_digest": made.parameters_digest, "optimizer_digest": made.optimizer_digest}
-    head = VersionInfo(fragment=0, version=1, update=stored[2].blob, recipe=recipe_of(features), **digests)
+    digests = {"parameters_digest": version.parameters_digest, "optimizer_digest": version.optimizer_digest}
+    head = VersionInfo(fragment=0, version=1, update=stored[2].blob, recipe=merge_record_of(features), **digests)
     context = SimpleNamespace(
         ask=lambda _, then: then(History(versions=(head,))),
         fetch=lambda blob, then, **_: then(blobs[blob.digest]),
@@ -129,17 +129,17 @@ def recover(made, features, failure=None):
 
 
 def test_an_old_version_is_recovered_on_a_processor_that_quantises_differently(monkeypatch):
-    made = version_of(())
+    version = version_of(())
     use_another_blas(monkeypatch)
-    assert version_of(()).parameters_digest != made.parameters_digest
-    assert recover(made, ()) == (True, False)
+    assert version_of(()).parameters_digest != version.parameters_digest
+    assert recover(version, ()) == (True, False)
 
 
 @pytest.mark.parametrize(("code", "is_recovered"), [("not-found", True), ("internal", False)])
 def test_a_lost_update_is_encoded_again_and_a_deferred_one_is_retried(monkeypatch, code, is_recovered):
-    made = version_of(FEATURES)
+    version = version_of(FEATURES)
     use_another_blas(monkeypatch)
-    assert recover(made, FEATURES, Unavailable(code, "no blob")) == (is_recovered, False)
+    assert recover(version, FEATURES, Unavailable(code, "no blob")) == (is_recovered, False)
 
 
 if __name__ == "__main__":

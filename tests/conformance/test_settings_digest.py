@@ -36,7 +36,7 @@ EVERY_VALUE: dict[str, Any] = {
     "horizon_versions": 64,
     "is_deterministic": False,
 }
-"""Each setting that the digest always covers, with a value. Never changed: a setting that is added goes below."""
+"""A value for each setting that the digest always covers. Never changed: new settings go in `NEUTRAL`."""
 
 GOLDEN: dict[str, dict[str, Any]] = {
     "9c627a2294b08d5829f8c33d9fc40a13bef670e96e61c5476198921a307229cd": EVERY_VALUE,
@@ -53,51 +53,51 @@ GOLDEN: dict[str, dict[str, Any]] = {
 """Digest -> the settings of a run. Lines are added, never changed."""
 
 NEUTRAL: dict[str, Any] = {"bandwidth_mbit": None, "bounded_influence": False}
-"""Each other setting -> its default, under which a run does what it did without it. Lines are added, never changed."""
+"""Each later setting -> its default, which keeps the earlier behaviour. Lines are added, never changed."""
 
 
 class NewerSettings(SyncSettings):
-    """The settings of some later build."""
+    """The settings of a hypothetical later release."""
 
     colour: str = "none"
     weight: float = 1.0
 
 
 @pytest.mark.parametrize("digest", GOLDEN)
-def test_the_digest_of_given_settings_never_changes(digest: str) -> None:
+def test_golden_digest_is_unchanged(digest: str) -> None:
     assert SyncSettings(**GOLDEN[digest]).digest == digest
 
 
-def test_the_settings_that_the_digest_always_covers_are_a_closed_list() -> None:
+def test_always_covered_settings_are_frozen() -> None:
     assert EVERY_VALUE.keys() == SETTINGS_ALWAYS_IN_DIGEST
     assert SyncSettings.model_fields.keys() >= SETTINGS_ALWAYS_IN_DIGEST
 
 
-def test_every_other_setting_keeps_the_default_that_runs_without_it_are_read_with() -> None:
+def test_later_settings_keep_their_neutral_defaults() -> None:
     fields = SyncSettings.model_fields
     assert {name: fields[name].get_default() for name in fields if name not in SETTINGS_ALWAYS_IN_DIGEST} == NEUTRAL
 
 
-def test_no_preset_decides_a_setting_that_older_runs_were_begun_without() -> None:
+def test_presets_use_only_always_covered_settings() -> None:
     assert [name for preset in PRESETS.values() for name in preset if name not in SETTINGS_ALWAYS_IN_DIGEST] == []
 
 
 @pytest.mark.parametrize("digest", GOLDEN)
-def test_a_setting_that_is_added_changes_only_the_digest_of_those_who_use_it(digest: str) -> None:
-    stated = GOLDEN[digest]
-    assert NewerSettings(**stated).digest == digest
-    assert NewerSettings(**stated, colour="none", weight=1).digest == digest
-    used = {NewerSettings(**stated, colour="red").digest, NewerSettings(**stated, weight=0.5).digest}
+def test_new_setting_changes_digest_only_when_used(digest: str) -> None:
+    settings = GOLDEN[digest]
+    assert NewerSettings(**settings).digest == digest
+    assert NewerSettings(**settings, colour="none", weight=1).digest == digest
+    used = {NewerSettings(**settings, colour="red").digest, NewerSettings(**settings, weight=0.5).digest}
     assert len({digest, *used}) == 3
 
 
 @pytest.mark.parametrize("name", sorted(SETTINGS_ALWAYS_IN_DIGEST))
-def test_every_setting_that_is_always_covered_changes_the_digest(name: str) -> None:
+def test_each_always_covered_setting_changes_digest(name: str) -> None:
     other = SyncSettings.model_construct(**EVERY_VALUE | {name: None})
     assert other.digest not in GOLDEN
 
 
-def test_a_record_that_was_written_before_a_setting_was_added_still_knows_its_recipes() -> None:
+def test_old_run_record_recognises_its_settings_digest() -> None:
     record = RunRecord.model_validate(
         {
             "run": "demo",

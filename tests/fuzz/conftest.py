@@ -1,4 +1,4 @@
-"""What everything that reads strangers' bytes is tried with: one message of each kind, and ways to spoil it."""
+"""Fuzzing fixtures for parsers of untrusted input: a sample of each message type, and a mutator."""
 
 from __future__ import annotations
 
@@ -86,10 +86,10 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 TOKEN: Final = "ab" * 8
 ID: Final = ContributionId("us-1", 0, TOKEN, 3)
 BLOB: Final = BlobRef(digest="5e" * 32, size_bytes=99)
-SENTENCE_CHARACTERS_MAX: Final = 1000
-"""Longest complaint about bad input: whoever sent it does not decide how long a log line is."""
+ERROR_CHARACTERS_MAX: Final = 1000
+"""Limit on an error message's length, so that a sender cannot control the size of a log line."""
 
-NASTY: Final[tuple[Any, ...]] = (
+EDGE_VALUES: Final[tuple[Any, ...]] = (
     None, True, False, -1, 0, 1, 2**31, 2**53, 2**63, 2**64 - 1, -(2**63), 0.5, -0.0, 1e308,
     float("nan"), float("inf"), float("-inf"),
     "", "us-2", "../../etc/passwd", "/", "..", "a\n", "a\0", "é", "\u202e", "x" * 65, "f" * 64, "F" * 64, "0" * 4097,
@@ -97,7 +97,7 @@ NASTY: Final[tuple[Any, ...]] = (
     {b"k": 1}, {"fragment": 0}, ("us-1", 0, TOKEN, 3), ("us-2", 4095, TOKEN, 2**53 - 1), ("us-1", 0, TOKEN),
     msgpack.Timestamp(0, 0), msgpack.ExtType(5, b"x"), "__class__", "isles.proto.messages:Hello", "os:system",
 )  # fmt: skip
-"""What may stand where something else is expected."""
+"""Values that replace valid ones."""
 
 
 def _record() -> RunRecord:
@@ -121,14 +121,14 @@ def _messages() -> tuple[Message, ...]:
     contribution = Contribution(
         id=ID, base_version=1, blob=BLOB, codec="int4", tokens=9, steps=2, seconds=1.5, cursor={3: 4}
     )
-    ingredient = MergeInput(id=ID, digest=BLOB.digest, base_version=1, tokens=9, steps=2, weight=0.5)
-    recipe = MergeRecord(ingredients=(ingredient,), fraction=0.5, merge_rule="mean", settings_digest="2" * 64)
+    merge_input = MergeInput(id=ID, digest=BLOB.digest, base_version=1, tokens=9, steps=2, weight=0.5)
+    merge_record = MergeRecord(ingredients=(merge_input,), fraction=0.5, merge_rule="mean", settings_digest="2" * 64)
     version = VersionInfo(
-        fragment=0, version=2, parameters_digest="1" * 64, update=BLOB, parameters=BLOB, recipe=recipe, epoch=1
+        fragment=0, version=2, parameters_digest="1" * 64, update=BLOB, parameters=BLOB, recipe=merge_record, epoch=1
     )
     row = Row(id=ID, state="merged", settled_in=2, cursor={3: 4}, tokens=9)
     learner = LearnerInfo(learner="us-1", region="us", incarnation=TOKEN, is_live=True, last_seen_unix=1.0)
-    figure = ReportInfo(seq=1, name="loss", value=-1.5, versions={0: 2}, reporter="eval", unix=1.0)
+    report = ReportInfo(seq=1, name="loss", value=-1.5, versions={0: 2}, reporter="eval", unix=1.0)
     return (
         Hello(role="worker", id="us-1", incarnation=TOKEN, stated={"sync.interval_steps": 4}, run="trial"),
         Welcome(
@@ -167,7 +167,7 @@ def _messages() -> tuple[Message, ...]:
         Settled(fragment=0),
         Commit(
             commit_id=TOKEN, fragment=0, epoch=1, base_version=1, parameters_digest="1" * 64, update=BLOB,
-            recipe=recipe,
+            recipe=merge_record,
         ),
         Committed(fragment=0, version=2),
         Stale(fragment=0, head=2),
@@ -179,7 +179,7 @@ def _messages() -> tuple[Message, ...]:
         AskStatus(wants_record=True),
         Status(
             run="trial", broker_incarnation=TOKEN, uptime_seconds=1.0, progress=0.5, learners=(learner,),
-            fragments=(version,), reports=(figure,), num_pending={0: 1}, run_record=record,
+            fragments=(version,), reports=(report,), num_pending={0: 1}, run_record=record,
         ),
         Pardon(learner="us-1"),
         RaiseBudget(budget=Budget(tokens=2000)),
@@ -192,89 +192,91 @@ def _messages() -> tuple[Message, ...]:
     )  # fmt: skip
 
 
-EVERY: Final = _messages()
-assert {type(message) for message in EVERY} == set(MESSAGES.values())
+SAMPLE_MESSAGES: Final = _messages()
+assert {type(message) for message in SAMPLE_MESSAGES} == set(MESSAGES.values())
 
 
-class Spoiler:
-    """Spoils values and bytes; the same for the same seed."""
+class Mutator:
+    """Mutates values and bytes, deterministically for a seed."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
 
-    def spoil_tree(self, tree: Any) -> Any:
-        """The tree with one value somewhere in it replaced, left out, or repeated."""
-        chance = self.chance
-        if isinstance(tree, dict) and tree and chance.random() < 0.85:
-            key = chance.choice(list(tree))
+    def mutate_tree(self, tree: Any) -> Any:
+        """Return the tree with one value replaced, removed or repeated."""
+        rng = self.rng
+        if isinstance(tree, dict) and tree and rng.random() < 0.85:
+            key = rng.choice(list(tree))
             rest = {other: value for other, value in tree.items() if other != key}
-            match chance.randrange(8):
+            match rng.randrange(8):
                 case 0:
                     return rest
                 case 1:
-                    return {**tree, self._nasty_key(): chance.choice(NASTY)}
-            return {**rest, key: self.spoil_tree(tree[key])}
-        if type(tree) in (list, tuple) and tree and chance.random() < 0.85:
-            place = chance.randrange(len(tree))
+                    return {**tree, self._edge_key(): rng.choice(EDGE_VALUES)}
+            return {**rest, key: self.mutate_tree(tree[key])}
+        if type(tree) in (list, tuple) and tree and rng.random() < 0.85:
+            position = rng.randrange(len(tree))
             items = list(tree)
-            match chance.randrange(8):
+            match rng.randrange(8):
                 case 0:
-                    del items[place]
+                    del items[position]
                 case 1 if len(items) < 50:
-                    items *= chance.choice((2, 5, 500))
+                    items *= rng.choice((2, 5, 500))
                 case _:
-                    items[place] = self.spoil_tree(items[place])
+                    items[position] = self.mutate_tree(items[position])
             return type(tree)(items)
-        return chance.choice(NASTY)
+        return rng.choice(EDGE_VALUES)
 
-    def _nasty_key(self) -> Any:
-        key = self.chance.choice(NASTY)
+    def _edge_key(self) -> Any:
+        key = self.rng.choice(EDGE_VALUES)
         return repr(key)[:50] if isinstance(key, dict | list | float) or key is None else key
 
-    def spoil_bytes(self, data: bytes) -> bytes:
-        """The bytes with some of them flipped, cut off, doubled, or replaced by a length that is a lie."""
-        chance, spoilt = self.chance, bytearray(data)
-        for _ in range(chance.choice((1, 1, 1, 3, 20))):
-            place = chance.randrange(len(spoilt) + 1)
-            match chance.randrange(6):
+    def mutate_bytes(self, data: bytes) -> bytes:
+        """Return the bytes with parts flipped, deleted, duplicated or replaced by a false length prefix."""
+        rng, mutated = self.rng, bytearray(data)
+        for _ in range(rng.choice((1, 1, 1, 3, 20))):
+            position = rng.randrange(len(mutated) + 1)
+            match rng.randrange(6):
                 case 0:
-                    del spoilt[place : place + chance.choice((1, 4, 1 << 20))]
+                    del mutated[position : position + rng.choice((1, 4, 1 << 20))]
                 case 1:
-                    spoilt[place:place] = chance.randbytes(chance.choice((1, 4, 40)))
+                    mutated[position:position] = rng.randbytes(rng.choice((1, 4, 40)))
                 case 2:
-                    lie = chance.choice((0, 1, 2**16 - 1, 2**31, 2**32 - 1))
-                    spoilt[place : place + 5] = bytes((chance.randrange(0xC0, 0xE0),)) + struct.pack(">I", lie)
+                    false_length = rng.choice((0, 1, 2**16 - 1, 2**31, 2**32 - 1))
+                    mutated[position : position + 5] = bytes((rng.randrange(0xC0, 0xE0),)) + struct.pack(
+                        ">I", false_length
+                    )
                 case 3:
-                    spoilt[place:place] = spoilt[chance.randrange(len(spoilt) + 1) :][:64]
-                case 4 if place < len(spoilt):
-                    spoilt[place] ^= 1 << chance.randrange(8)
-                case _ if place < len(spoilt):
-                    spoilt[place] = chance.randrange(256)
-        return bytes(spoilt)
+                    mutated[position:position] = mutated[rng.randrange(len(mutated) + 1) :][:64]
+                case 4 if position < len(mutated):
+                    mutated[position] ^= 1 << rng.randrange(8)
+                case _ if position < len(mutated):
+                    mutated[position] = rng.randrange(256)
+        return bytes(mutated)
 
-    def spoil_message(self, message: Message) -> bytes:
-        """A header that was a message, and perhaps still is one."""
+    def mutate_message(self, message: Message) -> bytes:
+        """Return a mutated message header, which may still be valid."""
         tag, fields = msgpack.unpackb(pack(message), use_list=False, strict_map_key=False)
         tree: Any = (tag, fields)
-        for _ in range(self.chance.choice((0, 1, 1, 2, 4))):
-            tree = self.spoil_tree(tree)
+        for _ in range(self.rng.choice((0, 1, 1, 2, 4))):
+            tree = self.mutate_tree(tree)
         try:
             packed: bytes = msgpack.packb(tree)
-        except (TypeError, ValueError):  # a key that no map can have
+        except (TypeError, ValueError):  # a key that msgpack cannot pack
             packed = pack(message)
-        return self.spoil_bytes(packed) if self.chance.random() < 0.4 else packed
+        return self.mutate_bytes(packed) if self.rng.random() < 0.4 else packed
 
 
 @pytest.fixture
-def spoilers() -> Callable[[int], Spoiler]:
-    """Makes one from a seed."""
-    return Spoiler
+def make_mutator() -> Callable[[int], Mutator]:
+    """Return a factory of seeded mutators."""
+    return Mutator
 
 
 @pytest.fixture
-def every_message() -> tuple[Message, ...]:
-    """One of each kind."""
-    return EVERY
+def sample_messages() -> tuple[Message, ...]:
+    """One message of each type."""
+    return SAMPLE_MESSAGES
 
 
 @pytest.fixture
@@ -283,12 +285,12 @@ def run_record() -> RunRecord:
 
 
 @pytest.fixture
-def check_sentence() -> Callable[[Exception], None]:
-    """Fails for a complaint that cannot stand in one line of a log."""
+def check_error_text() -> Callable[[Exception], None]:
+    """Return a check that an error message is one short line."""
 
     def check(error: Exception) -> None:
         text = str(error)
-        assert 0 < len(text) <= SENTENCE_CHARACTERS_MAX, repr(text)
+        assert 0 < len(text) <= ERROR_CHARACTERS_MAX, repr(text)
         assert len(text.splitlines()) == 1, repr(text)
 
     return check

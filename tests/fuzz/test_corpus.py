@@ -1,5 +1,4 @@
-"""Inputs that once did harm, here or elsewhere, given to everything that reads strangers' bytes. Add to them whatever a
-longer search finds."""
+"""Known malicious inputs, fed to every parser of untrusted bytes. Add any input that fuzzing finds."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import Contribution, pack, unpack
 
 if TYPE_CHECKING:
-    from tests.fuzz.conftest import Spoiler
+    from tests.fuzz.conftest import Mutator
 
 CORPUS: Final[dict[str, bytes]] = {
     "nothing": b"",
@@ -84,7 +83,7 @@ CORPUS: Final[dict[str, bytes]] = {
 
 NUM_VALUES = 300
 DECODE_BYTES_MAX = 4 << 20
-"""Most memory that decoding 300 values may take; a decompressor has 128 KiB of its own."""
+"""Memory limit for decoding 300 values. The decompressor itself takes 128 KiB."""
 
 READERS: Final[dict[str, tuple[Callable[[bytes], Any], type[Exception]]]] = {
     "message": (unpack, MessageError),
@@ -98,12 +97,12 @@ READERS: Final[dict[str, tuple[Callable[[bytes], Any], type[Exception]]]] = {
 
 
 @pytest.mark.parametrize("name", CORPUS)
-def test_what_did_harm_does_none(name: str, check_sentence: Callable[[Exception], None]) -> None:
+def test_corpus_input_is_rejected_or_round_trips(name: str, check_error_text: Callable[[Exception], None]) -> None:
     for reader, (read, kind) in READERS.items():
         try:
             found = read(CORPUS[name])
         except kind as error:
-            check_sentence(error)
+            check_error_text(error)
         else:
             assert reader == "message", f"this is no {reader}"
             assert unpack(pack(found)) == found
@@ -116,23 +115,23 @@ PAYLOADS = {
 
 
 @pytest.mark.parametrize("name", PAYLOADS)
-def test_a_spoilt_payload_costs_no_more_memory_than_a_good_one_may(
-    name: str, spoilers: Callable[[int], Spoiler], check_sentence: Callable[[Exception], None]
+def test_mutated_payload_decodes_within_memory_limit(
+    name: str, make_mutator: Callable[[int], Mutator], check_error_text: Callable[[Exception], None]
 ) -> None:
-    spoiler = spoilers(4)
+    mutator = make_mutator(4)
     tracemalloc.start()
     try:
         for _ in range(150):
             payload = PAYLOADS[name]
             header, frame = payload[:32], payload[32:]
-            spoilt = (
-                header + spoiler.spoil_bytes(frame) if spoiler.chance.random() < 0.7 else spoiler.spoil_bytes(payload)
+            mutated = (
+                header + mutator.mutate_bytes(frame) if mutator.rng.random() < 0.7 else mutator.mutate_bytes(payload)
             )
             for decode_payload in (codec.decode, torch_codec.decode):
                 try:
-                    values = decode_payload(spoilt, num_values=NUM_VALUES)
+                    values = decode_payload(mutated, num_values=NUM_VALUES)
                 except PayloadError as error:
-                    check_sentence(error)
+                    check_error_text(error)
                 else:
                     assert np.isfinite(np.asarray(values)).all()
         assert tracemalloc.get_traced_memory()[1] < DECODE_BYTES_MAX

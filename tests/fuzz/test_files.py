@@ -1,4 +1,4 @@
-"""Files and stored entries that somebody spoilt: the value that was written, or one sentence for who can mend it."""
+"""Corrupted files and stored entries are either read or rejected with a one-line error."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ from isles.workers.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, wr
 from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
 
 if TYPE_CHECKING:
-    from tests.fuzz.conftest import Spoiler
+    from tests.fuzz.conftest import Mutator
 
-Spoilers = Callable[[int], "Spoiler"]
+MakeMutator = Callable[[int], "Mutator"]
 Check = Callable[[Exception], None]
 
 EXAMPLES = 60
-"""Of each file in every run of the tests."""
-SOAKED = 5000
+"""Mutations per file in the default test run."""
+SOAK_EXAMPLES = 5000
 MODELS = {"sync": SyncSettings}
 PUBLIC = "0" * 40
-"""A key of zeros, which z85 writes so."""
+"""The all-zero key in Z85."""
 
 TOML_BOMBS = [
     b"x = " + b"[" * 50_000,
@@ -69,15 +69,15 @@ TOML_BOMBS = [
     b"",
     b"#" * (2 << 20),
 ]
-"""Numbers of thousands of digits, thousands of brackets and dots, what is no date, and what is no text."""
+"""Huge numbers, deep nesting, an invalid date and invalid text."""
 
 
-def complaint(read: Callable[[], object], check_sentence: Check, kinds: type[Exception] = UsageError) -> str:
-    """What is said against it; empty if it was read. Nothing but errors of ours come out."""
+def error_text(read: Callable[[], object], check_error_text: Check, kinds: type[Exception] = UsageError) -> str:
+    """Return the error message of `read`, or "" if it succeeds. Errors of other types propagate."""
     try:
         read()
     except kinds as error:
-        check_sentence(error)
+        check_error_text(error)
         return str(error)
     return ""
 
@@ -128,7 +128,7 @@ TOML: dict[str, tuple[Callable[[Path], bytes], str, Callable[[Path], object]]] =
     "key": (key_text, "a.key", read_client_key),
     "allow-list": (allow_text, ALLOW_LIST_FILE, lambda path: read_allow_list(path.parent)),
 }
-"""What is in a good file, what it is called, and who reads it."""
+"""Kind -> builder of valid content, file name and reader."""
 
 
 def put(path: Path, data: bytes) -> Path:
@@ -137,96 +137,96 @@ def put(path: Path, data: bytes) -> Path:
     return path
 
 
-def spoil_lines(spoiler: Spoiler, text: bytes) -> bytes:
-    """A value of some line becomes another thing, or the bytes are spoilt."""
-    if spoiler.chance.random() < 0.5:
-        return spoiler.spoil_bytes(text)
+def mutate_lines(mutator: Mutator, text: bytes) -> bytes:
+    """Replace the value on one line, or mutate the bytes."""
+    if mutator.rng.random() < 0.5:
+        return mutator.mutate_bytes(text)
     values = [
         b"true", b"-1", b"nan", b"inf", b"1e400", b"[]", b"[1, [2]]", b"{a = {}}", b'""', b'"../../x"', b"9" * 30,
         b'"\\u0000"', b"1979-05-27", b"'''x\n\ny'''", b'"' + b"x" * 3000 + b'"', b"0xfffffffffffffffffff",
     ]  # fmt: skip
     lines = text.splitlines()
-    place = spoiler.chance.randrange(len(lines))
-    name = lines[place].split(b"=")[0]
-    lines[place] = name + b"= " + spoiler.chance.choice(values)
+    position = mutator.rng.randrange(len(lines))
+    name = lines[position].split(b"=")[0]
+    lines[position] = name + b"= " + mutator.rng.choice(values)
     return b"\n".join(lines) + b"\n"
 
 
 @pytest.mark.parametrize("kind", TOML)
-def test_a_good_file_is_read(kind: str, tmp_path: Path, check_sentence: Check) -> None:
+def test_valid_file_is_read(kind: str, tmp_path: Path, check_error_text: Check) -> None:
     make, name, read = TOML[kind]
     path = put(tmp_path / name, make(tmp_path))
-    assert complaint(lambda: read(path), check_sentence) == ""
+    assert error_text(lambda: read(path), check_error_text) == ""
 
 
 @pytest.mark.parametrize("kind", TOML)
-def test_a_spoilt_file_is_read_or_refused_in_a_sentence(
-    kind: str, tmp_path: Path, spoilers: Spoilers, check_sentence: Check
+def test_mutated_file_is_read_or_rejected(
+    kind: str, tmp_path: Path, make_mutator: MakeMutator, check_error_text: Check
 ) -> None:
     make, name, read = TOML[kind]
-    text, spoiler = make(tmp_path), spoilers(5)
+    text, mutator = make(tmp_path), make_mutator(5)
     refused = 0
     for _ in range(EXAMPLES):
-        path = put(tmp_path / name, spoil_lines(spoiler, text))
-        said = complaint(lambda path=path: read(path), check_sentence)  # type: ignore[misc]
-        assert not said or PUBLIC not in said, "a key is repeated by nobody"
-        refused += bool(said)
+        path = put(tmp_path / name, mutate_lines(mutator, text))
+        message = error_text(lambda path=path: read(path), check_error_text)  # type: ignore[misc]
+        assert not message or PUBLIC not in message, "errors must not contain a key"
+        refused += bool(message)
     assert refused > EXAMPLES // 4
 
 
 @pytest.mark.parametrize("bomb", range(len(TOML_BOMBS)))
 @pytest.mark.parametrize("kind", TOML)
-def test_no_text_is_a_bomb(kind: str, bomb: int, tmp_path: Path, check_sentence: Check) -> None:
+def test_toml_bomb_is_handled(kind: str, bomb: int, tmp_path: Path, check_error_text: Check) -> None:
     path = put(tmp_path / TOML[kind][1], TOML_BOMBS[bomb])
-    complaint(lambda: TOML[kind][2](path), check_sentence)
+    error_text(lambda: TOML[kind][2](path), check_error_text)
 
 
 @pytest.mark.parametrize("text", ["9" * 5000, "0x" + "f" * 9000, "[" * 50_000, "{a=" * 9000, "nan", "\0", "\ud800"])
-def test_a_flag_or_variable_is_no_bomb(text: str, check_sentence: Check) -> None:
+def test_bomb_in_flag_or_variable_is_handled(text: str, check_error_text: Check) -> None:
     for models, key in ((MODELS, "sync.interval_steps"), ({"task": CustomTaskSettings}, "task.x")):
-        stated = [Override(key, text, "--x")]
-        complaint(lambda models=models, stated=stated: resolve(models, flags=stated), check_sentence)  # type: ignore[misc]
+        overrides = [Override(key, text, "--x")]
+        error_text(lambda models=models, overrides=overrides: resolve(models, flags=overrides), check_error_text)  # type: ignore[misc]
 
 
 # ------------------------------------------------------------------------------------------- manifests and run records
 
 
-def test_a_spoilt_manifest_is_refused_in_a_sentence(
-    run_record: RunRecord, spoilers: Spoilers, check_sentence: Check
+def test_mutated_manifest_round_trips_or_is_rejected(
+    run_record: RunRecord, make_mutator: MakeMutator, check_error_text: Check
 ) -> None:
-    spoiler, good = spoilers(6), run_record.manifest
+    mutator, good = make_mutator(6), run_record.manifest
     tree = json.loads(good)
     for _ in range(EXAMPLES * 2):
-        spoilt = json.dumps(plain(spoiler.spoil_tree(tree)), separators=(",", ":"), sort_keys=True)
-        if spoiler.chance.random() < 0.3:
-            spoilt = spoiler.spoil_bytes(good.encode()).decode(errors="replace")
+        mutated = json.dumps(to_json_value(mutator.mutate_tree(tree)), separators=(",", ":"), sort_keys=True)
+        if mutator.rng.random() < 0.3:
+            mutated = mutator.mutate_bytes(good.encode()).decode(errors="replace")
         try:
-            manifest = Manifest.from_text(spoilt)
+            manifest = Manifest.from_text(mutated)
         except MessageError as error:
-            check_sentence(error)
+            check_error_text(error)
         else:
-            assert manifest.to_text() == spoilt
+            assert manifest.to_text() == mutated
 
 
 @pytest.mark.parametrize("text", ["[" * 100_000, "9" * 5000, '{"format":1e999}', "\ud800", "null", ""])
-def test_no_manifest_is_a_bomb(text: str, check_sentence: Check) -> None:
-    assert complaint(lambda: Manifest.from_text(text), check_sentence, MessageError)
+def test_manifest_bomb_is_rejected(text: str, check_error_text: Check) -> None:
+    assert error_text(lambda: Manifest.from_text(text), check_error_text, MessageError)
 
 
-def plain(tree: Any) -> Any:
-    """What JSON can hold of it."""
+def to_json_value(tree: Any) -> Any:
+    """Convert a tree to values that JSON can represent."""
     if isinstance(tree, dict):
-        return {str(key): plain(value) for key, value in tree.items()}
+        return {str(key): to_json_value(value) for key, value in tree.items()}
     if isinstance(tree, list | tuple):
-        return [plain(value) for value in tree]
+        return [to_json_value(value) for value in tree]
     return tree if isinstance(tree, str | int | float | None) else repr(tree)
 
 
-def test_a_spoilt_run_record_is_another_one_or_invalid(run_record: RunRecord, spoilers: Spoilers) -> None:
-    spoiler, tree = spoilers(7), json.loads(run_record.model_dump_json())
+def test_mutated_run_record_round_trips_or_is_rejected(run_record: RunRecord, make_mutator: MakeMutator) -> None:
+    mutator, tree = make_mutator(7), json.loads(run_record.model_dump_json())
     for _ in range(EXAMPLES):
         try:
-            record = RunRecord.model_validate_json(json.dumps(plain(spoiler.spoil_tree(tree))))
+            record = RunRecord.model_validate_json(json.dumps(to_json_value(mutator.mutate_tree(tree))))
         except ValidationError:
             continue
         assert RunRecord.model_validate_json(record.model_dump_json()) == record
@@ -235,34 +235,34 @@ def test_a_spoilt_run_record_is_another_one_or_invalid(run_record: RunRecord, sp
         )
 
 
-# ------------------------------------------------------------------------------------------------- entries of the index
+# -------------------------------------------------------------------------------------------------------- index entries
 
 
-def test_a_spoilt_entry_of_the_index_is_named(
-    every_message: tuple[Message, ...], spoilers: Spoilers, check_sentence: Check
+def test_mutated_index_entry_is_read_or_reported(
+    sample_messages: tuple[Message, ...], make_mutator: MakeMutator, check_error_text: Check
 ) -> None:
-    spoiler = spoilers(8)
-    [offer] = [message for message in every_message if isinstance(message, Offer)]
-    [reply] = [message for message in every_message if isinstance(message, VersionReply)]
+    mutator = make_mutator(8)
+    [offer] = [message for message in sample_messages if isinstance(message, Offer)]
+    [reply] = [message for message in sample_messages if isinstance(message, VersionReply)]
     contribution, info = encode(offer.contribution), encode_version(reply.head)
     for _ in range(EXAMPLES):
-        row = spoil_packed(spoiler, contribution)
-        complaint(lambda row=row: decode(Contribution, row, "a row"), check_sentence, DamagedEntryError)  # type: ignore[misc]
-        first, second = spoil_packed(spoiler, info[0]), spoil_packed(spoiler, info[1])
+        row = mutate_packed(mutator, contribution)
+        error_text(lambda row=row: decode(Contribution, row, "a row"), check_error_text, DamagedEntryError)  # type: ignore[misc]
+        first, second = mutate_packed(mutator, info[0]), mutate_packed(mutator, info[1])
         for parts in ((first, info[1]), (info[0], second)):
             read = lambda parts=parts: decode_version(parts[0], 0, 2, parts[1])  # noqa: E731
-            if not complaint(read, check_sentence, DamagedEntryError):
+            if not error_text(read, check_error_text, DamagedEntryError):
                 assert isinstance(read(), VersionInfo)
 
 
-def spoil_packed(spoiler: Spoiler, data: bytes) -> bytes:
-    if spoiler.chance.random() < 0.4:
-        return spoiler.spoil_bytes(data)
-    tree = spoiler.spoil_tree(msgpack.unpackb(data, use_list=False, strict_map_key=False))
+def mutate_packed(mutator: Mutator, data: bytes) -> bytes:
+    if mutator.rng.random() < 0.4:
+        return mutator.mutate_bytes(data)
+    tree = mutator.mutate_tree(msgpack.unpackb(data, use_list=False, strict_map_key=False))
     try:
         packed: bytes = msgpack.packb(tree)
     except (TypeError, ValueError):
-        return spoiler.spoil_bytes(data)
+        return mutator.mutate_bytes(data)
     return packed
 
 
@@ -273,54 +273,54 @@ OPEN = ContributionId("us-0", 0, "ab" * 8, 3)
 
 @pytest.fixture
 def checkpoint(tmp_path: Path) -> Path:
-    """The folder of a good one."""
-    books = (FragmentSyncState(0, base=4, open=OpenContribution(OPEN, 20, 2, 1.5)), FragmentSyncState(1, base=5))
-    made = Checkpoint(
+    """The folder of a valid checkpoint."""
+    states = (FragmentSyncState(0, base=4, open=OpenContribution(OPEN, 20, 2, 1.5)), FragmentSyncState(1, base=5))
+    saved = Checkpoint(
         learner="us-0", run="toy", manifest_digest="d" * 64, incarnation="ab" * 8, num_steps=12, tokens=480,
-        cursor={3: 17}, books=books, thetas={0: torch.ones(2), 1: torch.zeros(3)},
+        cursor={3: 17}, books=states, thetas={0: torch.ones(2), 1: torch.zeros(3)},
         anchors={0: torch.ones(2)}, residuals={}, payloads={OPEN: b"payload"},
         lives={"s": torch.ones(1, dtype=torch.bfloat16)}, lags={"s": torch.zeros(1)}, buffers={"n": torch.tensor(7)},
         optimizer_name="AdamW",
         optimizer_state={"state": {0: {"step": torch.tensor(3.0)}}, "param_groups": [{"betas": (0.9, 0.99)}]},
     )  # fmt: skip
-    write_checkpoint(tmp_path, made)
+    write_checkpoint(tmp_path, saved)
     return tmp_path
 
 
-def read(folder: Path, check_sentence: Check) -> Checkpoint | None:
+def read(folder: Path, check_error_text: Check) -> Checkpoint | None:
     log = ListLogger()
     try:
         found = read_checkpoint(folder, learner="us-0", run="toy", manifest_digest="d" * 64, log=log)
     except UsageError as error:
-        check_sentence(error)
+        check_error_text(error)
         return None
     for _, _, fields in log.records:
-        check_sentence(Exception(fields["text"]))
+        check_error_text(Exception(fields["text"]))
     assert (found is None) == (len(log.records) == 1)
     return found
 
 
 def put_index(folder: Path, text: bytes) -> None:
-    """With the digest that it must have: whoever spoils it knows how."""
+    """Write the index with a matching digest, so that the parser sees the mutation."""
     (folder / INDEX_NAME).write_bytes(digest_of(text).encode() + b"\n" + text + b"\n")
 
 
-def test_a_checkpoint_with_a_spoilt_index_is_read_or_reported(
-    checkpoint: Path, spoilers: Spoilers, check_sentence: Check
+def test_mutated_checkpoint_index_is_read_or_reported(
+    checkpoint: Path, make_mutator: MakeMutator, check_error_text: Check
 ) -> None:
-    spoiler = spoilers(9)
+    mutator = make_mutator(9)
     good = (checkpoint / INDEX_NAME).read_bytes().split(b"\n")[1]
     tree = json.loads(good)
-    assert read(checkpoint, check_sentence) is not None
+    assert read(checkpoint, check_error_text) is not None
     for number in range(EXAMPLES):
         if number % 4 == 0:
-            put_index(checkpoint, spoiler.spoil_bytes(good))
+            put_index(checkpoint, mutator.mutate_bytes(good))
         elif number % 4 == 1:
-            state = plain(spoiler.spoil_tree(tree["optimizer_state"]))
+            state = to_json_value(mutator.mutate_tree(tree["optimizer_state"]))
             put_index(checkpoint, json.dumps({**tree, "optimizer_state": state}).encode())
         else:
-            put_index(checkpoint, json.dumps(plain(spoiler.spoil_tree(tree))).encode())
-        read(checkpoint, check_sentence)
+            put_index(checkpoint, json.dumps(to_json_value(mutator.mutate_tree(tree))).encode())
+        read(checkpoint, check_error_text)
 
 
 @pytest.mark.parametrize(
@@ -330,10 +330,10 @@ def test_a_checkpoint_with_a_spoilt_index_is_read_or_reported(
         {"tensor": []}, {"tensor": {"x": 1}}, {"tensor": "../x"}, {"other": [1]}, 5, [1],
     ],
 )  # fmt: skip
-def test_an_optimizer_of_another_form_is_reported(checkpoint: Path, state: Any, check_sentence: Check) -> None:
+def test_malformed_optimizer_state_is_reported(checkpoint: Path, state: Any, check_error_text: Check) -> None:
     tree = json.loads((checkpoint / INDEX_NAME).read_bytes().split(b"\n")[1])
     put_index(checkpoint, json.dumps({**tree, "optimizer_state": state}).encode())
-    assert read(checkpoint, check_sentence) is None
+    assert read(checkpoint, check_error_text) is None
 
 
 def put_tensors(folder: Path, data: bytes) -> None:
@@ -342,14 +342,14 @@ def put_tensors(folder: Path, data: bytes) -> None:
     put_index(folder, json.dumps({**tree, "tensors_digest": digest_of(data)}).encode())
 
 
-def test_a_checkpoint_with_spoilt_tensors_is_read_or_reported(
-    checkpoint: Path, spoilers: Spoilers, check_sentence: Check
+def test_mutated_checkpoint_tensors_are_read_or_reported(
+    checkpoint: Path, make_mutator: MakeMutator, check_error_text: Check
 ) -> None:
     [path] = checkpoint.glob("*.safetensors")
-    good, spoiler = path.read_bytes(), spoilers(10)
+    good, mutator = path.read_bytes(), make_mutator(10)
     for _ in range(EXAMPLES):
-        put_tensors(checkpoint, spoiler.spoil_bytes(good))
-        read(checkpoint, check_sentence)
+        put_tensors(checkpoint, mutator.mutate_bytes(good))
+        read(checkpoint, check_error_text)
 
 
 @pytest.mark.parametrize(
@@ -357,34 +357,34 @@ def test_a_checkpoint_with_spoilt_tensors_is_read_or_reported(
     [{"theta.x": torch.ones(1)}, {"payload.0": torch.ones(2, dtype=torch.bfloat16)}, {"theta.0": None},
      {".": torch.ones(1)}, {"theta.-1": torch.ones(1)}, {"payload.0": torch.ones(2, 2)}],
 )  # fmt: skip
-def test_tensors_that_belong_to_nothing_are_reported_or_left_alone(
-    checkpoint: Path, change: dict[str, torch.Tensor | None], check_sentence: Check
+def test_unexpected_tensors_are_reported_or_ignored(
+    checkpoint: Path, change: dict[str, torch.Tensor | None], check_error_text: Check
 ) -> None:
     [path] = checkpoint.glob("*.safetensors")
     tensors = {name: one for name, one in {**load_file(path), **change}.items() if one is not None}
     put_tensors(checkpoint, save(tensors))
-    read(checkpoint, check_sentence)
+    read(checkpoint, check_error_text)
 
 
-def test_a_checkpoint_names_no_file_outside_its_folder(checkpoint: Path, check_sentence: Check) -> None:
+def test_checkpoint_cannot_name_a_file_outside_its_folder(checkpoint: Path, check_error_text: Check) -> None:
     tree = json.loads((checkpoint / INDEX_NAME).read_bytes().split(b"\n")[1])
     [path] = checkpoint.glob("*.safetensors")
     outside = checkpoint.parent / "outside.safetensors"
     path.rename(outside)
     for name in ("../outside.safetensors", str(outside), "..", "", "\0"):
         put_index(checkpoint, json.dumps({**tree, "tensors_file": name}).encode())
-        assert read(checkpoint, check_sentence) is None
+        assert read(checkpoint, check_error_text) is None
     os.replace(outside, path)
 
 
-# ---------------------------------------------------------------------------------------------------------------- more
+# ----------------------------------------------------------------------------------------------------------------- soak
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", TOML)
-def test_many_more_spoilt_files(kind: str, tmp_path: Path, spoilers: Spoilers, check_sentence: Check) -> None:
+def test_mutated_files_soak(kind: str, tmp_path: Path, make_mutator: MakeMutator, check_error_text: Check) -> None:
     make, name, read_one = TOML[kind]
-    text, spoiler = make(tmp_path), spoilers(11)
-    for _ in range(SOAKED):
-        path = put(tmp_path / name, spoil_lines(spoiler, text))
-        complaint(lambda path=path: read_one(path), check_sentence)  # type: ignore[misc]
+    text, mutator = make(tmp_path), make_mutator(11)
+    for _ in range(SOAK_EXAMPLES):
+        path = put(tmp_path / name, mutate_lines(mutator, text))
+        error_text(lambda path=path: read_one(path), check_error_text)  # type: ignore[misc]

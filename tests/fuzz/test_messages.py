@@ -1,4 +1,4 @@
-"""Headers from strangers: a message, or one sentence about what is wrong, within bounded memory."""
+"""Untrusted headers give a message or a one-line error, within bounded memory."""
 
 from __future__ import annotations
 
@@ -15,50 +15,59 @@ from isles.proto.errors import MessageError
 from isles.proto.messages import Message, pack, unpack
 
 if TYPE_CHECKING:
-    from tests.fuzz.conftest import Spoiler
+    from tests.fuzz.conftest import Mutator
 
 BOMB_BYTES_MAX = 160 << 20
-"""Most memory that reading one header may take, the longest one included: HEADER_VALUES_MAX values of 60 bytes and 8
-more where they are listed, their 8 MiB twice, and a third to spare."""
+"""Memory limit for parsing any header.
 
-Spoilers = Callable[[int], "Spoiler"]
+It allows HEADER_VALUES_MAX values of 60 bytes plus an 8-byte reference each, two copies of the 8 MiB header, and a
+margin of one third.
+"""
+
+MakeMutator = Callable[[int], "Mutator"]
 
 
-def read(header: bytes, check_sentence: Callable[[Exception], None]) -> Message | None:
-    """The message, which comes back as it was; or None for what is refused in a sentence."""
+def read(header: bytes, check_error_text: Callable[[Exception], None]) -> Message | None:
+    """Return the message after checking that it round-trips, or None if the header is rejected."""
     try:
         message = unpack(header)
     except MessageError as error:
-        check_sentence(error)
+        check_error_text(error)
         return None
     assert unpack(pack(message)) == message
     return message
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_spoilt_message_is_another_message_or_refused(
-    spoilers: Spoilers, every_message: tuple[Message, ...], check_sentence: Callable[[Exception], None], seed: int
+def test_mutated_message_round_trips_or_is_rejected(
+    make_mutator: MakeMutator,
+    sample_messages: tuple[Message, ...],
+    check_error_text: Callable[[Exception], None],
+    seed: int,
 ) -> None:
-    spoiler, num_read = spoilers(seed), 0
+    mutator, num_read = make_mutator(seed), 0
     for _ in range(12):
-        for message in every_message:
-            num_read += read(spoiler.spoil_message(message), check_sentence) is not None
-    assert num_read > 20, "some of them are no longer spoilt enough to be refused"
+        for message in sample_messages:
+            num_read += read(mutator.mutate_message(message), check_error_text) is not None
+    assert num_read > 20, "some mutated messages must remain valid"
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(100, 110))
-def test_many_more_spoilt_messages(
-    spoilers: Spoilers, every_message: tuple[Message, ...], check_sentence: Callable[[Exception], None], seed: int
+def test_mutated_messages_soak(
+    make_mutator: MakeMutator,
+    sample_messages: tuple[Message, ...],
+    check_error_text: Callable[[Exception], None],
+    seed: int,
 ) -> None:
-    spoiler = spoilers(seed)
+    mutator = make_mutator(seed)
     for _ in range(1000):
-        for message in every_message:
-            read(spoiler.spoil_message(message), check_sentence)
+        for message in sample_messages:
+            read(mutator.mutate_message(message), check_error_text)
 
 
 @given(data=st.binary(max_size=300))
-def test_random_bytes_are_refused_or_a_message(data: bytes) -> None:
+def test_random_bytes_round_trip_or_are_rejected(data: bytes) -> None:
     for header in (data, b"\x92\x01\x80" + data, b"\x92\x05\x81\xa5steps" + data):
         try:
             message = unpack(header)
@@ -103,7 +112,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << 10)
 """
 
 
-def test_no_header_takes_more_memory_than_is_stated() -> None:
+def test_header_bombs_stay_within_memory_limit() -> None:
     done = subprocess.run([sys.executable, "-P", "-c", BOMBS], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
     assert int(done.stdout) <= BOMB_BYTES_MAX

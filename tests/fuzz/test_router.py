@@ -1,5 +1,4 @@
-"""The broker's core among clients that know every message and keep no rule: it counts what they cost, makes no mistake,
-and those who keep the rules go on."""
+"""Fuzz the broker's state machine with hostile clients: quotas hold, and honest clients make progress."""
 
 from __future__ import annotations
 
@@ -44,9 +43,9 @@ from isles.proto.run_record import RunRecord
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 if TYPE_CHECKING:
-    from tests.fuzz.conftest import Spoiler
+    from tests.fuzz.conftest import Mutator
 
-Spoilers = Callable[[int], "Spoiler"]
+MakeMutator = Callable[[int], "Mutator"]
 
 SETTINGS = RoutingSettings(
     chunk_bytes=4096,
@@ -67,14 +66,14 @@ KEYS: dict[str, tuple[str, KeyRole]] = {
     "v": ("evil-operator", "operator"),
     "r": ("evil-relay", "relay"),
 }
-"""The first three keep the rules. An outer's key decides what the model becomes, so no outer is among the hostile."""
+"""The first three are honest. No outer is hostile, since an outer's key controls the model anyway."""
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)
 
 
 def open_run(run_record: RunRecord) -> BrokerHarness:
     allowed = AllowList(keys=tuple(AllowedKey(name=n, role=r, public=letter * 40) for letter, (n, r) in KEYS.items()))
-    stage = BrokerHarness(SETTINGS, allowed=allowed)
-    admin = stage.member("operator", "admin", key="a" * 40)
+    broker = BrokerHarness(SETTINGS, allowed=allowed)
+    admin = broker.client("operator", "admin", key="a" * 40)
     admin.join()
     for data in PARAMETERS:
         assert isinstance(admin.send(Upload(blob=blob_of(data)), data), Stored)
@@ -83,75 +82,75 @@ def open_run(run_record: RunRecord) -> BrokerHarness:
         for number, data in enumerate(PARAMETERS)
     )
     assert isinstance(admin.ask(Init(run_record=run_record, versions=versions)), Initialised)
-    return stage
+    return broker
 
 
-class Hostile:
-    """One process with a key that is let in: says anything in any session that it ever saw, forges the others'."""
+class HostileClient:
+    """A client with an allowed key that sends arbitrary messages, also in other clients' sessions."""
 
     def __init__(
-        self, stage: BrokerHarness, letter: str, spoiler: Spoiler, known: list[Any], samples: tuple[Message, ...]
+        self, broker: BrokerHarness, letter: str, mutator: Mutator, known: list[Any], samples: tuple[Message, ...]
     ) -> None:
-        self.stage, self.letter, self.spoiler, self.known, self.samples = stage, letter, spoiler, known, samples
+        self.broker, self.letter, self.mutator, self.known, self.samples = broker, letter, mutator, known, samples
         self.num_incarnations = 0
-        self.said: list[tuple[Message, bytes | None, Channel]] = []
-        self.come()
+        self.history: list[tuple[Message, bytes | None, Channel]] = []
+        self.reconnect()
 
-    def come(self) -> None:
-        chance = self.spoiler.chance
+    def reconnect(self) -> None:
+        rng = self.mutator.rng
         self.num_incarnations += 1
-        role = {"w": "worker", "v": chance.choice(("operator", "evaluator")), "r": "worker"}[self.letter]
-        name = chance.choice(("honest", "outer", "evil-1", "evil-2", "evil-3", f"evil-{self.num_incarnations}", ""))
-        incarnation = chance.choice(("aa" * 8, f"{ord(self.letter):08x}{self.num_incarnations:08x}"))
-        self.member = self.stage.member(role, name, incarnation, key=self.letter * 40)  # type: ignore[arg-type]
-        self.member.join()
+        role = {"w": "worker", "v": rng.choice(("operator", "evaluator")), "r": "worker"}[self.letter]
+        name = rng.choice(("honest", "outer", "evil-1", "evil-2", "evil-3", f"evil-{self.num_incarnations}", ""))
+        incarnation = rng.choice(("aa" * 8, f"{ord(self.letter):08x}{self.num_incarnations:08x}"))
+        self.client = self.broker.client(role, name, incarnation, key=self.letter * 40)  # type: ignore[arg-type]
+        self.client.join()
 
     def act(self) -> None:
-        chance = self.spoiler.chance
-        match chance.randrange(10):
+        rng = self.mutator.rng
+        match rng.randrange(10):
             case 0:
-                self.come()
+                self.reconnect()
             case 1:
-                self.say_header(self.spoiler.spoil_message(chance.choice(self.samples)))
+                self.deliver_header(self.mutator.mutate_message(rng.choice(self.samples)))
             case 2 | 3:
-                self.say(chance.choice(self.samples))
-            case 4 if self.said:
-                self.say_again(*chance.choice(self.said))
+                self.deliver(rng.choice(self.samples))
+            case 4 if self.history:
+                self.replay(*rng.choice(self.history))
             case 5:
-                data = chance.randbytes(chance.choice((1, 4096, 30_000)))
-                learner = chance.choice((self.member.id or "evil-1", "honest"))
-                name = ContributionId(learner, 0, self.member.incarnation, chance.randrange(9))
-                offer = offer_of(name, data, chance.choice((0, 0, 9)))
-                self.say(chance.choice((Upload(blob=blob_of(data)), offer)))
+                data = rng.randbytes(rng.choice((1, 4096, 30_000)))
+                learner = rng.choice((self.client.id or "evil-1", "honest"))
+                name = ContributionId(learner, 0, self.client.incarnation, rng.randrange(9))
+                offer = offer_of(name, data, rng.choice((0, 0, 9)))
+                self.deliver(rng.choice((Upload(blob=blob_of(data)), offer)))
             case 6 | 7:
-                open_ones = [*self.stage.router.state.uploads._open, 1, 2**53 - 1]
-                chunk = Chunk(transfer=chance.choice(open_ones), offset=chance.choice((0, 4096, 8192, 2**53 - 1)))
-                self.say(chunk, bytes(chance.choice((0, 1, 4096, 4097, 60_000))), Channel.BULK)
+                open_ones = [*self.broker.router.state.uploads._open, 1, 2**53 - 1]
+                chunk = Chunk(transfer=rng.choice(open_ones), offset=rng.choice((0, 4096, 8192, 2**53 - 1)))
+                self.deliver(chunk, bytes(rng.choice((0, 1, 4096, 4097, 60_000))), Channel.BULK)
             case 8:
-                digest = chance.choice(sorted(self.stage.index.digests()))
-                self.say(Fetch(transfer=chance.randrange(4), digest=digest, credit_chunks=1024), channel=Channel.BULK)
+                digest = rng.choice(sorted(self.broker.index.digests()))
+                self.deliver(Fetch(transfer=rng.randrange(4), digest=digest, credit_chunks=1024), channel=Channel.BULK)
             case _:
-                offset = chance.choice((1, 24, 960, 4096, 8192, 2**53 - 1))
-                self.say(Credit(transfer=chance.randrange(4), offset=offset), channel=Channel.BULK)
+                offset = rng.choice((1, 24, 960, 4096, 8192, 2**53 - 1))
+                self.deliver(Credit(transfer=rng.randrange(4), offset=offset), channel=Channel.BULK)
 
-    def say(self, message: Message, payload: bytes | None = None, channel: Channel | None = None) -> None:
-        chance = self.spoiler.chance
-        session = chance.choice((self.member.session, self.member.session, *self.known, "00" * 16))
-        spoken = message.model_copy(update={"session": session, "request": chance.randrange(1000)})
-        self.say_again(spoken, payload, channel or chance.choice((Channel.CONTROL, Channel.CONTROL, Channel.BULK)))
+    def deliver(self, message: Message, payload: bytes | None = None, channel: Channel | None = None) -> None:
+        rng = self.mutator.rng
+        session = rng.choice((self.client.session, self.client.session, *self.known, "00" * 16))
+        stamped = message.model_copy(update={"session": session, "request": rng.randrange(1000)})
+        self.replay(stamped, payload, channel or rng.choice((Channel.CONTROL, Channel.CONTROL, Channel.BULK)))
 
-    def say_again(self, message: Message, payload: bytes | None, channel: Channel) -> None:
-        self.said.append((message, payload, channel))
-        arrival = MessageArrived(channel, self.member.connection, unpack(pack(message)), payload, self.letter * 40)
-        self.stage.hear(arrival)
+    def replay(self, message: Message, payload: bytes | None, channel: Channel) -> None:
+        self.history.append((message, payload, channel))
+        arrival = MessageArrived(channel, self.client.connection, unpack(pack(message)), payload, self.letter * 40)
+        self.broker.handle(arrival)
 
-    def say_header(self, header: bytes) -> None:
+    def deliver_header(self, header: bytes) -> None:
         try:
             message = unpack(header)
         except MessageError as error:
-            self.stage.hear(GarbageArrived(Channel.CONTROL, self.member.connection, str(error), self.letter * 40))
+            self.broker.handle(GarbageArrived(Channel.CONTROL, self.client.connection, str(error), self.letter * 40))
         else:
-            self.say(message)
+            self.deliver(message)
 
 
 def offer_of(name: ContributionId, data: bytes, base: int) -> Offer:
@@ -162,18 +161,18 @@ def offer_of(name: ContributionId, data: bytes, base: int) -> Offer:
     )
 
 
-class Honest:
-    """A worker and an outer that do their work: one contribution, one version, and so on."""
+class HonestClients:
+    """A worker and an outer that turn one contribution into one version in each round."""
 
-    def __init__(self, stage: BrokerHarness) -> None:
-        self.stage = stage
-        self.worker = stage.member("worker", "honest", "ab" * 8, key="h" * 40)
-        self.outer = stage.member("outer", "outer", "cd" * 8, key="o" * 40)
+    def __init__(self, broker: BrokerHarness) -> None:
+        self.broker = broker
+        self.worker = broker.client("worker", "honest", "ab" * 8, key="h" * 40)
+        self.outer = broker.client("outer", "outer", "cd" * 8, key="o" * 40)
         self.worker.join()
         self.outer.join()
         self.version = 0
 
-    def go_on(self) -> None:
+    def run_round(self) -> None:
         answer = self.outer.ask(Lease(fragments=(0, 1)))
         assert isinstance(answer, Leased)
         data = f"delta on version {self.version} ".encode() * 300
@@ -181,57 +180,59 @@ class Honest:
         assert isinstance(self.finish(self.worker, offer_of(name, data, self.version), data), Accepted)
         update = f"update to version {self.version + 1} ".encode() * 300
         assert isinstance(self.finish(self.outer, Upload(blob=blob_of(update)), update), Stored)
-        ingredient = MergeInput(
+        merge_input = MergeInput(
             id=name, digest=blob_of(data).digest, base_version=self.version, tokens=10, steps=1, weight=1.0
         )
-        recipe = MergeRecord(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64)
+        merge_record = MergeRecord(
+            ingredients=(merge_input,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64
+        )
         commit = Commit(
             commit_id=f"{self.version:016x}", fragment=0, epoch=answer.epochs[0], base_version=self.version,
-            parameters_digest="1" * 64, update=blob_of(update), recipe=recipe,
+            parameters_digest="1" * 64, update=blob_of(update), recipe=merge_record,
         )  # fmt: skip
         assert isinstance(self.outer.ask(commit), Committed)
         self.version += 1
         assert isinstance(self.finish(self.worker, offer_of(name, data, self.version - 1), data), Merged)
         assert self.fetch(blob_of(update)) == update
 
-    def finish(self, member: FakeClient, ask: Message, data: bytes) -> Message:
-        """Sends, while the disk takes its time; the last answer."""
-        before = len(self.stage.sent)
-        member.send(ask, data)
+    def finish(self, client: FakeClient, ask: Message, data: bytes) -> Message:
+        """Upload while disk I/O is delayed, and return the last reply."""
+        before = len(self.broker.sent)
+        client.send(ask, data)
         for _ in range(50):
-            final = [one.message for one in self.stage.sent[before:] if one.connection == member.connection][-1]
+            final = [one.message for one in self.broker.sent[before:] if one.connection == client.connection][-1]
             if isinstance(final, Accepted | Stored | Merged):
                 return final
-            self.stage.work()
-            member.send(ask, data)
+            self.broker.run_disk_io()
+            client.send(ask, data)
         return final
 
     def fetch(self, blob: BlobRef) -> bytes:
-        """What a blob holds, taken chunk by chunk."""
-        data, before = b"", len(self.stage.sent)
-        self.worker.say(Fetch(transfer=1 << 40, digest=blob.digest), channel=Channel.BULK)
+        """Download a blob chunk by chunk."""
+        data, before = b"", len(self.broker.sent)
+        self.worker.deliver(Fetch(transfer=1 << 40, digest=blob.digest), channel=Channel.BULK)
         for _ in range(200):
-            self.stage.work()
-            for send in self.stage.sent[before:]:
+            self.broker.run_disk_io()
+            for send in self.broker.sent[before:]:
                 if send.connection == self.worker.connection and isinstance(send.message, Chunk):
                     assert send.message.offset == len(data)
                     data += bytes(send.payload or b"")
-            before = len(self.stage.sent)
+            before = len(self.broker.sent)
             if len(data) == blob.size_bytes:
                 break
-            self.worker.say(Credit(transfer=1 << 40, offset=len(data)), channel=Channel.BULK)
-        self.worker.say(Credit(transfer=1 << 40, offset=len(data)), channel=Channel.BULK)
+            self.worker.deliver(Credit(transfer=1 << 40, offset=len(data)), channel=Channel.BULK)
+        self.worker.deliver(Credit(transfer=1 << 40, offset=len(data)), channel=Channel.BULK)
         return data
 
 
-def check_bounds(stage: BrokerHarness) -> None:
-    """What docs/concepts/security.md promises of the memory, by the orders that really wait, not by the books alone."""
-    state, settings = stage.router.state, stage.settings
-    each_way = max(settings.flight_bytes_max // 2, len(KEYS) * settings.chunk_bytes)
-    assert sum(len(one.payload) for one in stage.waiting if isinstance(one, WriteChunk)) <= each_way
-    assert sum(one.num_bytes for one in stage.waiting if isinstance(one, ReadChunk)) <= each_way
-    assert state.uploads.memory.total <= each_way
-    assert state.downloads.memory.total <= each_way
+def check_bounds(broker: BrokerHarness) -> None:
+    """Check the documented memory bounds against both the queued disk instructions and the broker's counters."""
+    state, settings = broker.router.state, broker.settings
+    direction_bytes_max = max(settings.flight_bytes_max // 2, len(KEYS) * settings.chunk_bytes)
+    assert sum(len(one.payload) for one in broker.waiting if isinstance(one, WriteChunk)) <= direction_bytes_max
+    assert sum(one.num_bytes for one in broker.waiting if isinstance(one, ReadChunk)) <= direction_bytes_max
+    assert state.uploads.memory.total <= direction_bytes_max
+    assert state.downloads.memory.total <= direction_bytes_max
     for name, _ in KEYS.values():
         assert sum(one.key_name == name for one in state.sessions) <= settings.sessions_per_key_max
         assert state.membership.num_active_of(name) <= settings.learners_per_key_max
@@ -240,77 +241,79 @@ def check_bounds(stage: BrokerHarness) -> None:
     assert len(state.sessions._by_identity) == len(state.sessions._by_token)
 
 
-def play(seed: int, num_acts: int, run_record: RunRecord, spoiler: Spoiler, samples: tuple[Message, ...]) -> None:
-    chance = random.Random(seed)
-    stage = open_run(run_record)
-    honest = Honest(stage)
+def fuzz(seed: int, num_acts: int, run_record: RunRecord, mutator: Mutator, samples: tuple[Message, ...]) -> None:
+    rng = random.Random(seed)
+    broker = open_run(run_record)
+    honest = HonestClients(broker)
     known = [honest.worker.session, honest.outer.session]
-    enemies = [Hostile(stage, letter, spoiler, known, samples) for letter in "wwvvr"]
-    stage.is_disk_slow = True
+    hostile = [HostileClient(broker, letter, mutator, known, samples) for letter in "wwvvr"]
+    broker.is_disk_slow = True
     for number in range(num_acts):
-        chance.choice(enemies).act()
-        check_bounds(stage)
+        rng.choice(hostile).act()
+        check_bounds(broker)
         if number % 40 == 0:
-            honest.go_on()
-            check_bounds(stage)
-        if chance.random() < 0.2:
-            stage.work()
-        if chance.random() < 0.05:
-            stage.advance(0.5)
-            honest.outer.say(Lease(fragments=(0, 1)))
+            honest.run_round()
+            check_bounds(broker)
+        if rng.random() < 0.2:
+            broker.run_disk_io()
+        if rng.random() < 0.05:
+            broker.advance(0.5)
+            honest.outer.deliver(Lease(fragments=(0, 1)))
     for _ in range(5):
-        stage.work()
-    head = stage.index.head(0)
+        broker.run_disk_io()
+    head = broker.index.head(0)
     assert head is not None
-    assert (head.version, head.tokens_total) == (honest.version, 10 * honest.version), "the books hold what was done"
-    other = stage.index.head(1)
+    assert (head.version, head.tokens_total) == (honest.version, 10 * honest.version), "totals are exact"
+    other = broker.index.head(1)
     assert other is not None
     assert other.version == 0
-    assert stage.index.row("honest", 0) is not None
-    assert not any(isinstance(one.message, Error) and one.message.code == "internal" for one in stage.sent)
-    stage.advance(SETTINGS.session_idle_seconds + SETTINGS.upload_idle_seconds)
-    stage.work()
-    state = stage.router.state
-    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "everything is given back"
+    assert broker.index.row("honest", 0) is not None
+    assert not any(isinstance(one.message, Error) and one.message.code == "internal" for one in broker.sent)
+    broker.advance(SETTINGS.session_idle_seconds + SETTINGS.upload_idle_seconds)
+    broker.run_disk_io()
+    state = broker.router.state
+    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "all memory is released"
     assert list(state.sessions) == []
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_whatever_others_say_the_honest_go_on_and_the_books_are_right(
-    seed: int, run_record: RunRecord, spoilers: Spoilers, every_message: tuple[Message, ...]
+def test_honest_clients_progress_among_hostile_ones(
+    seed: int, run_record: RunRecord, make_mutator: MakeMutator, sample_messages: tuple[Message, ...]
 ) -> None:
-    play(seed, 400, run_record, spoilers(seed), every_message)
+    fuzz(seed, 400, run_record, make_mutator(seed), sample_messages)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(100, 140))
-def test_the_same_for_much_longer(
-    seed: int, run_record: RunRecord, spoilers: Spoilers, every_message: tuple[Message, ...]
+def test_hostile_clients_soak(
+    seed: int, run_record: RunRecord, make_mutator: MakeMutator, sample_messages: tuple[Message, ...]
 ) -> None:
-    play(seed, 5000, run_record, spoilers(seed), every_message)
+    fuzz(seed, 5000, run_record, make_mutator(seed), sample_messages)
 
 
-def test_a_fetch_that_is_begun_again_and_again_orders_no_more_than_its_share(run_record: RunRecord) -> None:
-    stage = open_run(run_record)
-    worker = stage.member("worker", "evil-1", "ee" * 8, key="w" * 40)
+def test_restarted_fetch_stays_within_its_memory_quota(run_record: RunRecord) -> None:
+    broker = open_run(run_record)
+    worker = broker.client("worker", "evil-1", "ee" * 8, key="w" * 40)
     worker.join()
-    stage.is_disk_slow = True
+    broker.is_disk_slow = True
     for _ in range(500):
-        worker.say(Fetch(transfer=1, digest=blob_of(PARAMETERS[0]).digest, credit_chunks=1024), channel=Channel.BULK)
-        worker.say(Credit(transfer=1, offset=len(PARAMETERS[0])), channel=Channel.BULK)
-    assert sum(one.num_bytes for one in stage.waiting) <= stage.router.state.downloads.memory.share_bytes
+        worker.deliver(
+            Fetch(transfer=1, digest=blob_of(PARAMETERS[0]).digest, credit_chunks=1024), channel=Channel.BULK
+        )
+        worker.deliver(Credit(transfer=1, offset=len(PARAMETERS[0])), channel=Channel.BULK)
+    assert sum(one.num_bytes for one in broker.waiting) <= broker.router.state.downloads.memory.share_bytes
 
 
-def test_credit_for_what_was_not_sent_is_none(run_record: RunRecord) -> None:
-    stage = open_run(run_record)
-    admin = stage.member("operator", "admin", "ad" * 8, key="a" * 40)
+def test_credit_for_unsent_chunks_is_ignored(run_record: RunRecord) -> None:
+    broker = open_run(run_record)
+    admin = broker.client("operator", "admin", "ad" * 8, key="a" * 40)
     admin.join()
     data = bytes(200_000)
     assert isinstance(admin.send(Upload(blob=blob_of(data)), data), Stored)
-    worker = stage.member("worker", "evil-1", "ee" * 8, key="w" * 40)
+    worker = broker.client("worker", "evil-1", "ee" * 8, key="w" * 40)
     worker.join()
-    stage.is_disk_slow = True
-    worker.say(Fetch(transfer=1, digest=blob_of(data).digest, credit_chunks=2), channel=Channel.BULK)
+    broker.is_disk_slow = True
+    worker.deliver(Fetch(transfer=1, digest=blob_of(data).digest, credit_chunks=2), channel=Channel.BULK)
     for offset in range(4096, len(data), 4096):
-        worker.say(Credit(transfer=1, offset=offset), channel=Channel.BULK)
-    assert [one.offset for one in stage.waiting] == [0], "a chunk was ordered, and has not been sent"
+        worker.deliver(Credit(transfer=1, offset=offset), channel=Channel.BULK)
+    assert [one.offset for one in broker.waiting] == [0], "only the first chunk is queued"

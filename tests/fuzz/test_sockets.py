@@ -1,5 +1,4 @@
-"""The three ports of a broker process under fire from strangers and from a key that is let in: it stays small, and an
-honest client gets its answers all the while."""
+"""Fuzz a broker process's three ports, with and without a key: memory stays bounded and an honest client is served."""
 
 from __future__ import annotations
 
@@ -29,18 +28,21 @@ from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 
 if TYPE_CHECKING:
-    from tests.fuzz.conftest import Spoiler
+    from tests.fuzz.conftest import Mutator
 
 WAIT_SECONDS = 60.0
-"""Far above what anything takes here."""
+"""Timeout of every wait, far above the normal duration."""
 BROKER_BYTES_MAX = 400 << 20
-"""Resident memory that the broker of these tests may ever have had: 80 MiB of its own; one header as it is read; 16 of
-the longest messages on control that wait unread; and what its sockets hold of everything else."""
+"""Limit on the broker's peak resident memory.
+
+It allows an 80 MiB baseline, one header being parsed, 16 unread control messages of maximum size, and the other socket
+buffers.
+"""
 HONEST = "honest"
 HOSTILE = "hostile"
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01"
-OPENINGS = [
+PREAMBLES = [
     b"",
     b"\xff",
     b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -61,12 +63,15 @@ OPENINGS = [
     GREETING + b"\xff" * 20 + bytes(32),
     b"\xff" + bytes(8) + b"\x7f\x00\x00" + b"CURVE".ljust(20, b"\0") + bytes(32),
 ]
-"""How strangers may begin: with silence, other protocols, half a greeting, other mechanisms, other versions of CURVE,
-commands that come too early, and lengths that are lies."""
+"""First bytes of unauthenticated connections.
+
+They cover silence, other protocols, a partial greeting, other mechanisms and CURVE versions, premature commands and
+false lengths.
+"""
 
 
 class Target:
-    """A broker process with keys, one client that keeps the rules, and sockets of one that does not."""
+    """A broker process with keys, an honest client, and a hostile client's sockets."""
 
     def __init__(self, folder: Path) -> None:
         self.keys = KeyFolder(folder / "keys")
@@ -99,28 +104,28 @@ class Target:
                 self._started.set()
 
     def dial(self, channel: Channel) -> zmq.Socket[bytes]:
-        """A socket of the hostile key."""
-        dialled = self.context.socket(zmq.XSUB if channel is Channel.EVENTS else zmq.DEALER)
-        dialled.linger = 0
-        dialled.sndtimeo = 5000
-        configure_curve_client(dialled, self.hostile_key, self.hostile_key.broker[0])
-        dialled.connect(self.address.of(channel))
-        return dialled
+        """Connect a socket with the hostile key."""
+        client = self.context.socket(zmq.XSUB if channel is Channel.EVENTS else zmq.DEALER)
+        client.linger = 0
+        client.sndtimeo = 5000
+        configure_curve_client(client, self.hostile_key, self.hostile_key.broker[0])
+        client.connect(self.address.of(channel))
+        return client
 
     def check_honest(self) -> None:
-        """The honest one asks, and is answered."""
+        """Check that the honest client gets a reply."""
         clock = SystemClock()
         deadline = clock.now() + WAIT_SECONDS
         self.honest.ask(AskHeads())
         while clock.now() < deadline:
-            for news in self.honest.poll(0.5):
-                if isinstance(news, Answered):
-                    assert isinstance(news.reply, Heads)
+            for event in self.honest.poll(0.5):
+                if isinstance(event, Answered):
+                    assert isinstance(event.reply, Heads)
                     return
         pytest.fail("the honest client was not answered")
 
     def wait_for(self, event: str) -> None:
-        """Until the broker has logged it."""
+        """Wait until the broker logs the event."""
         clock = SystemClock()
         deadline = clock.now() + WAIT_SECONDS
         while event not in self.events():
@@ -128,14 +133,14 @@ class Target:
             self.honest.poll(0.05)
 
     def check(self) -> None:
-        """All is well: the honest one is answered, the broker small, and no mistake was made."""
+        """Check that the broker serves the honest client, stays within its memory limit and logs no internal error."""
         self.check_honest()
         assert self.process.poll() is None
         assert self.peak_bytes() <= BROKER_BYTES_MAX
         assert [line for line in self.logs if '"internal"' in line or "Traceback" in line] == []
 
     def peak_bytes(self) -> int:
-        """The most memory that the broker has ever had."""
+        """Return the broker's peak resident memory."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         [peak] = [line for line in status.splitlines() if line.startswith("VmHWM:")]
         return int(peak.split()[1]) << 10
@@ -155,120 +160,120 @@ class Target:
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
-    """One for all tests here: whatever was done to it before, it has to bear what comes."""
-    made = Target(tmp_path_factory.mktemp("target"))
-    yield made
-    made.close()
+    """One broker for the module, so that the effects of the tests accumulate."""
+    broker = Target(tmp_path_factory.mktemp("target"))
+    yield broker
+    broker.close()
 
 
-def knock(port: int, opening: bytes) -> socket.socket:
-    stranger = socket.create_connection(("127.0.0.1", port))
+def connect_raw(port: int, preamble: bytes) -> socket.socket:
+    peer = socket.create_connection(("127.0.0.1", port))
     with suppress(OSError):
-        stranger.sendall(opening)
-    return stranger
+        peer.sendall(preamble)
+    return peer
 
 
-# ----------------------------------------------------------------------------------------------------------- strangers
+# ------------------------------------------------------------------------------------------------ unauthenticated peers
 
 
-def test_strangers_who_begin_in_any_way_disturb_nobody(target: Target) -> None:
-    strangers = [knock(port, opening) for opening in OPENINGS for port in target.ports]
+def test_invalid_handshakes_are_harmless(target: Target) -> None:
+    peers = [connect_raw(port, preamble) for preamble in PREAMBLES for port in target.ports]
     target.check()
-    for stranger in strangers:
-        stranger.close()
+    for peer in peers:
+        peer.close()
     target.check()
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_strangers_who_send_random_bytes_disturb_nobody(target: Target, seed: int) -> None:
-    chance = random.Random(seed)
+def test_unauthenticated_random_bytes_are_harmless(target: Target, seed: int) -> None:
+    rng = random.Random(seed)
     for _ in range(60):
-        opening = chance.choice(OPENINGS)
-        garbage = opening[: chance.randrange(len(opening) + 1)] + chance.randbytes(chance.choice((0, 9, 300, 5000)))
-        knock(chance.choice(target.ports), garbage).close()
+        preamble = rng.choice(PREAMBLES)
+        garbage = preamble[: rng.randrange(len(preamble) + 1)] + rng.randbytes(rng.choice((0, 9, 300, 5000)))
+        connect_raw(rng.choice(target.ports), garbage).close()
     target.check()
 
 
-def test_connections_that_never_speak_cost_little(target: Target) -> None:
+def test_silent_connections_use_little_memory(target: Target) -> None:
     before = target.peak_bytes()
-    silent = [knock(port, b"") for port in target.ports for _ in range(200)]
+    silent = [connect_raw(port, b"") for port in target.ports for _ in range(200)]
     target.check()
     assert target.peak_bytes() - before < 64 << 20
     for one in silent:
         one.close()
 
 
-def test_a_client_without_a_key_or_with_a_name_and_password_gets_nothing_through(target: Target) -> None:
+def test_null_and_plain_clients_are_harmless(target: Target) -> None:
     for has_password in (False, True):
         for channel in (Channel.CONTROL, Channel.BULK):
-            dialled = target.context.socket(zmq.DEALER)
-            dialled.linger = 0
+            client = target.context.socket(zmq.DEALER)
+            client.linger = 0
             if has_password:
-                dialled.plain_username, dialled.plain_password = b"admin", b"admin"
-            dialled.connect(target.address.of(channel))
+                client.plain_username, client.plain_password = b"admin", b"admin"
+            client.connect(target.address.of(channel))
             for _ in range(20):
                 with suppress(zmq.Again):
-                    dialled.send_multipart([b"x", b"y"], zmq.DONTWAIT)
+                    client.send_multipart([b"x", b"y"], zmq.DONTWAIT)
             target.check()
-            dialled.close()
+            client.close()
 
 
-# ------------------------------------------------------------------------------------------- a key that is let in
+# -------------------------------------------------------------------------------------------------- authenticated peers
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
-def test_random_frames_of_a_key_that_is_let_in_disturb_nobody(
-    target: Target, channel: Channel, spoilers: Callable[[int], Spoiler], every_message: tuple[Message, ...]
+def test_authenticated_random_frames_are_harmless(
+    target: Target, channel: Channel, make_mutator: Callable[[int], Mutator], sample_messages: tuple[Message, ...]
 ) -> None:
-    spoiler, dialled = spoilers(3), target.dial(channel)
-    chance = spoiler.chance
+    mutator, client = make_mutator(3), target.dial(channel)
+    rng = mutator.rng
     for _ in range(300):
-        frames = [spoiler.spoil_message(chance.choice(every_message))]
-        frames += [chance.randbytes(chance.choice((0, 1, 5000))) for _ in range(chance.choice((0, 0, 1, 2, 5)))]
-        dialled.send_multipart(frames)
-    dialled.send_multipart([b""] * 400)
-    dialled.send_multipart([b"x" * 1000] * 400)
+        frames = [mutator.mutate_message(rng.choice(sample_messages))]
+        frames += [rng.randbytes(rng.choice((0, 1, 5000))) for _ in range(rng.choice((0, 0, 1, 2, 5)))]
+        client.send_multipart(frames)
+    client.send_multipart([b""] * 400)
+    client.send_multipart([b"x" * 1000] * 400)
     target.wait_for("message.refused")
     target.check()
-    dialled.close()
+    client.close()
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
-def test_a_frame_that_is_too_long_costs_its_sender_the_connection(target: Target, channel: Channel) -> None:
-    dialled = target.dial(channel)
-    dialled.send(b"x" * (20 << 20), copy=False)
+def test_oversized_frame_is_harmless(target: Target, channel: Channel) -> None:
+    client = target.dial(channel)
+    client.send(b"x" * (20 << 20), copy=False)
     target.check()
-    dialled.close()
+    client.close()
 
 
-def test_long_messages_that_come_faster_than_they_are_read_wait_in_their_sender(target: Target) -> None:
-    dialled = target.dial(Channel.CONTROL)
-    dialled.sndtimeo = 0
+def test_large_message_flood_stays_within_memory_limit(target: Target) -> None:
+    client = target.dial(Channel.CONTROL)
+    client.sndtimeo = 0
     header = b"\x92\x20\x81\xa1x\xc5" + b"x" * (7 << 20)
     for _ in range(100):
         with suppress(zmq.Again):
-            dialled.send(header)
+            client.send(header)
     target.check()
-    dialled.close()
+    client.close()
 
 
-def test_subscriptions_to_other_things_are_forgotten_before_they_fill_the_memory(target: Target) -> None:
-    """All of these at once would take libzmq some 700 MB."""
-    chance = random.Random(1)
-    dialled = target.dial(Channel.EVENTS)
+def test_subscription_flood_stays_within_memory_limit(target: Target) -> None:
+    """Keeping all these subscriptions would cost libzmq about 700 MB."""
+    rng = random.Random(1)
+    client = target.dial(Channel.EVENTS)
     for number in range(3000):
-        dialled.send(b"\x01" + number.to_bytes(4, "big") + chance.randbytes(3000))
+        client.send(b"\x01" + number.to_bytes(4, "big") + rng.randbytes(3000))
     target.check()
-    dialled.close()
+    client.close()
 
 
 @pytest.mark.soak
-def test_the_same_for_much_longer(
-    target: Target, spoilers: Callable[[int], Spoiler], every_message: tuple[Message, ...]
+def test_sockets_soak(
+    target: Target, make_mutator: Callable[[int], Mutator], sample_messages: tuple[Message, ...]
 ) -> None:
     for seed in range(20):
-        test_strangers_who_send_random_bytes_disturb_nobody(target, seed)
+        test_unauthenticated_random_bytes_are_harmless(target, seed)
         for channel in (Channel.CONTROL, Channel.BULK):
-            test_random_frames_of_a_key_that_is_let_in_disturb_nobody(target, channel, spoilers, every_message)
+            test_authenticated_random_frames_are_harmless(target, channel, make_mutator, sample_messages)
     for _ in range(5):
-        test_subscriptions_to_other_things_are_forgotten_before_they_fill_the_memory(target)
+        test_subscription_flood_stays_within_memory_limit(target)

@@ -1,4 +1,4 @@
-"""The broker as a process of its own over ZeroMQ: kills, garbage, strangers, restarts."""
+"""The broker as a process over ZeroMQ: kills, garbage, refused clients and restarts."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ PARAMETERS = b"parameters " * 1000
 
 
 class BrokerProcess:
-    """`isles broker` on a folder; started, killed and started again."""
+    """`isles broker` on a folder. It can be killed and restarted."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -83,7 +83,7 @@ class BrokerProcess:
             if self.logs[-1]["event"] == "broker.started":
                 self._started.set()
 
-    def end(self, number: signal.Signals = signal.SIGKILL) -> int:
+    def stop(self, number: signal.Signals = signal.SIGKILL) -> int:
         assert self._process is not None
         assert self._reader is not None
         self._process.send_signal(number)
@@ -107,49 +107,49 @@ def broker(tmp_path: Path) -> Iterator[BrokerProcess]:
     process = BrokerProcess(tmp_path / "store")
     yield process
     if process.is_running:
-        process.end()
+        process.stop()
 
 
 @pytest.fixture
 def connect() -> Iterator[Callable[..., Connection]]:
-    """Makes connections, which are closed in the end."""
-    made: list[Connection] = []
+    """Return a factory of connections, which are closed when the test ends."""
+    connections: list[Connection] = []
 
     def run(address: Address, role: Any = "worker", name: str = "us-1", **fields: Any) -> Connection:
         hello = Hello(role=role, id=name, incarnation="ab" * 8, **fields)
-        made.append(Connection(hello, ZmqClient(address), SystemClock()))
-        return made[-1]
+        connections.append(Connection(hello, ZmqClient(address), SystemClock()))
+        return connections[-1]
 
     yield run
-    for connection in made:
+    for connection in connections:
         connection.close()
 
 
-def wait(connection: Connection, is_wanted: Callable[[Any], bool]) -> Any:
-    """The next piece of news that is wanted."""
+def wait(connection: Connection, predicate: Callable[[Any], bool]) -> Any:
+    """Wait for the next matching event."""
     clock = SystemClock()
     deadline = clock.now() + WAIT_SECONDS
     while clock.now() < deadline:
-        for news in connection.poll(1.0):
-            if is_wanted(news):
-                return news
+        for event in connection.poll(1.0):
+            if predicate(event):
+                return event
     raise AssertionError("nothing came")
 
 
 def take_answers(connection: Connection, num_wanted: int) -> list[Message]:
-    """At least so many answers, and all that came with the last of them: one poll may bring several."""
+    """Collect at least `num_wanted` replies. One poll may return several."""
     clock = SystemClock()
     deadline = clock.now() + WAIT_SECONDS
     answers: list[Message] = []
     while len(answers) < num_wanted:
         assert clock.now() < deadline, f"{len(answers)} of {num_wanted} answers came"
-        answers += [news.reply for news in connection.poll(1.0) if isinstance(news, Answered)]
+        answers += [event.reply for event in connection.poll(1.0) if isinstance(event, Answered)]
     return answers
 
 
 def ask(connection: Connection, message: Message, payload: bytes | None = None) -> Message:
     connection.ask(message, payload)
-    answered = wait(connection, lambda news: isinstance(news, Answered) and news.ask is message)
+    answered = wait(connection, lambda event: isinstance(event, Answered) and event.ask is message)
     reply: Message = answered.reply
     return reply
 
@@ -191,17 +191,15 @@ def contribution_of(learner: str, fragment: int, data: bytes) -> Contribution:
 
 def fetch(connection: Connection, blob: BlobRef) -> bytes:
     connection.fetch(blob, bytes_max=1 << 30)
-    news = wait(connection, lambda news: isinstance(news, Fetched | FetchFailed))
-    assert isinstance(news, Fetched), news
-    return bytes(news.data)
+    event = wait(connection, lambda event: isinstance(event, Fetched | FetchFailed))
+    assert isinstance(event, Fetched), event
+    return bytes(event.data)
 
 
 @pytest.mark.slow
-def test_no_acknowledged_contribution_is_lost_by_kill_9_at_any_moment(
-    broker: BrokerProcess, connect: Callable[..., Connection]
-) -> None:
-    chance = random.Random(20)
-    promised: dict[ContributionId, bytes] = {}
+def test_sigkill_loses_no_acknowledged_contribution(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
+    rng = random.Random(20)
+    acknowledged: dict[ContributionId, bytes] = {}
     for attempt in range(NUM_KILLS):
         connection = connect(broker.start(), name=f"us-{attempt}")
         welcome(connection)
@@ -209,31 +207,31 @@ def test_no_acknowledged_contribution_is_lost_by_kill_9_at_any_moment(
             initialise(connection)
         offered = {}
         for fragment in range(NUM_FRAGMENTS):
-            data = chance.randbytes(chance.choice([3_000, 400_000, 1_500_000]))
+            data = rng.randbytes(rng.choice([3_000, 400_000, 1_500_000]))
             contribution = contribution_of(f"us-{attempt}", fragment, data)
             offered[contribution.id] = data
             connection.ask(Offer(contribution=contribution), data)
-        for answer in take_answers(connection, chance.randrange(NUM_FRAGMENTS)):
+        for answer in take_answers(connection, rng.randrange(NUM_FRAGMENTS)):
             assert isinstance(answer, Accepted)
-            promised[answer.id] = offered[answer.id]
-        broker.end(signal.SIGKILL)
+            acknowledged[answer.id] = offered[answer.id]
+        broker.stop(signal.SIGKILL)
         connection.close()
-    check_promises(broker, promised, connect)
-    assert promised
+    check_durability(broker, acknowledged, connect)
+    assert acknowledged
 
 
-def check_promises(
-    broker: BrokerProcess, promised: dict[ContributionId, bytes], connect: Callable[..., Connection]
+def check_durability(
+    broker: BrokerProcess, acknowledged: dict[ContributionId, bytes], connect: Callable[..., Connection]
 ) -> None:
-    """Everything that was promised has its row, every row has its bytes, and a start leaves nothing lying about."""
+    """Check that each acknowledged contribution has a row, each row has its blob, and no orphan file remains."""
     connection = connect(broker.start(), role="operator", name="me")
     welcome(connection)
-    for name, data in promised.items():
+    for name, data in acknowledged.items():
         assert fetch(connection, blob_of(data)) == data, name
-    broker.end(signal.SIGTERM)
+    broker.stop(signal.SIGTERM)
     store = Store.open(broker.folder)
     rows = {row.id: row for number in range(NUM_KILLS) for row in store.index.rows_of(f"us-{number}")}
-    assert {name for name in promised if rows[name].state != "pending"} == set()
+    assert {name for name in acknowledged if rows[name].state != "pending"} == set()
     for row in rows.values():
         blob = row.contribution.blob
         assert store.blobs.read(blob, 0, blob.size_bytes)
@@ -241,15 +239,13 @@ def check_promises(
     store.close()
 
 
-def test_a_stranger_and_garbage_on_every_socket_change_nothing(
-    broker: BrokerProcess, connect: Callable[..., Connection]
-) -> None:
+def test_garbage_on_every_socket_is_harmless(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
     address = broker.start()
     honest = connect(address)
     welcome(honest)
     initialise(honest)
-    chance = random.Random(7)
-    messages = [[chance.randbytes(chance.randrange(1, 300))] for _ in range(40)] + [
+    rng = random.Random(7)
+    messages = [[rng.randbytes(rng.randrange(1, 300))] for _ in range(40)] + [
         [],
         [b"", b"", b"", b""],
         [pack(AskHeads(session="nobody"))],
@@ -288,7 +284,7 @@ def test_a_stranger_and_garbage_on_every_socket_change_nothing(
     "fields",
     [{"protocol_min": (9, 0), "protocol_max": (9, 1)}, {"run": "other"}, {"manifest_digest": "d" * 64}],
 )
-def test_a_process_that_does_not_belong_here_ends_with_the_reason(
+def test_incompatible_client_is_refused(
     broker: BrokerProcess, connect: Callable[..., Connection], fields: dict[str, Any]
 ) -> None:
     address = broker.start()
@@ -297,22 +293,20 @@ def test_a_process_that_does_not_belong_here_ends_with_the_reason(
     initialise(first)
     with pytest.raises(RefusedError, match="refused this process"):
         welcome(connect(address, **fields))
-    broker.end(signal.SIGTERM)
+    broker.stop(signal.SIGTERM)
     assert "client.refused" in broker.events()
 
 
-def test_a_restarted_broker_at_the_same_address_is_found_again_and_goes_on(
-    broker: BrokerProcess, connect: Callable[..., Connection]
-) -> None:
-    address = free_ports(broker)
+def test_client_reconnects_to_a_restarted_broker(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
+    address = start_on_free_ports(broker)
     connection = connect(address)
     before = welcome(connection).broker_incarnation
     initialise(connection)
     data = bytes(range(256)) * 20_000
     connection.ask(Offer(contribution=contribution_of("us-1", 3, data)), data)
-    broker.end(signal.SIGKILL)
+    broker.stop(signal.SIGKILL)
     assert broker.start() == address
-    answered = wait(connection, lambda news: isinstance(news, Answered) and isinstance(news.ask, Offer))
+    answered = wait(connection, lambda event: isinstance(event, Answered) and isinstance(event.ask, Offer))
     assert isinstance(answered.reply, Accepted)
     heads = ask(connection, AskHeads())
     assert isinstance(heads, Heads)
@@ -321,11 +315,11 @@ def test_a_restarted_broker_at_the_same_address_is_found_again_and_goes_on(
     assert fetch(connection, blob_of(data)) == data
 
 
-def free_ports(broker: BrokerProcess) -> Address:
-    """Starts the broker on three ports in a row; another process may take them first, so it may need to try again."""
-    chance = random.Random()
+def start_on_free_ports(broker: BrokerProcess) -> Address:
+    """Start the broker on three consecutive free ports."""
+    rng = random.Random()
     for _ in range(20):
-        broker.port = chance.randrange(20_000, 32_000)
+        broker.port = rng.randrange(20_000, 32_000)
         probes: list[zmq.Socket[bytes]] = [zmq.Context.instance().socket(zmq.REP) for _ in range(3)]
         try:
             for number, probe in enumerate(probes):
@@ -339,9 +333,7 @@ def free_ports(broker: BrokerProcess) -> Address:
     raise AssertionError("no free ports")
 
 
-def test_a_second_broker_on_the_store_is_refused_and_the_first_goes_on(
-    broker: BrokerProcess, connect: Callable[..., Connection]
-) -> None:
+def test_second_broker_on_a_store_is_refused(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
     address = broker.start()
     second = subprocess.run(
         [Path(sys.executable).with_name("isles"), "broker", "--store", broker.folder, "--port", "0"],
@@ -356,14 +348,12 @@ def test_a_second_broker_on_the_store_is_refused_and_the_first_goes_on(
     assert welcome(connect(address)).run_record is None
 
 
-def test_a_broker_that_is_told_to_stop_ends_cleanly_and_keeps_its_counters(
-    broker: BrokerProcess, connect: Callable[..., Connection]
-) -> None:
+def test_graceful_stop_keeps_counters(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
     connection = connect(broker.start())
     welcome(connection)
     initialise(connection)
     fetch(connection, blob_of(PARAMETERS))
-    assert broker.end(signal.SIGTERM) == 0
+    assert broker.stop(signal.SIGTERM) == 0
     store = Store.open(broker.folder)
     assert store.index.counter("bytes_down") == len(PARAMETERS)
     store.close()

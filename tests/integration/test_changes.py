@@ -1,4 +1,4 @@
-"""A stopped run goes on with other workers, regions and settings, and loses nothing of what it had."""
+"""A stopped run resumes with other workers, regions and settings, and loses no work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CHANGES = {
 }  # fmt: skip
 
 
-def test_a_run_goes_on_under_other_settings_with_other_workers_and_rejects_nothing(small_run: Any) -> None:
+def test_resume_with_new_settings_and_workers_rejects_nothing(small_run: Any) -> None:
     process = small_run.begin("--workers=us=2", "--rounds=1000", "--keep-tape")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
     os.kill(small_run.pid("outer"), signal.SIGSTOP)  # from now on contributions stay pending
@@ -58,19 +58,19 @@ def test_a_run_goes_on_under_other_settings_with_other_workers_and_rejects_nothi
 
 
 def num_pending(run: Any) -> int:
-    """Contributions that were accepted and are in no version yet; none is rejected in this run."""
+    """Count accepted contributions that are not merged yet. This run rejects none."""
     events = run.events("broker")
     accepted = sum(one["event"] == "contribution.accepted" for one in events)
     return accepted - sum(one["participants"] for one in events if one["event"] == "round.committed")
 
 
 def check_first_merged(history: dict[str, Any]) -> None:
-    """The work of us-1, which did not come back, is in the first versions after the change."""
+    """Check that the work of us-1, which did not return, was merged after the change."""
     later = [one for part in history["fragments"] for one in part["versions"] if one["settings_epoch"] == 1]
     assert any("us-1" in one["participants"] for one in later)
 
 
-def test_a_run_whose_processes_are_started_by_hand_is_changed_by_a_command(small_run: Any, tmp_path: Path) -> None:
+def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) -> None:
     process = small_run.begin("--workers=us=1", "--rounds=1000")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 2, "round 2")
     change = ("change", "--store", small_run.store, "--set", "sync.interval_steps=24")
@@ -93,7 +93,7 @@ def test_a_run_whose_processes_are_started_by_hand_is_changed_by_a_command(small
 
 
 @pytest.mark.long
-def test_a_running_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
+def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-tape")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
     worker = small_run.pid("us-0")
@@ -121,7 +121,7 @@ def test_a_running_run_follows_a_raised_budget_and_replays(small_run: Any) -> No
     assert small_run.isles("check", small_run.run_dir).returncode == 0
 
 
-# ------------------------------------------------------------------------------------------------------- given weights
+# ------------------------------------------------------------------------------------------------------ initial weights
 
 
 def test_a_run_starts_from_the_weights_of_another(small_runs: Callable[[str], Any]) -> None:
@@ -135,10 +135,10 @@ def test_a_run_starts_from_the_weights_of_another(small_runs: Callable[[str], An
     again = second.isles(*init)
     assert again.returncode == 2
     assert "has a run already" in again.stderr
-    told = second.finish(second.start("--workers=eu=1"))
-    assert told["val_loss_first"] == summary["val_loss_last"]
-    assert told["num_fragments"] == 3
-    assert told["num_learners"] == 1
+    resumed = second.finish(second.start("--workers=eu=1"))
+    assert resumed["val_loss_first"] == summary["val_loss_last"]
+    assert resumed["num_fragments"] == 3
+    assert resumed["num_learners"] == 1
 
     other = second.isles("init", "--from", weights, "--run-dir", second.run_dir.with_name("third"), "--task.width=64")
     assert other.returncode == 2

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.integration.conftest import SmallRun
 
 RUN_SECONDS: Final = 240
-"""Far above what a run takes: a hang ends the test, not the suite."""
+"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
 LEASES = (
     "--set=broker.heartbeat_seconds=0.5", "--set=broker.learner_lease_seconds=2", "--set=broker.outer_lease_seconds=2"
@@ -35,29 +35,29 @@ def write_plan(path: Path, *faults: dict[str, Any]) -> Path:
     return path
 
 
-def unkept(report: dict[str, Any]) -> list[dict[str, Any]]:
+def unmet(report: dict[str, Any]) -> list[dict[str, Any]]:
     return [one for one in report["findings"] if one["verdict"] != "holds"]
 
 
-def disturb(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[str, Any]:
-    """A run that is disturbed once, goes on until everybody has contributed again, and ends; its report."""
+def run_with_fault(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[str, Any]:
+    """Inject one fault, wait until all workers have contributed again, stop the run and return its report."""
     plan = write_plan(run.run_dir.with_name("plan.toml"), {"at": 1.0, "kind": kind, **fault})
     process = run.begin(*FLAGS, *flags, f"--chaos={plan}")
     last = "fault.ended" if "seconds" in fault else "fault.injected"
     run.wait_for(process, lambda: run.count("chaos", last) + run.count("chaos", "fault.skipped") > 0, "the fault")
     seen = len(run.events("broker"))
 
-    def is_well() -> bool:
+    def has_recovered() -> bool:
         later = run.events("broker")[seen:]
         learners = {one["learner"] for one in later if one["event"] == "contribution.accepted"}
         return {"us-0", "eu-0"} <= learners and sum(one["event"] == "round.committed" for one in later) >= 4
 
-    run.wait_for(process, is_well, "a round of everybody after the fault")
+    run.wait_for(process, has_recovered, "a round of all workers after the fault")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=RUN_SECONDS)
     assert process.returncode == 130, out + err
     report: dict[str, Any] = json.loads((run.run_dir / "chaos.json").read_text(encoding="utf-8"))
-    assert unkept(report) == []
+    assert unmet(report) == []
     assert report["is_kept"]
     assert "every accepted contribution" in out
     assert f"fault 1 of 1: {kind}" in out
@@ -67,8 +67,8 @@ def disturb(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[str, An
 
 
 @pytest.mark.soak
-def test_a_killed_worker_comes_back_and_the_other_goes_on(small_run: SmallRun) -> None:
-    report = disturb(small_run, "kill", process="us-0")
+def test_killed_worker_restarts_while_the_other_trains(small_run: SmallRun) -> None:
+    report = run_with_fault(small_run, "kill", process="us-0")
     (restart,) = report["restarts"]
     assert restart["child"] == "us-0"
     assert restart["accepted_seconds"] > 0
@@ -76,27 +76,27 @@ def test_a_killed_worker_comes_back_and_the_other_goes_on(small_run: SmallRun) -
 
 
 @pytest.mark.soak
-def test_a_worker_that_was_frozen_beyond_its_lease_expires_and_contributes_again(small_run: SmallRun) -> None:
-    report = disturb(small_run, "freeze", process="us-0", seconds=BEYOND_THE_LEASE)
+def test_frozen_worker_expires_and_contributes_again(small_run: SmallRun) -> None:
+    report = run_with_fault(small_run, "freeze", process="us-0", seconds=BEYOND_THE_LEASE)
     assert "us-0" in [one["learner"] for one in small_run.events("broker") if one["event"] == "learner.expired"]
     assert report["restarts"] == []
 
 
-def test_an_outer_that_was_frozen_beyond_its_lease_costs_nothing_but_time(small_run: SmallRun) -> None:
-    report = disturb(small_run, "freeze", role="outer", seconds=BEYOND_THE_LEASE)
+def test_run_survives_an_outer_frozen_beyond_its_lease(small_run: SmallRun) -> None:
+    report = run_with_fault(small_run, "freeze", role="outer", seconds=BEYOND_THE_LEASE)
     assert report["restarts"] == []
 
 
 @pytest.mark.soak
-def test_a_killed_broker_costs_nobody_its_work(small_run: SmallRun) -> None:
-    report = disturb(small_run, "kill", process="broker")
+def test_killed_broker_loses_no_work(small_run: SmallRun) -> None:
+    report = run_with_fault(small_run, "kill", process="broker")
     assert [one["child"] for one in report["restarts"]] == ["broker"]
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
 @pytest.mark.soak
-def test_a_run_goes_on_after_all_its_processes_were_killed_at_once(small_run: SmallRun) -> None:
-    report = disturb(small_run, "kill-all")
+def test_run_survives_killing_all_processes(small_run: SmallRun) -> None:
+    report = run_with_fault(small_run, "kill-all")
     assert {one["child"] for one in report["restarts"]} == {"broker", "outer", "us-0", "eu-0"}
 
 
@@ -111,25 +111,25 @@ def test_a_run_goes_on_after_all_its_processes_were_killed_at_once(small_run: Sm
         ("cut", {"region": "eu", "seconds": BEYOND_THE_LEASE}),
     ],
 )
-def test_a_bad_network_costs_time_and_nothing_else(small_run: SmallRun, kind: str, fault: dict[str, Any]) -> None:
-    report = disturb(small_run, kind, **fault)
+def test_network_fault_causes_no_restart_or_reset(small_run: SmallRun, kind: str, fault: dict[str, Any]) -> None:
+    report = run_with_fault(small_run, kind, **fault)
     assert report["restarts"] == []
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
-def test_a_broker_without_room_lets_everybody_wait_and_loses_nothing(small_run: SmallRun) -> None:
-    disturb(small_run, "disk-full", seconds=20.0)  # the broker starts again first, which takes a while
+def test_full_disk_defers_uploads_and_loses_nothing(small_run: SmallRun) -> None:
+    run_with_fault(small_run, "disk-full", seconds=20.0)  # the broker starts again first, which takes a while
     refused = [one.get("code") for one in small_run.events("broker") if one["event"] == "message.refused"]
     assert "retry-after" in refused
 
 
 @pytest.mark.soak
 def test_a_corrupted_payload_does_not_stop_the_run(small_run: SmallRun) -> None:
-    report = disturb(small_run, "corrupt")
+    report = run_with_fault(small_run, "corrupt")
     assert len(report["damaged_on_purpose"]) == 1
 
 
-def test_chaos_comes_to_a_run_from_outside_and_says_what_it_cannot_do(small_run: SmallRun, tmp_path: Path) -> None:
+def test_chaos_command_attaches_to_a_run_and_refuses_invalid_plans(small_run: SmallRun, tmp_path: Path) -> None:
     process = small_run.begin(*FLAGS, "--outers=2", "--log-level=debug")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")
     holder = next(one["outer"] for one in small_run.events("broker") if one["event"] == "outer.leased")
@@ -139,7 +139,7 @@ def test_chaos_comes_to_a_run_from_outside_and_says_what_it_cannot_do(small_run:
         {"at": 0.5, "kind": "kill", "process": "us-0"},
     )
     report = small_run.ask("chaos", plan, "--run-dir", small_run.run_dir)
-    assert unkept(report) == [], "all can be told while the run goes on"
+    assert unmet(report) == [], "every guarantee can be checked during the run"
     assert [one["targets"] for one in report["faults"]] == [[holder], ["us-0"]]
     assert report["fail_overs"][0]["heir"] in {"outer", "outer-2"}
     assert report["fail_overs"][0]["committed_seconds"] > 0
@@ -147,12 +147,12 @@ def test_chaos_comes_to_a_run_from_outside_and_says_what_it_cannot_do(small_run:
     links = write_plan(tmp_path / "links.toml", {"at": 0.0, "kind": "reset"})
     refused = small_run.isles("chaos", links, "--run-dir", small_run.run_dir)
     assert (refused.returncode, "isles up --chaos PLAN" in refused.stderr) == (2, True)
-    nobody = write_plan(tmp_path / "nobody.toml", {"at": 0.0, "kind": "kill", "process": "us-7"})
-    unknown = small_run.isles("chaos", nobody, "--run-dir", small_run.run_dir)
+    unknown_plan = write_plan(tmp_path / "nobody.toml", {"at": 0.0, "kind": "kill", "process": "us-7"})
+    unknown = small_run.isles("chaos", unknown_plan, "--run-dir", small_run.run_dir)
     assert unknown.returncode == 2
     assert "it has broker, outer, outer-2, us-0, eu-0" in unknown.stderr
     found = small_run.ask("check", small_run.run_dir, "--no-replay")
-    assert [one["promise"] for one in unkept(found)] == ["the tape replays bit by bit"]
+    assert [one["promise"] for one in unmet(found)] == ["the tape replays bit by bit"]
     assert (found["is_going_on"], any(one["at_end"] for one in found["findings"])) == (True, True)
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=RUN_SECONDS)
@@ -160,7 +160,7 @@ def test_chaos_comes_to_a_run_from_outside_and_says_what_it_cannot_do(small_run:
     assert (gone.returncode, "no `isles up` is running" in gone.stderr) == (2, True)
 
 
-def test_a_new_run_whose_plan_names_a_region_that_it_has_not_does_not_start(small_run: SmallRun) -> None:
+def test_plan_with_an_unknown_region_is_refused(small_run: SmallRun) -> None:
     plan = write_plan(small_run.run_dir.with_name("plan.toml"), {"at": 0.0, "kind": "cut", "region": "asia"})
     refused = small_run.isles("up", "--run-dir", small_run.run_dir, *FLAGS, f"--chaos={plan}")
     assert refused.returncode == 2
@@ -170,28 +170,28 @@ def test_a_new_run_whose_plan_names_a_region_that_it_has_not_does_not_start(smal
 
 
 @pytest.mark.soak
-def test_a_plan_of_every_kind_completes_or_ends_at_a_payload_that_it_damaged(small_run: SmallRun) -> None:
+def test_plan_with_every_fault_kind_passes_the_audit(small_run: SmallRun) -> None:
     of_worker: dict[str, Any] = {"process": "us-0", "seconds": 3.0}
-    whom: dict[str, dict[str, Any]] = {
+    targets: dict[str, dict[str, Any]] = {
         "cut": {"region": "eu", "seconds": 3.0},
         "disk-full": {"seconds": 3.0},
         "kill": {"process": "us-0"},
     }
     faults = [
-        {"at": 5.0 * n, "kind": kind, **whom.get(kind, {} if kind in MOMENTARY_KINDS else of_worker)}
+        {"at": 5.0 * n, "kind": kind, **targets.get(kind, {} if kind in MOMENTARY_KINDS else of_worker)}
         for n, kind in enumerate([*sorted(KINDS.keys() - {"kill-all"}), "kill-all"])
     ]
     plan = write_plan(small_run.run_dir.with_name("plan.toml"), *faults)
     process = small_run.begin(*FLAGS, "--relays", f"--chaos={plan}")
 
     def is_over() -> bool:
-        begun = small_run.count("chaos", "fault.injected") + small_run.count("chaos", "fault.skipped")
-        return process.poll() is not None or begun == len(faults)
+        num_started = small_run.count("chaos", "fault.injected") + small_run.count("chaos", "fault.skipped")
+        return process.poll() is not None or num_started == len(faults)
 
     small_run.wait_for(process, is_over, "all faults")
     seen = small_run.count("broker", "round.committed")
-    goes_on = lambda: process.poll() is not None or small_run.count("broker", "round.committed") >= seen + 4  # noqa: E731
-    small_run.wait_for(process, goes_on, "rounds after the last fault")
+    has_progressed = lambda: process.poll() is not None or small_run.count("broker", "round.committed") >= seen + 4  # noqa: E731
+    small_run.wait_for(process, has_progressed, "rounds after the last fault")
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=RUN_SECONDS)
@@ -203,7 +203,7 @@ def test_a_plan_of_every_kind_completes_or_ends_at_a_payload_that_it_damaged(sma
 
 
 @pytest.mark.soak
-def test_a_damaged_payload_that_a_new_outer_needs_ends_the_run_with_one_sentence(small_run: SmallRun) -> None:
+def test_unrecoverable_payload_ends_the_run_with_one_error(small_run: SmallRun) -> None:
     process = small_run.begin(*FLAGS)
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")
     for path in (small_run.run_dir / "store" / "blobs").iterdir():
@@ -212,13 +212,13 @@ def test_a_damaged_payload_that_a_new_outer_needs_ends_the_run_with_one_sentence
     os.kill(starts[-1], signal.SIGKILL)
     out, err = process.communicate(timeout=RUN_SECONDS)
     assert process.returncode == 1, out + err
-    (sentence,) = [line for line in err.splitlines() if line.startswith("isles: ")]
-    assert "outer cannot run (exit code 6, 3 times)" in sentence
-    assert "cannot be merged any more" in sentence
-    assert small_run.count("outer", "recovery.failed") <= 12, "three outers look twice at two fragments"
+    (message,) = [line for line in err.splitlines() if line.startswith("isles: ")]
+    assert "outer cannot run (exit code 6, 3 times)" in message
+    assert "cannot be merged any more" in message
+    assert small_run.count("outer", "recovery.failed") <= 12, "three outers try twice for two fragments"
 
 
-def test_a_machine_that_crashed_resumes_at_what_was_acknowledged_and_a_lie_is_found(small_run: SmallRun) -> None:
+def test_audit_passes_after_a_crash_and_detects_a_forged_log(small_run: SmallRun) -> None:
     process = small_run.begin(*FLAGS)
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
     small_run.kill_everything(process)
@@ -230,13 +230,13 @@ def test_a_machine_that_crashed_resumes_at_what_was_acknowledged_and_a_lie_is_fo
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=RUN_SECONDS)
     found = small_run.ask("check", small_run.run_dir)
-    assert unkept(found) == []
+    assert unmet(found) == []
     assert max(one["version"] for one in small_run.events("broker") if one["event"] == "round.committed") > max(before)
 
     accepted = next(one for one in small_run.events("broker") if one["event"] == "contribution.accepted")
     with (small_run.run_dir / "logs" / "broker.jsonl").open("a", encoding="utf-8") as file:
         file.write(json.dumps({**accepted, "number": 12345}) + "\n")
-    lie = small_run.isles("check", small_run.run_dir, "--json", "--no-replay")
-    assert lie.returncode == 1
-    (broken,) = [one for one in json.loads(lie.stdout)["findings"] if one["verdict"] == "broken"]
+    result = small_run.isles("check", small_run.run_dir, "--json", "--no-replay")
+    assert result.returncode == 1
+    (broken,) = [one for one in json.loads(result.stdout)["findings"] if one["verdict"] == "broken"]
     assert "12345 was accepted and then lost" in broken["text"]

@@ -37,7 +37,7 @@ def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedP
     )
 
 
-def complaint(result: subprocess.CompletedProcess[str]) -> str:
+def error_line(result: subprocess.CompletedProcess[str]) -> str:
     """Return the one-line error on standard error."""
     assert "Traceback" not in result.stderr
     lines = [line for line in result.stderr.splitlines() if not line.startswith("{")]
@@ -56,7 +56,7 @@ def test_help_costs_little_cpu_time() -> None:
     assert min(cpu_seconds(ISLES, "--help") for _ in range(3)) < CPU_SECONDS_MAX
 
 
-def test_help_imports_nothing_of_weight() -> None:
+def test_help_imports_no_heavy_module() -> None:
     program = (
         "import sys\nfrom isles.ops.cli.main import run\ncode = run(['--help'])\n"
         "heavy = {'pydantic', 'torch', 'numpy', 'zmq', 'structlog', 'rich', 'msgpack'} & set(sys.modules)\n"
@@ -66,7 +66,7 @@ def test_help_imports_nothing_of_weight() -> None:
 
 
 @pytest.mark.parametrize("command", sorted(COMMANDS))
-def test_the_help_of_a_command_needs_no_tensor_library(command: str) -> None:
+def test_command_help_imports_no_tensor_library(command: str) -> None:
     program = (
         f"import sys\nfrom isles.ops.cli.main import run\ncode = run(['{command}', '--help'])\n"
         "heavy = {'torch', 'numpy', 'zmq', 'structlog'} & set(sys.modules)\n"
@@ -87,9 +87,7 @@ def test_the_help_of_a_command_needs_no_tensor_library(command: str) -> None:
         ("change", "change", ("sync",)),
     ],
 )
-def test_the_help_of_a_command_explains_every_setting(
-    command: str, own: str, others: tuple[str, ...], tmp_path: Path
-) -> None:
+def test_help_all_describes_every_setting(command: str, own: str, others: tuple[str, ...], tmp_path: Path) -> None:
     text = " ".join(isles(command, "--help-all", cwd=tmp_path).stdout.split())
     for section in (own, *others):
         for name, field in section_models()[section].model_fields.items() if section in section_models() else ():
@@ -99,7 +97,7 @@ def test_the_help_of_a_command_explains_every_setting(
             assert field.description[1:30] in text
 
 
-def test_every_command_is_listed_and_called_without_arguments_shows_help(tmp_path: Path) -> None:
+def test_no_arguments_shows_help_with_every_command(tmp_path: Path) -> None:
     shown = isles("--help", cwd=tmp_path).stdout
     assert all(f"  {name} " in shown for name in COMMANDS)
     bare = isles(cwd=tmp_path)
@@ -107,12 +105,12 @@ def test_every_command_is_listed_and_called_without_arguments_shows_help(tmp_pat
     assert bare.stderr == shown
 
 
-def test_the_version_is_told(tmp_path: Path) -> None:
+def test_version_flag_prints_the_version(tmp_path: Path) -> None:
     assert isles("--version", cwd=tmp_path).stdout.startswith("isles 0.")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "variables", "sentence"),
+    ("arguments", "variables", "message"),
     [
         (["bogus"], {}, "No such command 'bogus'"),
         (["worker", "--treads", "3"], {}, "No such option '--treads'"),
@@ -161,27 +159,27 @@ def test_the_version_is_told(tmp_path: Path) -> None:
         (["history", "--timeout", "0", "x"], {}, "is not a number of seconds above 0"),
     ],
 )
-def test_a_mistake_of_the_person_at_the_keyboard_is_one_sentence_and_exit_code_2(
-    arguments: list[str], variables: dict[str, str], sentence: str, tmp_path: Path
+def test_usage_error_is_one_line_with_exit_code_2(
+    arguments: list[str], variables: dict[str, str], message: str, tmp_path: Path
 ) -> None:
     result = isles(*arguments, cwd=tmp_path, **variables)
-    assert sentence in complaint(result)
+    assert message in error_line(result)
     assert result.returncode == 2
     assert result.stdout == ""
 
 
-def test_a_broker_that_does_not_answer_is_exit_code_5(tmp_path: Path) -> None:
+def test_unreachable_broker_gives_exit_code_5(tmp_path: Path) -> None:
     result = isles("status", "--broker", "tcp://127.0.0.1:1", "--timeout", "0.3", cwd=tmp_path)
     assert result.returncode == 5
-    assert "No broker answered at tcp://127.0.0.1:1 within 0.3 s" in complaint(result)
+    assert "No broker answered at tcp://127.0.0.1:1 within 0.3 s" in error_line(result)
 
 
-def test_a_file_that_is_no_model_is_refused_by_sample(tmp_path: Path) -> None:
+def test_sample_refuses_a_foreign_file(tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     path.write_bytes(b"\x08\0\0\0\0\0\0\0{}      ")
     result = isles("sample", "--model", str(path), cwd=tmp_path)
     assert result.returncode == 2
-    assert "is not a safetensors file written by isles" in complaint(result)
+    assert "is not a safetensors file written by isles" in error_line(result)
 
 
 # ------------------------------------------------------------------------------------------------------ a real process
@@ -221,7 +219,7 @@ def test_status_shows_an_answering_broker_and_exits_with_0(
     assert answer["totals"]["rounds_committed"] == 0
 
 
-def test_a_run_is_started_once_at_a_running_broker_and_its_beginning_is_listed(
+def test_init_starts_a_run_once_and_history_lists_version_0(
     broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path
 ) -> None:
     _, address = broker
@@ -236,17 +234,17 @@ def test_a_run_is_started_once_at_a_running_broker_and_its_beginning_is_listed(
     assert started.stdout.startswith("started the run given from weights.safetensors: ")
     again = isles(*init, cwd=tmp_path)
     assert again.returncode == 3
-    assert "has a run already" in complaint(again)
+    assert "has a run already" in error_line(again)
     history = json.loads(isles("history", "--broker", address, "--json", cwd=tmp_path).stdout)
     assert [[one["version"] for one in part["versions"]] for part in history["fragments"]] == [[0]] * 4
     replayed = isles("replay", "--broker", address, cwd=tmp_path)
     assert (replayed.returncode, replayed.stdout.count("nothing to recompute after version 0")) == (0, 4)
-    wide = isles("history", str(tmp_path), cwd=tmp_path)  # the folder has a store that this broker is running on
-    assert "fragment 3" in wide.stdout
+    from_folder = isles("history", str(tmp_path), cwd=tmp_path)  # the folder has a store that this broker is running on
+    assert "fragment 3" in from_folder.stdout
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_process_that_is_asked_to_stop_ends_with_0_and_says_so(
+def test_stop_signal_gives_exit_code_0_and_is_logged(
     broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path, number: signal.Signals
 ) -> None:
     process, _ = broker
@@ -256,16 +254,14 @@ def test_a_process_that_is_asked_to_stop_ends_with_0_and_says_so(
     assert (events[0], events[-1]) == ("process.started", "process.stopped")
 
 
-def test_a_second_broker_on_one_store_is_refused_in_one_sentence(
-    broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path
-) -> None:
+def test_second_broker_on_a_store_is_refused(broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path) -> None:
     result = isles("broker", "--store", str(tmp_path / "store"), "--port", "0", cwd=tmp_path)
     assert result.returncode == 2
-    assert "store" in complaint(result)
+    assert "store" in error_line(result)
     (tmp_path / "state.json").write_text("{}")  # which makes it a run folder
     exported = isles("export", "--run-dir", str(tmp_path), "--output", "x.safetensors", "--timeout", "60", cwd=tmp_path)
     assert exported.returncode == 2
-    assert complaint(exported) == complaint(result), "what its own broker says, and at once"
+    assert error_line(exported) == error_line(result), "export reports its temporary broker's error"
 
 
 def test_a_process_ends_when_its_supervisor_is_gone(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The benchmark of convergence: its arithmetic, and that a stopped campaign goes on where it was."""
+"""The convergence benchmark: its statistics, and resuming from saved results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240, cwd=ROOT)
 
 
-def test_a_difference_is_the_mean_over_the_seeds_that_both_have() -> None:
+def test_difference_averages_over_common_seeds() -> None:
     from benchmarks.convergence.results import difference
 
     found = difference({1: 2.02, 2: 2.0, 3: 9.0}, {1: 2.0, 2: 2.0, 4: 1.0})
@@ -33,14 +33,14 @@ def test_a_difference_is_the_mean_over_the_seeds_that_both_have() -> None:
     assert str(found) == "+0.50 ± 0.50 %"
 
 
-def test_one_seed_has_no_standard_error_and_none_no_difference() -> None:
+def test_difference_with_one_or_no_common_seed() -> None:
     from benchmarks.convergence.results import difference
 
     assert str(difference({1: 2.02}, {1: 2.0})) == "+1.00 %"
     assert difference({1: 2.0}, {2: 2.0}) is None
 
 
-def test_a_run_that_diverged_is_kept_and_said(tmp_path: Path) -> None:
+def test_diverged_run_is_saved_and_reported(tmp_path: Path) -> None:
     from benchmarks.convergence.results import Results, Run, difference
 
     results = Results({"num_learners": 2})
@@ -51,7 +51,7 @@ def test_a_run_that_diverged_is_kept_and_said(tmp_path: Path) -> None:
     assert str(difference(kept.losses("one"), {1: 2.0})) == "diverges"
 
 
-def test_runs_of_another_size_are_refused(tmp_path: Path) -> None:
+def test_results_of_another_size_are_refused(tmp_path: Path) -> None:
     from benchmarks.convergence.results import Results
 
     Results({"num_learners": 2}).save(tmp_path / "runs.json")
@@ -59,7 +59,7 @@ def test_runs_of_another_size_are_refused(tmp_path: Path) -> None:
         Results.load(tmp_path / "runs.json", {"num_learners": 8})
 
 
-def test_every_row_has_a_name_of_its_own_and_a_reference_in_its_group() -> None:
+def test_cases_have_unique_names_and_valid_references() -> None:
     from benchmarks.convergence.cases import CASES
 
     names = [(case.group, case.name) for case in CASES]
@@ -67,7 +67,7 @@ def test_every_row_has_a_name_of_its_own_and_a_reference_in_its_group() -> None:
     assert {(case.group, case.reference) for case in CASES if case.reference} <= set(names)
 
 
-def test_gradients_of_many_learners_are_those_of_each_alone() -> None:
+def test_batched_gradients_match_per_learner_gradients() -> None:
     import torch
 
     from benchmarks.convergence.fleet import Fleet
@@ -94,7 +94,7 @@ def test_gradients_of_many_learners_are_those_of_each_alone() -> None:
 
 
 @pytest.mark.soak
-def test_what_a_file_has_is_not_run_again(tmp_path: Path) -> None:
+def test_saved_runs_are_skipped(tmp_path: Path) -> None:
     file = tmp_path / "runs.json"
     first = run("--json", str(file), "--only", "one dies and returns, mean")
     assert first.returncode == 0, first.stderr

@@ -29,34 +29,36 @@ from support.broker_harness import blob_of
 
 HOST = "127.0.0.1"
 TIMEOUT = "1"
-"""Seconds for whatever does not answer at all; what answers does so at once."""
+"""Timeout in seconds for endpoints that never answer."""
 WAIT_SECONDS = 60.0
 PARAMETERS = bytes(range(256)) * (5 << 12)
 """5 MiB, as one fragment's parameters."""
 
 
 def examine(capsys: pytest.CaptureFixture[str], broker: str, *more: str) -> tuple[int, dict[str, Any]]:
-    """Exit code, and finding by check; one line of JSON and no traceback whatever is there."""
+    """Return the exit code and the findings by check, and require an empty standard error."""
     code = main.run(["doctor", "--broker", broker, "--timeout", TIMEOUT, "--json", *more])
     output = capsys.readouterr()
     assert output.err == ""
-    told = json.loads(output.out)
-    assert told["is_well"] is (code == 0)
-    return code, {finding["check"]: finding for finding in told["findings"]}
+    report = json.loads(output.out)
+    assert report["is_well"] is (code == 0)
+    return code, {finding["check"]: finding for finding in report["findings"]}
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Address]]:
-    """Starts a broker without a run, on free ports."""
+    """Return a function that starts a broker without a run, on free ports."""
     stop = threading.Event()
     threads = []
 
     def run(**settings: Any) -> Address:
-        made = BrokerSettings(store=tmp_path / "store", port=0, beat_seconds=0.2, **settings)
-        thread = threading.Thread(target=serve, args=(made,), kwargs={"logger": ListLogger(), "should_stop": stop})
+        broker_settings = BrokerSettings(store=tmp_path / "store", port=0, beat_seconds=0.2, **settings)
+        thread = threading.Thread(
+            target=serve, args=(broker_settings,), kwargs={"logger": ListLogger(), "should_stop": stop}
+        )
         thread.start()
         threads.append(thread)
-        path = made.store / "address"
+        path = broker_settings.store / "address"
         while not path.exists():
             assert thread.is_alive()
             thread.join(0.01)
@@ -75,12 +77,12 @@ def broker(start: Callable[..., Address]) -> Address:
 
 @pytest.fixture
 def listen() -> Iterator[Callable[[bytes | None], int]]:
-    """Opens a port whose other end says these bytes to everybody; None = it takes the connection and says nothing."""
+    """Return a function that opens a port that greets each connection with some bytes, or stays silent for None."""
     stop = threading.Event()
     listeners: list[socket.socket] = []
     threads: list[threading.Thread] = []
 
-    def talk(listener: socket.socket, words: bytes | None) -> None:
+    def accept_all(listener: socket.socket, greeting: bytes | None) -> None:
         connections = []
         while not stop.is_set():
             try:
@@ -88,15 +90,15 @@ def listen() -> Iterator[Callable[[bytes | None], int]]:
             except OSError:
                 break
             connections.append(connection)
-            if words is not None:
-                connection.sendall(words)
+            if greeting is not None:
+                connection.sendall(greeting)
         for connection in connections:
             connection.close()
 
-    def run(words: bytes | None) -> int:
+    def run(greeting: bytes | None) -> int:
         listener = socket.create_server((HOST, 0))
         listeners.append(listener)
-        threads.append(threading.Thread(target=talk, args=(listener, words)))
+        threads.append(threading.Thread(target=accept_all, args=(listener, greeting)))
         threads[-1].start()
         return int(listener.getsockname()[1])
 
@@ -111,12 +113,12 @@ def listen() -> Iterator[Callable[[bytes | None], int]]:
 
 @pytest.fixture
 def closed_port() -> int:
-    """A port on which nobody listens."""
+    """A port without a listener."""
     with socket.create_server((HOST, 0)) as listener:
         return int(listener.getsockname()[1])
 
 
-def test_a_broker_in_order_is_well_line_by_line(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
+def test_healthy_broker_passes_every_check(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
     code, found = examine(capsys, str(broker))
     assert code == 0
     assert {finding["verdict"] for finding in found.values()} <= {"ok", "warning"}
@@ -125,15 +127,15 @@ def test_a_broker_in_order_is_well_line_by_line(broker: Address, capsys: pytest.
         assert found[check]["verdict"] == "ok", found[check]
 
 
-def test_the_same_as_a_table_for_a_person(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
+def test_default_output_is_a_table(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["doctor", "--broker", str(broker), "--timeout", TIMEOUT]) == 0
     output = capsys.readouterr()
     assert "round trip" in output.out
     assert "nothing is wrong" in output.out
 
 
-def begin_run(broker: Address) -> None:
-    """Starts a run of one fragment at a broker."""
+def start_run(broker: Address) -> None:
+    """Start a run of one fragment."""
     manifest = Manifest.build([TensorSpec("weight", (len(PARAMETERS) // 4,), "float32", "parameter")], {}, 1)
     record = RunRecord(
         run="trial", seed=1, sync=SyncSettings(num_fragments=1), budget=Budget(tokens=1000),
@@ -150,16 +152,14 @@ def begin_run(broker: Address) -> None:
     connection.close()
 
 
-def test_with_a_run_the_bandwidth_is_measured_on_its_parameters(
-    broker: Address, capsys: pytest.CaptureFixture[str]
-) -> None:
-    begin_run(broker)
+def test_bandwidth_is_measured_on_the_run_parameters(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
+    start_run(broker)
     code = main.run(["doctor", "--broker", str(broker), "--timeout", TIMEOUT, "--json"])
-    told = json.loads(capsys.readouterr().out)
-    found = {finding["check"]: finding for finding in told["findings"]}
+    report = json.loads(capsys.readouterr().out)
+    found = {finding["check"]: finding for finding in report["findings"]}
     assert code == 0
-    assert told["measures"]["bytes_moved"] == len(PARAMETERS)
-    assert told["measures"]["bytes_per_second"] > 0
+    assert report["measures"]["bytes_moved"] == len(PARAMETERS)
+    assert report["measures"]["bytes_per_second"] > 0
     assert "run trial" in found["answer"]["text"]
     assert "5.24 MB in" in found["bandwidth"]["text"]
     assert "1.31 M parameters" in found["model"]["text"]
@@ -167,7 +167,7 @@ def test_with_a_run_the_bandwidth_is_measured_on_its_parameters(
 
 
 @pytest.mark.parametrize("channel", ["control", "bulk", "events"])
-def test_the_one_port_that_is_closed_is_named(
+def test_closed_port_is_named(
     channel: str, broker: Address, closed_port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ports = {"control": broker.control_port, "bulk": broker.bulk_port, "events": broker.events_port}
@@ -180,7 +180,7 @@ def test_the_one_port_that_is_closed_is_named(
 
 
 @pytest.mark.parametrize(
-    ("words", "state"),
+    ("greeting", "state"),
     [
         (b"HTTP/1.1 400 Bad Request\r\nServer: nobody\r\n\r\n", "foreign"),
         (b"\x00" * 200, "foreign"),
@@ -191,10 +191,10 @@ def test_the_one_port_that_is_closed_is_named(
     ],
     ids=["http", "zeros", "ssh", "one-byte", "nearly", "nothing"],
 )
-def test_what_is_no_broker_is_told_from_one(
-    words: bytes | None, state: str, listen: Callable[[bytes | None], int], capsys: pytest.CaptureFixture[str]
+def test_foreign_or_silent_server_is_diagnosed(
+    greeting: bytes | None, state: str, listen: Callable[[bytes | None], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    port = listen(words)
+    port = listen(greeting)
     code, found = examine(capsys, f"tcp://{HOST}:{port},{port},{port}")
     assert code == 1
     assert {found[f"port {channel}"]["verdict"] for channel in ("control", "bulk", "events")} == {"wrong"}
@@ -202,18 +202,16 @@ def test_what_is_no_broker_is_told_from_one(
 
 
 @pytest.mark.parametrize("garbage", [None, b"", b"garbage", b"\xc1" * 1000])
-def test_another_program_that_uses_zeromq_is_no_broker_whatever_it_answers(
-    garbage: bytes | None, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as stranger:
-        stranger.linger = 0
-        port = stranger.bind_to_random_port(f"tcp://{HOST}")
+def test_other_zeromq_program_is_diagnosed(garbage: bytes | None, capsys: pytest.CaptureFixture[str]) -> None:
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as foreign:
+        foreign.linger = 0
+        port = foreign.bind_to_random_port(f"tcp://{HOST}")
         stop = threading.Event()
 
         def answer() -> None:
             while not stop.is_set():
-                if garbage is not None and stranger.poll(20):
-                    stranger.send_multipart([stranger.recv_multipart()[0], garbage])
+                if garbage is not None and foreign.poll(20):
+                    foreign.send_multipart([foreign.recv_multipart()[0], garbage])
                 stop.wait(0.01)
 
         thread = threading.Thread(target=answer)
@@ -226,7 +224,7 @@ def test_another_program_that_uses_zeromq_is_no_broker_whatever_it_answers(
     assert "no broker answered" in found["answer"]["text"]
 
 
-def test_a_name_that_stands_for_nothing_is_said_first(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unresolvable_host_skips_the_port_checks(capsys: pytest.CaptureFixture[str]) -> None:
     code, found = examine(capsys, "tcp://no-such-host.invalid:7700")
     assert code == 1
     assert found["address"]["verdict"] == "wrong"
@@ -234,7 +232,7 @@ def test_a_name_that_stands_for_nothing_is_said_first(capsys: pytest.CaptureFixt
     assert "port control" not in found
 
 
-def test_an_address_that_is_none_is_refused_in_one_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_address_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["doctor", "--broker", "http://somewhere"]) == 2
     assert "Use tcp://HOST:PORT" in capsys.readouterr().err
 
@@ -244,7 +242,7 @@ def test_an_address_that_is_none_is_refused_in_one_sentence(capsys: pytest.Captu
 
 @pytest.fixture
 def keys(tmp_path: Path) -> KeyFolder:
-    """A key folder with a key of each role that looks around."""
+    """A key folder with a key for each client role."""
     folder = KeyFolder(tmp_path / "keys")
     for role in ("operator", "outer", "worker"):
         folder.add(role, role, now_unix=1)  # type: ignore[arg-type]
@@ -252,7 +250,7 @@ def keys(tmp_path: Path) -> KeyFolder:
 
 
 @pytest.mark.parametrize("role", ["operator", "outer", "worker"])
-def test_with_its_key_every_role_may_look(
+def test_every_role_can_run_the_doctor(
     role: str, start: Callable[..., Address], keys: KeyFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, found = examine(capsys, str(start(keys=keys.path)), "--key", str(keys.path / f"{role}.key"))
@@ -261,7 +259,7 @@ def test_with_its_key_every_role_may_look(
     assert ("a worker's key" in found["bandwidth"]["text"]) is (role == "worker")
 
 
-def test_a_broker_with_keys_and_none_given_says_which_file_to_give(
+def test_missing_key_names_the_flag(
     start: Callable[..., Address], keys: KeyFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, found = examine(capsys, str(start(keys=keys.path)))
@@ -270,7 +268,7 @@ def test_a_broker_with_keys_and_none_given_says_which_file_to_give(
     assert "--key FILE" in found["key"]["advice"]
 
 
-def test_a_key_and_a_broker_without_any_do_not_belong_together(
+def test_key_for_a_keyless_broker_is_diagnosed(
     broker: Address, keys: KeyFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, found = examine(capsys, str(broker), "--key", str(keys.path / "operator.key"))
@@ -278,14 +276,14 @@ def test_a_key_and_a_broker_without_any_do_not_belong_together(
     assert "has authentication disabled" in found["key"]["text"]
 
 
-def test_a_key_that_is_no_longer_allowed_is_denied_in_the_words_of_the_transport(
+def test_revoked_key_is_diagnosed(
     start: Callable[..., Address], keys: KeyFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kept = tmp_path / "kept.key"
-    kept.write_bytes((keys.path / "operator.key").read_bytes())
-    kept.chmod(0o600)
+    saved_key = tmp_path / "kept.key"
+    saved_key.write_bytes((keys.path / "operator.key").read_bytes())
+    saved_key.chmod(0o600)
     keys.revoke("operator")
-    code, found = examine(capsys, str(start(keys=keys.path)), "--key", str(kept))
+    code, found = examine(capsys, str(start(keys=keys.path)), "--key", str(saved_key))
     assert code == 1
     assert found["answer"]["verdict"] == "wrong"
     assert "allow-list" in found["answer"]["text"]

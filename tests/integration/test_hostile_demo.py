@@ -1,4 +1,4 @@
-"""The benchmark of hostile learners, in small: a stranger with a worker's key joins, lies, and is told apart."""
+"""The hostile-learner benchmark at a small size: an attacker with a worker's key joins and is rejected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PROGRAM = ROOT / "benchmarks" / "hostile_demo.py"
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_a_learner_that_lies_is_found_out_and_the_run_ends_as_without_it(tmp_path: Path) -> None:
+def test_hostile_learner_is_rejected_without_harming_others(tmp_path: Path) -> None:
     command = [sys.executable, "-P", str(PROGRAM), "--short", "--only", "finite", "--keep", str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=870, cwd=ROOT)
     assert result.returncode == 0, result.stderr
@@ -55,21 +55,23 @@ def program() -> Any:
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int4"])
-def test_a_lie_is_about_the_work_that_was_done_and_its_learner_knows_the_truth(program: Any, codec: Any) -> None:
+def test_attacker_tampers_with_the_payload_but_not_its_own_state(program: Any, codec: Any) -> None:
     tensors = describe(nn.Linear(20, 10))
     flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1))
     [count] = flat.num_values
     anchor, work = torch.full((count,), 3.0), torch.linspace(-1.0, 1.0, count)
-    lies = {}
+    tampered = {}
     for attack in ("sign-flipped", "scaled x100", "random"):
-        liar = program.Liar(attack, seed=1)
+        attacker = program.Liar(attack, seed=1)
         take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
-        sent = liar.encode_delta(Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec))
-        lies[attack] = decode(sent.payload, num_values=count)
-        with liar.installed():
+        sent = attacker.encode_delta(
+            Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec)
+        )
+        tampered[attack] = decode(sent.payload, num_values=count)
+        with attacker.installed():
             delta_buffers.add_decoded(sent.payload, subtracted := torch.zeros(count), sign=1)
         assert torch.allclose(subtracted, work, atol=0.1)
-    assert torch.allclose(lies["sign-flipped"], -work, atol=0.1)
-    assert torch.allclose(lies["scaled x100"], 100.0 * work, atol=10.0)
+    assert torch.allclose(tampered["sign-flipped"], -work, atol=0.1)
+    assert torch.allclose(tampered["scaled x100"], 100.0 * work, atol=10.0)
     norm = torch.linalg.vector_norm
-    assert torch.isclose(norm(lies["random"]), norm(work), rtol=0.05)
+    assert torch.isclose(norm(tampered["random"]), norm(work), rtol=0.05)

@@ -1,4 +1,4 @@
-"""A broker with keys over real sockets: given ids, revocation, and the operator's word."""
+"""A broker with keys over real sockets: assigned IDs, revocation and `isles unquarantine`."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from isles.workers.comm.run_record import requesting_id
 from isles.workers.identity import IDENTITY_NAME, IdentityLock, lock_assigned_id
 
 WAIT_SECONDS = 30.0
-"""Bound of every wait here; nothing takes a tenth of it unless it is broken."""
+"""Timeout of every wait, far above the normal duration."""
 
 
 class StartLogger(ListLogger):
-    """Says when a broker can be dialled."""
+    """Signals when the broker accepts connections."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class StartLogger(ListLogger):
             self.is_started.set()
 
 
-class House:
+class BrokerThread:
     """A broker in a thread of this process, and its key folder."""
 
     def __init__(self, folder: Path) -> None:
@@ -64,7 +64,7 @@ class House:
         assert self.logger.is_started.wait(WAIT_SECONDS)
         self.address = (self.store / "address").read_text(encoding="utf-8").strip()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._stop.set()
         if self._thread is not None:
             self._thread.join(WAIT_SECONDS)
@@ -91,18 +91,18 @@ class House:
 def wait_for(connection: Connection, kind: type[Any]) -> Any:
     deadline = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < deadline:
-        for news in connection.poll(0.05):
-            if isinstance(news, kind):
-                return news
+        for event in connection.poll(0.05):
+            if isinstance(event, kind):
+                return event
     raise AssertionError(f"no {kind.__name__} came")
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
-    made = House(tmp_path)
-    made.start()
-    yield made
-    made.end()
+def broker(tmp_path: Path) -> Iterator[BrokerThread]:
+    thread = BrokerThread(tmp_path)
+    thread.start()
+    yield thread
+    thread.stop()
 
 
 Closing = Callable[[Connection], Connection]
@@ -110,7 +110,7 @@ Closing = Callable[[Connection], Connection]
 
 @pytest.fixture
 def closing() -> Iterator[Closing]:
-    """Closes connections at the end."""
+    """Return a function that registers a connection to be closed when the test ends."""
     opened: list[Connection] = []
 
     def keep(connection: Connection) -> Connection:
@@ -122,49 +122,49 @@ def closing() -> Iterator[Closing]:
         connection.close()
 
 
-def test_workers_that_share_a_key_and_a_volume_get_an_id_each_and_keep_it(house: House, tmp_path: Path) -> None:
+def test_workers_sharing_a_key_and_volume_keep_distinct_ids(broker: BrokerThread, tmp_path: Path) -> None:
     volume = tmp_path / "checkpoints"
-    first, second = lock_assigned_id(volume, house.ask_for_id), lock_assigned_id(volume, house.ask_for_id)
+    first, second = lock_assigned_id(volume, broker.ask_for_id), lock_assigned_id(volume, broker.ask_for_id)
     assert {first.name, second.name} == {"service-1", "service-2"}
     assert first.folder != second.folder
-    for claim in (first, second):
-        claim.close()
-    house.end()
-    house.start()
+    for identity in (first, second):
+        identity.close()
+    broker.stop()
+    broker.start()
 
     def never(incarnation: str) -> Any:
-        raise AssertionError("an id is kept")
+        raise AssertionError("the stored ID must be reused")
 
     again = [lock_assigned_id(volume, never) for _ in range(2)]
-    assert [(claim.name, claim.rejoin, claim.folder) for claim in again] == [
-        (claim.name, claim.rejoin, claim.folder) for claim in (first, second)
+    assert [(identity.name, identity.rejoin, identity.folder) for identity in again] == [
+        (identity.name, identity.rejoin, identity.folder) for identity in (first, second)
     ]
-    third = lock_assigned_id(volume, house.ask_for_id)
+    third = lock_assigned_id(volume, broker.ask_for_id)
     assert third.name == "service-3"
-    for claim in (*again, third):
-        claim.close()
+    for identity in (*again, third):
+        identity.close()
 
 
-def test_a_key_that_is_revoked_ends_a_connection_that_stands(house: House, closing: Closing) -> None:
-    worker = closing(house.connect("us-1"))
+def test_revocation_closes_an_open_connection(broker: BrokerThread, closing: Closing) -> None:
+    worker = closing(broker.connect("us-1"))
     wait_for(worker, Welcomed)
-    carried = house.keys.path / "us-1.carried"
-    carried.write_bytes(house.key("us-1").read_bytes())
-    carried.chmod(0o600)
-    house.keys.revoke("us-1")
+    saved_key = broker.keys.path / "us-1.carried"
+    saved_key.write_bytes(broker.key("us-1").read_bytes())
+    saved_key.chmod(0o600)
+    broker.keys.revoke("us-1")
     refused = wait_for(worker, Refused)
     assert refused.code == "denied"
     assert "allow-list" in refused.text
-    carried.rename(house.key("us-1"))
-    stranger = closing(house.connect("us-1"))
-    assert wait_for(stranger, Refused).code == "denied"
+    saved_key.rename(broker.key("us-1"))
+    revoked = closing(broker.connect("us-1"))
+    assert wait_for(revoked, Refused).code == "denied"
 
 
-def test_a_key_is_exchanged_for_the_next_without_a_pause(house: House, closing: Closing) -> None:
-    worker = closing(house.connect("us-1"))
+def test_rotation_keeps_the_session(broker: BrokerThread, closing: Closing) -> None:
+    worker = closing(broker.connect("us-1"))
     wait_for(worker, Welcomed)
-    house.keys.rotate("us-1", 1)
-    newer = closing(house.connect("us-1"))
+    broker.keys.rotate("us-1", 1)
+    newer = closing(broker.connect("us-1"))
     welcome = wait_for(newer, Welcomed).welcome
     for connection in (worker, newer):
         connection.ask(AskHeads())
@@ -172,22 +172,22 @@ def test_a_key_is_exchanged_for_the_next_without_a_pause(house: House, closing: 
     assert worker.client.session == welcome.new_session, "both keys of the name open the same session"
 
 
-def test_an_operator_pardons_by_the_command_line(
-    house: House, closing: Closing, capsys: pytest.CaptureFixture[str]
+def test_operator_releases_a_learner_from_the_command_line(
+    broker: BrokerThread, closing: Closing, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    wait_for(closing(house.connect("us-1")), Welcomed)
-    reach = ("--broker", house.address, "--key")
-    assert isles(["pardon", "us-1", *reach, str(house.key("admin"))]) == 0
+    wait_for(closing(broker.connect("us-1")), Welcomed)
+    endpoint = ("--broker", broker.address, "--key")
+    assert isles(["pardon", "us-1", *endpoint, str(broker.key("admin"))]) == 0
     assert "us-1 is no longer quarantined" in capsys.readouterr().out
     for arguments, code, words in (
-        (["nobody", *reach, str(house.key("admin"))], 2, "no learner nobody"),
-        (["../x", *reach, str(house.key("admin"))], 2, "not a valid learner ID"),
-        (["us-1", *reach, str(house.key("us-1"))], RefusedError.exit_code, "has the role worker"),
+        (["nobody", *endpoint, str(broker.key("admin"))], 2, "no learner nobody"),
+        (["../x", *endpoint, str(broker.key("admin"))], 2, "not a valid learner ID"),
+        (["us-1", *endpoint, str(broker.key("us-1"))], RefusedError.exit_code, "has the role worker"),
     ):
         assert isles(["pardon", *arguments]) == code
-        complaint = capsys.readouterr().err
-        assert words in complaint
-        assert complaint.count("\n") == 1
+        error = capsys.readouterr().err
+        assert words in error
+        assert error.count("\n") == 1
 
 
 def test_a_broker_without_usable_keys_does_not_start(tmp_path: Path) -> None:
@@ -197,19 +197,19 @@ def test_a_broker_without_usable_keys_does_not_start(tmp_path: Path) -> None:
     assert not (tmp_path / "store").exists()
 
 
-# --------------------------------------------------------------------------------------------------- what is kept of it
+# ---------------------------------------------------------------------------------------------------- stored identities
 
 
-def test_an_identity_that_is_damaged_is_named_with_the_remedy(tmp_path: Path) -> None:
+def test_damaged_identity_is_reported_with_a_remedy(tmp_path: Path) -> None:
     slot = tmp_path / "_given-1"
     slot.mkdir()
     for damage in (b"", b"{", b'{"id": "../../etc", "rejoin": "ab"}', b"\xff" * 5000):
         (slot / IDENTITY_NAME).write_bytes(damage)
         with pytest.raises(UsageError, match="Delete the folder"):
-            lock_assigned_id(tmp_path, lambda _: pytest.fail("it has one"))
+            lock_assigned_id(tmp_path, lambda _: pytest.fail("no new ID may be requested"))
 
 
-def test_a_worker_that_gets_no_id_lets_go_of_its_slot(tmp_path: Path) -> None:
+def test_refused_worker_releases_its_slot(tmp_path: Path) -> None:
     def refuse(incarnation: str) -> Any:
         raise RefusedError("denied")
 
@@ -219,15 +219,15 @@ def test_a_worker_that_gets_no_id_lets_go_of_its_slot(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["_given-1"]
 
 
-def test_what_is_kept_is_readable_by_its_owner_alone(house: House, tmp_path: Path) -> None:
-    with lock_assigned_id(tmp_path / "volume", house.ask_for_id) as claim:
-        assert claim.folder is not None
-        path = claim.folder / IDENTITY_NAME
+def test_identity_file_is_private(broker: BrokerThread, tmp_path: Path) -> None:
+    with lock_assigned_id(tmp_path / "volume", broker.ask_for_id) as identity:
+        assert identity.folder is not None
+        path = identity.folder / IDENTITY_NAME
         assert path.stat().st_mode & 0o077 == 0
-        assert claim.rejoin in path.read_text(encoding="utf-8")
+        assert identity.rejoin in path.read_text(encoding="utf-8")
 
 
-def test_without_a_folder_nothing_is_kept(house: House) -> None:
-    claims: list[IdentityLock] = [lock_assigned_id(None, house.ask_for_id) for _ in range(2)]
-    assert [claim.folder for claim in claims] == [None, None]
-    assert claims[0].name != claims[1].name
+def test_identity_is_not_stored_without_a_folder(broker: BrokerThread) -> None:
+    identities: list[IdentityLock] = [lock_assigned_id(None, broker.ask_for_id) for _ in range(2)]
+    assert [identity.folder for identity in identities] == [None, None]
+    assert identities[0].name != identities[1].name

@@ -1,4 +1,4 @@
-"""Workers with unequal memory share a run, and one that runs out of memory goes on. On real processes."""
+"""Workers with unequal memory share a run, and one that runs out of memory continues. Uses real processes."""
 
 import json
 import os
@@ -87,8 +87,10 @@ def train_unequal_workers(run, base, data, held_out, limit, *flags):
 def test_qlora_workers_with_unequal_memory_survive_a_kill(small_run, tiny_model, chat_file, tmp_path):
     base = tiny_model(dtype=torch.bfloat16, hidden_size=64, intermediate_size=256, num_hidden_layers=6)
     flags = ("--load-in-4bit", "--lora-rank=16", "--optimizer=adamw_8bit", "--lr=0.003", "--epochs=5")
-    pace = ("--step-seconds=0.2", "--set=worker.log_every_seconds=1", "--set=worker.checkpoint_seconds=1")
-    train_unequal_workers(small_run, base, chat_file(), chat_file(range(50, 56), "held.jsonl"), "5MB", *flags, *pace)
+    intervals = ("--step-seconds=0.2", "--set=worker.log_every_seconds=1", "--set=worker.checkpoint_seconds=1")
+    train_unequal_workers(
+        small_run, base, chat_file(), chat_file(range(50, 56), "held.jsonl"), "5MB", *flags, *intervals
+    )
     assert small_run.isles("export", small_run.run_dir, "--merge", "--output", tmp_path / "merged").returncode == 0
     config = json.loads((tmp_path / "merged" / "config.json").read_text())
     assert (config["dtype"], config.get("quantization_config")) == ("bfloat16", None)

@@ -15,8 +15,8 @@ def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_ru
     small_run.wait_for(up, lambda: small_run.count("broker", "broker.started"), "the start")
     with RunSource(small_run.run_dir) as source:
 
-        def wait(what, is_there):
-            small_run.wait_for(up, lambda: is_there(source.view), what)
+        def wait(description, condition):
+            small_run.wait_for(up, lambda: condition(source.view), description)
             return source.view
 
         before = wait("curves", lambda view: view.eta_seconds and len(view.history.train_loss) > 1)

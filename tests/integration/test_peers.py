@@ -1,4 +1,4 @@
-"""The benchmark beside the peers: what is read off sockets and records, and that its own half runs without any peer."""
+"""The peer comparison benchmark: socket counters, cost accounting, and a run without any peer installed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "benchmarks" / "peers" / "run.py"
 PLAN = {"name": "", "index": 0, "width": 8, "record": "", "interval": 2, "num_steps": 7}
 
-TALKER = """
+SENDER = """
 import socket, sys
 with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as own:
     own.sendall(b"x" * 100_000)
@@ -32,10 +32,10 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def talker() -> Iterator[int]:
-    """A child that has sent 100,001 bytes to this process and received one; its process id."""
+def sender() -> Iterator[int]:
+    """The PID of a child that has sent 100,001 bytes to this process and received one."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        command = [sys.executable, "-c", TALKER, str(server.getsockname()[1])]
+        command = [sys.executable, "-c", SENDER, str(server.getsockname()[1])]
         with subprocess.Popen(command, stdin=subprocess.PIPE) as child:
             connection, _ = server.accept()
             with connection, connection.makefile("rb") as stream:
@@ -48,18 +48,18 @@ def talker() -> Iterator[int]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection for others")
-def test_bytes_on_the_sockets_of_a_process_are_counted(talker: int) -> None:
+def test_socket_bytes_of_a_process_are_counted(sender: int) -> None:
     from benchmarks.peers.sockets import SocketBytes
 
-    counted = SocketBytes(talker)
+    counted = SocketBytes(sender)
     assert (counted.sent, counted.received) == (100_001, 1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection for others")
-def test_what_the_processes_of_one_learner_say_to_each_other_does_not_count(talker: int) -> None:
+def test_traffic_within_a_process_tree_is_not_counted(sender: int) -> None:
     from benchmarks.peers.sockets import SocketBytes, tree
 
-    assert talker in tree(os.getpid())
+    assert sender in tree(os.getpid())
     counted = SocketBytes(os.getpid())
     assert (counted.sent, counted.received) == (0, 0)
 
@@ -73,7 +73,7 @@ def rows(*walls: float, **extra: list[Any]) -> list[Any]:
     ]
 
 
-def test_an_interval_holds_what_is_done_between_its_last_inner_step_and_the_next() -> None:
+def test_interval_includes_the_sync_after_its_last_step() -> None:
     from benchmarks.peers.plan import Plan
     from benchmarks.peers.systems import intervals
 
@@ -81,7 +81,7 @@ def test_an_interval_holds_what_is_done_between_its_last_inner_step_and_the_next
     assert [[row.step for row in one] for one in found] == [[4, 5], [6, 7]]
 
 
-def test_of_two_that_wait_for_each_other_the_later_one_says_what_a_synchronisation_costs() -> None:
+def test_peer_sync_cost_excludes_waiting_for_the_slower_learner() -> None:
     from benchmarks.peers.cost import cost_of_peer
     from benchmarks.peers.plan import Plan
 
@@ -89,7 +89,7 @@ def test_of_two_that_wait_for_each_other_the_later_one_says_what_a_synchronisati
     assert cost_of_peer([early, late], Plan(**PLAN), 1).wall == 1.0
 
 
-def test_what_isles_takes_is_divided_by_the_synchronisations_that_there_were() -> None:
+def test_isles_cost_is_divided_by_the_number_of_syncs() -> None:
     from benchmarks.peers.cost import cost_of_isles
     from benchmarks.peers.plan import Plan
     from benchmarks.peers.systems import isles
@@ -99,7 +99,7 @@ def test_what_isles_takes_is_divided_by_the_synchronisations_that_there_were() -
     assert cost_of_isles(isles(), [record, record], Plan(**PLAN), 1).wall == 4.0
 
 
-def test_lost_is_what_calls_take_beyond_what_they_took_before() -> None:
+def test_lost_time_is_the_excess_over_the_baseline() -> None:
     from benchmarks.peers.failures import loss_of
     from benchmarks.peers.plan import Plan
 
@@ -109,7 +109,7 @@ def test_lost_is_what_calls_take_beyond_what_they_took_before() -> None:
     assert (loss.longest, loss.discarded) == (2.1, 1.0)
 
 
-def test_of_torchft_an_interval_without_a_commit_is_discarded() -> None:
+def test_torchft_interval_without_a_commit_is_discarded() -> None:
     from benchmarks.peers.failures import loss_of
     from benchmarks.peers.plan import Plan
 
@@ -118,7 +118,7 @@ def test_of_torchft_an_interval_without_a_commit_is_discarded() -> None:
 
 
 @pytest.mark.soak
-def test_the_program_measures_isles_where_no_peer_is_installed(tmp_path: Path) -> None:
+def test_benchmark_runs_without_peers(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     command = [sys.executable, "-P", str(PROGRAM), "--short"]
     result = subprocess.run(

@@ -93,7 +93,7 @@ def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sy
 
 
 @pytest.mark.slow
-def test_in_fifteen_rounds_it_ends_no_worse_than_without_whitening(monkeypatch):
+def test_whitening_beats_rda_in_fifteen_rounds(monkeypatch):
     assert low_rank_loss(monkeypatch, interval_steps=20) < low_rank_loss(
         monkeypatch, interval_steps=20, merge_rule="rda"
     )

@@ -1,4 +1,4 @@
-"""Relays are killed, frozen, cut off and lose their disks: their regions go on, and nothing is lost."""
+"""Relays are killed, frozen, cut off and lose their disks. Their regions keep training, and no work is lost."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ if TYPE_CHECKING:
     from tests.integration.conftest import SmallRun
 
 RUN_SECONDS: Final = 240
-"""Far above what a run takes: a hang ends the test, not the suite."""
+"""Timeout far above a run's duration, so that a hang fails only its own test."""
 FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-has-evaluator")
 CUT_SECONDS: Final = 10.0
-"""More than it takes until a relay says that its link is lost, and some rounds."""
+"""Long enough for a relay to report its link as lost, plus some rounds."""
 FAULTS: Final = (
     f'at = 0.0\nkind = "cut"\nregion = "us"\nseconds = {CUT_SECONDS}',
     f'at = {CUT_SECONDS + 1}\nkind = "freeze"\nprocess = "relay-eu"\nseconds = 4.0',
     f'at = {CUT_SECONDS + 6}\nkind = "kill"\nprocess = "relay-us"',
     f'at = {CUT_SECONDS + 6}\nkind = "disk-lost"\nprocess = "relay-eu"',
 )
-"""None of them needs a process that an earlier one has killed: on a crowded machine it is away for long."""
+"""No fault targets a process that an earlier one killed, since a restart is slow on a loaded machine."""
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * RUN_SECONDS)]
 
 
-def is_everybody_back(run: SmallRun, seen: int) -> bool:
-    """Whether both workers have had a contribution accepted after so many lines of the broker, and rounds go on."""
+def has_recovered(run: SmallRun, seen: int) -> bool:
+    """Return whether both workers contributed and rounds were committed after the first `seen` broker events."""
     later = run.events("broker")[seen:]
     learners = {one["learner"] for one in later if one["event"] == "contribution.accepted"}
     return {"us-0", "eu-0"} <= learners and sum(one["event"] == "round.committed" for one in later) >= 4
 
 
-def test_whatever_happens_to_relays_costs_time_and_nothing_else(small_run: SmallRun) -> None:
+def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     plan = small_run.run_dir.with_name("plan.toml")
     plan.write_text("".join(f"[[fault]]\n{fault}\n" for fault in FAULTS), encoding="utf-8")
     process = small_run.begin(*FLAGS, f"--chaos={plan}")
 
-    num_begun = lambda: sum(small_run.count("chaos", f"fault.{fate}") for fate in ("injected", "skipped"))  # noqa: E731
-    small_run.wait_for(process, lambda: num_begun() == len(FAULTS), "all faults")
+    num_started = lambda: sum(small_run.count("chaos", f"fault.{outcome}") for outcome in ("injected", "skipped"))  # noqa: E731
+    small_run.wait_for(process, lambda: num_started() == len(FAULTS), "all faults")
     seen = len(small_run.events("broker"))
-    small_run.wait_for(process, lambda: is_everybody_back(small_run, seen), "a round of everybody after the faults")
+    small_run.wait_for(process, lambda: has_recovered(small_run, seen), "a round of all workers after the faults")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=RUN_SECONDS)
     assert process.returncode == 130, out + err
@@ -55,12 +55,12 @@ def test_whatever_happens_to_relays_costs_time_and_nothing_else(small_run: Small
     assert {one["child"] for one in report["restarts"]} == {"relay-us", "relay-eu"}
 
     assert small_run.count("relay-us", "link.lost") == small_run.count("relay-us", "link.restored") == 1
-    paces = {one["learner"]: one["steps_per_second_during"] for one in report["effects"][0]["survivors"]}
-    assert paces["us-0"] > 0, "behind its relay a worker goes on"
+    speeds = {one["learner"]: one["steps_per_second_during"] for one in report["effects"][0]["survivors"]}
+    assert speeds["us-0"] > 0, "a worker behind a cut link keeps training"
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
-def test_a_running_relay_is_hit_from_outside(small_run: SmallRun) -> None:
+def test_chaos_command_targets_a_running_relay(small_run: SmallRun) -> None:
     process = small_run.begin(*FLAGS, "--log-level=debug")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")
     plan = small_run.run_dir.with_name("plan.toml")

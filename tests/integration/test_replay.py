@@ -1,4 +1,4 @@
-"""A run made under kills is recomputed from its tape bit by bit, and damage to the tape is found and named."""
+"""A run with kills is replayed bit for bit, and damage to its version history is detected and named."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 
-def test_a_run_made_under_kills_is_recomputed_bit_by_bit_and_damage_is_named(small_run: Any) -> None:
+def test_replay_is_bit_equal_after_kills_and_names_damage(small_run: Any) -> None:
     process = small_run.begin("--workers=us=2,eu=1", "--rounds=50", "--keep-tape")
     for n, victim in enumerate(("us-0", "outer", "broker"), 1):
         small_run.wait_for(process, lambda n=n: small_run.count("broker", "round.committed") >= 8 * n, f"round {8 * n}")
         os.kill(small_run.pid(victim), signal.SIGKILL)
     small_run.wait_for(process, lambda: small_run.count("broker", "broker.started") > 1, "the second broker")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") > 28, "another round")
-    under_way = small_run.ask("replay", small_run.run_dir)
-    assert under_way["is_bit_equal"]
-    assert sum(one["num_versions"] for one in under_way["fragments"]) >= 20
+    live = small_run.ask("replay", small_run.run_dir)
+    assert live["is_bit_equal"]
+    assert sum(one["num_versions"] for one in live["fragments"]) >= 20
     rounds = small_run.finish(process)["rounds_committed"]
 
     replayed = small_run.ask("replay", small_run.run_dir)
@@ -40,15 +40,15 @@ def test_a_run_made_under_kills_is_recomputed_bit_by_bit_and_damage_is_named(sma
 
 def check_damage(run: Any) -> None:
     index = run.store / "index.sqlite"
-    info, ingredients = entry(index, fragment=0, version=3)
-    payload = run.store / "blobs" / msgpack.unpackb(ingredients, strict_map_key=False)[0]["digest"]
+    info, inputs = entry(index, fragment=0, version=3)
+    payload = run.store / "blobs" / msgpack.unpackb(inputs, strict_map_key=False)[0]["digest"]
     update = run.store / "blobs" / msgpack.unpackb(info, strict_map_key=False)["update"]["digest"]
     with flipped_byte(payload):
         found = unreadable(run)
         assert re.search(r"the payload of (us|eu)-\d's contribution \d+ cannot be read: .* damaged", found)
     with flipped_byte(update):
         assert "its update cannot be read" in unreadable(run)
-    with changed_entry(index, "ingredients", ingredients, flipped_weight(ingredients)):
+    with changed_entry(index, "ingredients", inputs, flipped_weight(inputs)):
         assert "its merge record differs from the committed one" in differing(run)
     with changed_entry(index, "info", info, b"\xc1" + info[1:]):
         result = run.isles("replay", run.run_dir)
@@ -58,17 +58,17 @@ def check_damage(run: Any) -> None:
 
 
 def unreadable(run: Any) -> str:
-    """What `isles replay` says of fragment 0 where something on its tape is damaged."""
-    return told(run, 6, "cannot be recomputed")
+    """Return the replay's report on fragment 0, which must have unreadable data."""
+    return replay_failure(run, 6, "cannot be recomputed")
 
 
 def differing(run: Any) -> str:
-    """The same where something was changed."""
-    return told(run, 1, "differs")
+    """Return the replay's report on fragment 0, which must differ from the commit."""
+    return replay_failure(run, 1, "differs")
 
 
-def told(run: Any, code: int, words: str) -> str:
-    """What `isles replay` says of fragment 0; that it is version 3 and no other is checked here."""
+def replay_failure(run: Any, code: int, words: str) -> str:
+    """Check that the replay fails at version 3 of fragment 0 only, and return that line."""
     result = run.isles("replay", run.run_dir)
     assert result.returncode == code, result.stderr
     first, second = result.stdout.splitlines()
@@ -80,14 +80,14 @@ def told(run: Any, code: int, words: str) -> str:
 def entry(index: Path, *, fragment: int, version: int) -> tuple[bytes, bytes]:
     with closing(sqlite3.connect(index)) as database:
         sql = "SELECT info, ingredients FROM versions WHERE fragment = ? AND version = ?"
-        info, ingredients = database.execute(sql, (fragment, version)).fetchone()
-    return info, ingredients
+        info, inputs = database.execute(sql, (fragment, version)).fetchone()
+    return info, inputs
 
 
-def flipped_weight(ingredients: bytes) -> bytes:
-    """The packed list with one bit of a weight changed."""
-    place = ingredients.index(b"weight") + len("weight") + 3
-    return ingredients[:place] + bytes([ingredients[place] ^ 1]) + ingredients[place + 1 :]
+def flipped_weight(inputs: bytes) -> bytes:
+    """Flip one bit of a weight in the packed merge inputs."""
+    position = inputs.index(b"weight") + len("weight") + 3
+    return inputs[:position] + bytes([inputs[position] ^ 1]) + inputs[position + 1 :]
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The benchmark of scale, in small: the same processes, and digests that agree at the end."""
+"""The scale benchmark at a small size, with real processes and a final check of digests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_synthetic_model_goes_through_a_whole_cycle_and_is_what_the_store_says(tmp_path: Path) -> None:
+def test_synthetic_model_completes_a_cycle(tmp_path: Path) -> None:
     result = run("--only", "model", "--scratch", str(tmp_path))
     assert result.returncode == 0, result.stderr
     assert "largest process" in result.stdout
@@ -28,7 +28,7 @@ def test_a_synthetic_model_goes_through_a_whole_cycle_and_is_what_the_store_says
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-def test_synthetic_learners_keep_their_pace_on_one_broker(tmp_path: Path) -> None:
+def test_synthetic_learners_run_on_one_broker(tmp_path: Path) -> None:
     result = run("--only", "learners", "--scratch", str(tmp_path))
     assert result.returncode == 0, result.stderr
     assert "commit latency p99" in result.stdout

@@ -1,4 +1,4 @@
-"""The benchmarks of speed and memory, in small: each prints its table and leaves nothing behind."""
+"""The speed and memory benchmarks at a small size: each prints its table."""
 
 from __future__ import annotations
 

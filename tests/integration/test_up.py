@@ -20,7 +20,7 @@ SMALL = (
     "--set=evaluator.every_seconds_min=0.5",
 )  # fmt: skip
 RUN_SECONDS = 240
-"""Far above what a run takes: a hang ends the test, not the suite."""
+"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * RUN_SECONDS)]
 
@@ -40,7 +40,7 @@ def corpus(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def up(tmp_path: Path, corpus: Path) -> Iterator[Up]:
-    """Starts `isles up` on a small model; whatever is left of it ends with the test."""
+    """Return a function that starts `isles up` on a small model. The processes are killed when the test ends."""
     started: list[subprocess.Popen[str]] = []
 
     def start(*arguments: str, folder: str = "run") -> subprocess.Popen[str]:
@@ -76,24 +76,24 @@ def summary_of(run_dir: Path) -> dict[str, Any]:
 
 
 def events_of(run_dir: Path, process: str) -> list[dict[str, Any]]:
-    """What a process has logged; a line that is being written is left out."""
+    """Return a process's log events, ignoring an incomplete last line."""
     path = run_dir / "logs" / f"{process}.jsonl"
     text = path.read_text(encoding="utf-8") if path.exists() else ""
     return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines()]
 
 
-def wait_for(process: subprocess.Popen[str], is_there: Callable[[], bool], what: str) -> None:
-    """Looks again and again, as long as the process runs and the limit permits."""
+def wait_for(process: subprocess.Popen[str], condition: Callable[[], bool], description: str) -> None:
+    """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
     for _ in range(10 * RUN_SECONDS):
-        if is_there():
+        if condition():
             return
         try:
             process.wait(0.1)
         except subprocess.TimeoutExpired:
             continue
         break
-    if not is_there():
-        pytest.fail(f"{what} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
+    if not condition():
+        pytest.fail(f"{description} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
 
 
 def has_event(run_dir: Path, process: str, event: str) -> bool:
@@ -116,10 +116,10 @@ def parameters_of(run_dir: Path) -> bytes:
     return (run_dir / "model.safetensors").read_bytes()
 
 
-# ------------------------------------------------------------------------------------------------------ to the very end
+# -------------------------------------------------------------------------------------------------------- complete runs
 
 
-def test_a_run_goes_to_its_end_is_told_again_and_can_be_extended_and_sampled(up: Up, tmp_path: Path) -> None:
+def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     code, out, err = finish(up("--workers=us=2,eu=1", "--rounds=16"))
     assert code == 0, err
@@ -181,9 +181,7 @@ def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)])
-def test_an_interrupted_run_drains_exits_with_130_and_goes_on_later(
-    up: Up, tmp_path: Path, number: signal.Signals
-) -> None:
+def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Path, number: signal.Signals) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--rounds=100000")
     everything = {"broker": "round.committed", "us-0": "learner.joined", "us-1": "learner.joined"}
@@ -259,7 +257,7 @@ def test_a_preempted_worker_checkpoints_without_waiting_for_its_broker(up, tmp_p
 
 
 def progressed(run_dir: Path) -> bool:
-    """Whether a round was committed since the newest start of the broker."""
+    """Return whether a round was committed since the broker's latest restart."""
     names = [one["event"] for one in events_of(run_dir, "broker")]
     starts = [n for n, name in enumerate(names) if name == "broker.started"]
     return len(starts) > 1 and "round.committed" in names[starts[-1] :]
@@ -294,7 +292,7 @@ def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up
     assert not any(is_alive(pid) for pid in children.values())
 
 
-# ------------------------------------------------------------------------------------------------------ what goes wrong
+# ------------------------------------------------------------------------------------------------------------- failures
 
 
 @pytest.mark.long
@@ -335,7 +333,7 @@ def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_p
 
 
 @pytest.mark.long
-def test_a_worker_started_by_hand_with_the_runs_settings_joins_where_the_run_is(up: Up, tmp_path: Path) -> None:
+def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=100000")
     wait_for(process, lambda: count_rounds(run_dir) >= 4, "round 4")
@@ -360,7 +358,7 @@ def count_rounds(run_dir: Path) -> int:
     return sum(one["event"] == "round.committed" for one in events_of(run_dir, "broker"))
 
 
-def test_a_second_up_in_the_same_folder_is_refused_in_one_sentence(up: Up, tmp_path: Path) -> None:
+def test_second_up_in_the_same_folder_is_refused(up: Up, tmp_path: Path) -> None:
     process = up("--workers=us=1", "--rounds=100000")
     wait_for(process, lambda: has_event(tmp_path / "run", "up", "child.started"), "the start")
     code, _, err = finish(up("--workers=us=1"))
@@ -370,18 +368,18 @@ def test_a_second_up_in_the_same_folder_is_refused_in_one_sentence(up: Up, tmp_p
 
 
 @pytest.mark.long
-def test_a_run_whose_workers_cannot_start_ends_with_their_own_words(up: Up, tmp_path: Path) -> None:
+def test_worker_startup_error_is_reported(up: Up, tmp_path: Path) -> None:
     (tmp_path / "hapless.py").write_text("raise RuntimeError('no such luck')\ndef task(settings): ...\n")
     code, _, err = finish(up("--workers=us=1", "--task=hapless:task", "--rounds=4"))
     assert code == 1
-    sentence = err.strip().splitlines()[-1]
-    assert "cannot run (exit code 2, 3 times)" in sentence
-    assert "no such luck" in sentence
+    message = err.strip().splitlines()[-1]
+    assert "cannot run (exit code 2, 3 times)" in message
+    assert "no such luck" in message
     assert summary_of(tmp_path / "run")["status"] == "failed"
 
 
 @pytest.mark.long
-def test_a_run_keeps_what_was_agreed_and_names_what_would_change_it(up: Up, tmp_path: Path) -> None:
+def test_changed_seed_is_refused_by_name(up: Up, tmp_path: Path) -> None:
     process = up("--workers=us=1", "--rounds=100000")
     wait_for(process, lambda: has_event(tmp_path / "run", "broker", "run.initialised"), "the start")
     process.send_signal(signal.SIGINT)
@@ -416,7 +414,7 @@ def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path
 
 
 @pytest.mark.long
-def test_an_outer_that_is_killed_is_replaced_by_one_that_computes_its_state_anew(up: Up, tmp_path: Path) -> None:
+def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--tokens=300000")
     wait_for(process, lambda: has_event(run_dir, "outer", "round.merged"), "a first round")
@@ -424,12 +422,12 @@ def test_an_outer_that_is_killed_is_replaced_by_one_that_computes_its_state_anew
     try:
         wait_for(process, lambda: has_event(run_dir, "second", "outer.standing_by"), "the second outer's standing by")
         wait_for(process, lambda: has_event(run_dir, "third", "outer.standing_by"), "the third outer's standing by")
-        frozen = pids(run_dir)["outer"]  # `up` would start it again if it died, so it only sleeps
+        frozen = pids(run_dir)["outer"]  # `up` would restart it if it died, so it is frozen instead
         os.kill(frozen, signal.SIGSTOP)
-        is_next = wait_for_one(process, run_dir, ("second", "third"), "round.merged")
-        killed, heir = (("second", "third"), ("third", "second"))[is_next]
-        others[is_next].kill()
-        wait_for(process, lambda: has_event(run_dir, heir, "round.merged"), f"a round of the {heir} outer")
+        leader = wait_for_one(process, run_dir, ("second", "third"), "round.merged")
+        killed, successor = (("second", "third"), ("third", "second"))[leader]
+        others[leader].kill()
+        wait_for(process, lambda: has_event(run_dir, successor, "round.merged"), f"a round of the {successor} outer")
         os.kill(frozen, signal.SIGCONT)
         code, _, err = finish(process)
     finally:
@@ -438,7 +436,7 @@ def test_an_outer_that_is_killed_is_replaced_by_one_that_computes_its_state_anew
             other.wait()
     assert code == 0, err
     assert not has_event(run_dir, killed, "process.stopped")
-    recovered = [one for one in events_of(run_dir, heir) if one["event"] == "state.recovered"]
+    recovered = [one for one in events_of(run_dir, successor) if one["event"] == "state.recovered"]
     assert sum(one["num_versions"] for one in recovered) > 0
     summary = summary_of(run_dir)
     assert summary["tokens_merged"] >= 0.98 * summary["tokens_produced"] > 0
@@ -451,6 +449,6 @@ def start_outer(run_dir: Path, name: str) -> subprocess.Popen[bytes]:
 
 
 def wait_for_one(process: subprocess.Popen[str], run_dir: Path, names: tuple[str, ...], event: str) -> int:
-    """The index of the first of some processes that says something."""
+    """Wait until one of the processes logs the event, and return its index."""
     wait_for(process, lambda: any(has_event(run_dir, name, event) for name in names), f"{event} of {names}")
     return next(index for index, name in enumerate(names) if has_event(run_dir, name, event))

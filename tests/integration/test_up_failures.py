@@ -1,4 +1,4 @@
-"""`isles up` goes on without a failed evaluator or worker, and ends when no worker is left."""
+"""`isles up` continues without a failed evaluator or worker, and ends when no worker is left."""
 
 import json
 

@@ -9,16 +9,16 @@ WITH_CAP = 74
 
 
 def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
-    step, complete, used, recipes, costs = LearnerActor.step, RoundInputs.complete, set(), [], []
+    step, complete, used, records, costs = LearnerActor.step, RoundInputs.complete, set(), [], []
 
     def watch_step(self, now):
         step(self, now)
         used.add(self.session.interval_steps)
 
-    def watch_round(self, recipe):
+    def watch_round(self, record):
         costs.extend(one.costs for one in self.learners)
-        recipes.append(complete(self, recipe))
-        return recipes[-1]
+        records.append(complete(self, record))
+        return records[-1]
 
     monkeypatch.setattr(LearnerActor, "step", watch_step)
     monkeypatch.setattr(RoundInputs, "complete", watch_round)
@@ -26,7 +26,7 @@ def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
     assert "H automatic, cap" in str(simulator.scenario)
     assert not simulator.run().fault
     assert any(costs)
-    assert all(one.features == AUTOMATIC and one.momentum is not None for one in recipes)
+    assert all(one.features == AUTOMATIC and one.momentum is not None for one in records)
     followed = used - {simulator.scenario.record.sync.interval_steps}
     assert len(followed) > 1
-    assert followed <= {one.interval_steps for one in recipes}
+    assert followed <= {one.interval_steps for one in records}

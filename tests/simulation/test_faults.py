@@ -76,24 +76,24 @@ def check(reports: Iterable[Report]) -> None:
 
 
 @pytest.mark.parametrize("block", range(BLOCKS))
-def test_a_run_loses_nothing_whatever_happens_to_it(block: int) -> None:
+def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("block", range(BLOCKS, BLOCKS + LONG_BLOCKS))
-def test_further_seeds_lose_nothing(block: int) -> None:
+def test_random_faults_lose_no_work_long(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(SOAK_SEEDS // 100))
-def test_thousands_of_runs_lose_nothing(block: int) -> None:
+def test_random_faults_lose_no_work_soak(block: int) -> None:
     first = 10_000 + block * 100
     check(map(run_seed, range(first, first + 100)))
 
 
-def test_a_seed_makes_the_same_history_in_every_process() -> None:
+def test_seed_is_reproducible_across_processes() -> None:
     command = [sys.executable, "-P", "-c", "from isles.ops.simulation.seeds import run_seed as r; print(r(5))"]
     printed = {
         subprocess.run(
@@ -111,14 +111,14 @@ def test_a_seed_makes_the_same_history_in_every_process() -> None:
 
 def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["simulate", "faults", "--seed", "0", "--without", "payloads-of-versions"]) == 1
-    said = capsys.readouterr().out
-    assert f"seed 0 of {code_version()} fails" in said
-    [words] = re.findall("replay it with: isles (.*)", said)
-    code = f"import sys; from isles.ops.cli.main import run; sys.exit(run({words.split()}))"
+    output = capsys.readouterr().out
+    assert f"seed 0 of {code_version()} fails" in output
+    [arguments] = re.findall("replay it with: isles (.*)", output)
+    code = f"import sys; from isles.ops.cli.main import run; sys.exit(run({arguments.split()}))"
     command = [sys.executable, "-P", "-c", code]
     replayed = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert replayed.returncode == 1
-    first, again = (re.findall("fails after .*\n.*", text) for text in (said, replayed.stdout))
+    first, again = (re.findall("fails after .*\n.*", text) for text in (output, replayed.stdout))
     assert first == again != []
 
 
@@ -130,7 +130,7 @@ def test_a_seed_with_a_budget_has_final_models_and_late_work_behind_relays() -> 
     assert simulator.ending.num_unused > 0
 
 
-def test_two_seeds_make_two_histories() -> None:
+def test_different_seeds_give_different_histories() -> None:
     simulators = [Simulator(seed) for seed in (1, 2)]
     for simulator in simulators:
         for _ in range(200):
@@ -138,7 +138,7 @@ def test_two_seeds_make_two_histories() -> None:
     assert len({simulator.timeline.digest for simulator in simulators}) == 2
 
 
-def test_each_seed_leaves_some_kinds_of_faults_out_and_each_kind_is_left_out_by_some_seed() -> None:
+def test_seeds_draw_varying_subsets_of_fault_kinds() -> None:
     drawn = [Faults.draw(random.Random(seed)).kinds for seed in range(100)]
     assert all(0 < len(kinds) < len(KINDS) for kinds in drawn)
     assert set.union(*map(set, drawn)) == set(KINDS)
@@ -147,7 +147,7 @@ def test_each_seed_leaves_some_kinds_of_faults_out_and_each_kind_is_left_out_by_
 
 
 @pytest.mark.parametrize("rule", MUTATIONS)
-def test_a_run_without_a_rule_breaks_a_law(rule: str) -> None:
+def test_mutation_violates_an_invariant(rule: str) -> None:
     seeds = (QUICK_SEEDS[rule], *range(SEEDS_PER_MUTATION))
     fault = next(filter(None, (run_seed(seed, rule).fault for seed in seeds)), "")
     assert fault

@@ -33,7 +33,7 @@ def relay_scenario(seed: int) -> RelayScenario:
     return Scenario.draw(seed, random.Random(seed)).relays
 
 
-def test_some_seeds_have_relays_of_every_sort_and_most_have_none() -> None:
+def test_minority_of_seeds_covers_all_relay_variants() -> None:
     relays = [one for one in map(relay_scenario, range(400)) if one.regions]
     assert 20 < len(relays) < 100
     assert {one.regions for one in relays} == set(SITES)
@@ -56,7 +56,7 @@ def run(seed: int) -> tuple[Simulator, list[str]]:
     return simulator, history
 
 
-def test_what_learners_of_a_region_say_goes_through_its_relay() -> None:
+def test_regional_traffic_goes_through_the_relay() -> None:
     simulator, history = run(WITH_RELAYS_IN_TWO_REGIONS)
     for machine in simulator.relays.machines:
         assert any(f"broker hears {machine.name}: Offer" in line for line in history)
@@ -74,7 +74,7 @@ def test_a_payload_is_fetched_once_for_a_region() -> None:
     assert 0 < passed < asked
 
 
-def test_a_learner_with_a_way_home_takes_it_and_comes_back() -> None:
+def test_learner_fails_over_to_home_and_back() -> None:
     _, history = run(WITH_DIRECT_ROUTE)
     assert any("goes to broker" in line for line in history)
     assert any("goes to relay" in line for line in history)
@@ -102,14 +102,14 @@ class RecordingActor:
 
     def __init__(self) -> None:
         self.outbox: list[Send] = []
-        self.heard: list[Message] = []
+        self.received: list[Message] = []
 
     def receive(self, message: Message, payload: object, now: float) -> None:
-        self.heard.append(message)
+        self.received.append(message)
 
 
-@pytest.mark.parametrize("goes_elsewhere", [False, True])
-def test_a_process_that_went_elsewhere_hears_nothing_that_is_still_on_its_way(goes_elsewhere: bool) -> None:
+@pytest.mark.parametrize("reroutes", [False, True])
+def test_rerouted_process_drops_messages_in_flight(reroutes: bool) -> None:
     timeline, network = Timeline(), Network(random.Random(0))
     host = FakeHost()
     before, after = (Delivery(timeline, network, hub, CreditChecker(4096, 8)) for hub in (host, FakeHost()))
@@ -117,14 +117,14 @@ def test_a_process_that_went_elsewhere_hears_nothing_that_is_still_on_its_way(go
     before.adopt(process)
     host.outbox.append(broker.Send(Channel.CONTROL, process.connection, Done()))
     before.flush_broker()
-    if goes_elsewhere:
+    if reroutes:
         after.adopt(process)
     timeline.advance()
-    assert process.actor.heard == ([] if goes_elsewhere else [Done()])
-    assert before.num_deliveries == (not goes_elsewhere)
+    assert process.actor.received == ([] if reroutes else [Done()])
+    assert before.num_deliveries == (not reroutes)
 
 
-def test_a_disk_that_is_put_back_has_what_was_copied_and_nothing_else() -> None:
+def test_restored_disk_equals_its_copy() -> None:
     files = SimulatedFiles(random.Random(0))
     with files.create(Path("a")) as file:
         files.write(file, b"a")
@@ -137,7 +137,7 @@ def test_a_disk_that_is_put_back_has_what_was_copied_and_nothing_else() -> None:
         assert file.read() == b"a"
 
 
-def test_rot_at_a_relay_leaves_alone_what_is_being_written() -> None:
+def test_relay_corruption_skips_partial_blobs() -> None:
     [machine, *_] = Simulator(WITH_RELAYS_IN_TWO_REGIONS).relays.machines
     whole, partial = b"whole", b"half written"
     blobs = FolderBlobs(FOLDER, machine._files)

@@ -14,7 +14,7 @@ from typing import Any, Final, get_args
 import pytest
 
 from isles.ops.simulation.event_queue import Timeline
-from isles.outer.rounds import events as outer_orders
+from isles.outer.rounds import events as outer_events
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.config.timeouts import grace_window_warning
 from isles.proto.digests import digest_of
@@ -52,48 +52,48 @@ def digest(text: str) -> str:
 class Fragment:
     """One fragment's stored state and round state machine."""
 
-    def __init__(self, number: int, world: Simulation) -> None:
-        self.number, self.world = number, world
+    def __init__(self, number: int, simulation: Simulation) -> None:
+        self.number, self.simulation = number, simulation
         self.head = VersionInfo(fragment=number, version=0, parameters_digest=digest("0"))
         self.pending: dict[str, Contribution] = {}
         self.rows: dict[str, Row] = {}
         self.num_merged = 0
-        self.rounds = RoundStateMachine(number, world.sync, Budget(tokens=1 << 40))
+        self.rounds = RoundStateMachine(number, simulation.sync, Budget(tokens=1 << 40))
 
-    def tell(self, event: outer_orders.Event) -> None:
-        for order in self.rounds.handle(event, self.world.timeline.now):
-            self.perform(order)
+    def handle(self, event: outer_events.Event) -> None:
+        for instruction in self.rounds.handle(event, self.simulation.timeline.now):
+            self.execute(instruction)
 
-    def perform(self, order: outer_orders.Instruction) -> None:
-        later = self.world.later
-        match order:
-            case outer_orders.List():
+    def execute(self, instruction: outer_events.Instruction) -> None:
+        later = self.simulation.later
+        match instruction:
+            case outer_events.List():
                 pending = tuple(sorted(self.pending.values(), key=lambda one: one.id))
-                later(0.0, self.tell, outer_orders.Listed(Listing(head=self.head, pending=pending, learners=INFOS)))
-            case outer_orders.FetchPayloads(contributions):
+                later(0.0, self.handle, outer_events.Listed(Listing(head=self.head, pending=pending, learners=INFOS)))
+            case outer_events.FetchPayloads(contributions):
                 for one in contributions:
-                    later(0.0, self.tell, outer_orders.PayloadScreened(one.id))
-            case outer_orders.Merge(plan):
+                    later(0.0, self.handle, outer_events.PayloadScreened(one.id))
+            case outer_events.Merge(plan):
                 blob = BlobRef(digest=digest("update"), size_bytes=1)
-                blobs = outer_orders.NewBlobs(digest("1"), digest("2"), blob)
-                later(MERGE_SECONDS, self.tell, outer_orders.Merged(plan, blobs))
-            case outer_orders.Commit(plan):
+                blobs = outer_events.NewBlobs(digest("1"), digest("2"), blob)
+                later(MERGE_SECONDS, self.handle, outer_events.Merged(plan, blobs))
+            case outer_events.Commit(plan):
                 self.commit(plan)
-            case outer_orders.SetTimer(at):
-                self.world.timeline.plan(at, self.tell, outer_orders.TimerFired())
+            case outer_events.SetTimer(at):
+                self.simulation.timeline.plan(at, self.handle, outer_events.TimerFired())
 
-    def take(self, contribution: Contribution) -> None:
+    def accept(self, contribution: Contribution) -> None:
         learner = contribution.id.learner
         self.pending[learner] = contribution
         self.rows[learner] = Row(id=contribution.id, state="pending")
-        for other, session in self.world.learners.items():
+        for other, session in self.simulation.learners.items():
             if other != learner:
-                self.world.later(
+                self.simulation.later(
                     MESSAGE_SECONDS, session.handle, events.SyncRequested(self.number, self.head.version), 0.0
                 )
-        self.tell(outer_orders.Notified())
+        self.handle(outer_events.Notified())
 
-    def commit(self, plan: outer_orders.Plan) -> None:
+    def commit(self, plan: outer_events.Plan) -> None:
         version = self.head.version + 1
         self.head = VersionInfo(
             fragment=self.number, version=version, parameters_digest=digest("1"), recipe=plan.recipe
@@ -102,13 +102,13 @@ class Fragment:
             del self.pending[one.id.learner]
             self.rows[one.id.learner] = Row(id=one.id, state="merged", settled_in=version)
         self.num_merged += len(plan.contributions)
-        for learner in self.world.learners:
-            self.world.later(MESSAGE_SECONDS + TRANSFER_SECONDS, self.publish, learner, version)
-        self.tell(Committed(fragment=self.number, version=version))
+        for learner in self.simulation.learners:
+            self.simulation.later(MESSAGE_SECONDS + TRANSFER_SECONDS, self.publish, learner, version)
+        self.handle(Committed(fragment=self.number, version=version))
 
     def publish(self, learner: str, version: int) -> None:
-        self.world.learners[learner].handle(
-            events.VersionArrived(self.number, version, self.rows.get(learner)), self.world.timeline.now
+        self.simulation.learners[learner].handle(
+            events.VersionArrived(self.number, version, self.rows.get(learner)), self.simulation.timeline.now
         )
 
 
@@ -118,7 +118,7 @@ class Simulation:
     def __init__(self, seed: int, **settings: Any) -> None:
         self.timeline = Timeline()
         self.sync = SyncSettings(**{"interval_steps": 12, "num_fragments": 3, "quorum": 1, **settings})
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         self.learners = {name: SyncStateMachine(self.sync, name, INCARNATION) for name in NAMES}
         self.fragments = [Fragment(number, self) for number in range(self.sync.num_fragments)]
         for session in self.learners.values():
@@ -126,20 +126,20 @@ class Simulation:
             for one in self.fragments:
                 session.handle(events.VersionArrived(one.number, 0, None), 0.0)
             session.handle(events.Boundary(), 0.0)
-            seconds = STEP_SECONDS * chance.uniform(1 - SPREAD, 1 + SPREAD)
-            self.later(chance.random() * seconds, self.step, session, seconds)
+            seconds = STEP_SECONDS * rng.uniform(1 - SPREAD, 1 + SPREAD)
+            self.later(rng.random() * seconds, self.step, session, seconds)
         for one in self.fragments:
-            one.tell(outer_orders.LeaseGranted(1))
+            one.handle(outer_events.LeaseGranted(1))
 
     def later(self, seconds: float, call: Callable[..., Any], *arguments: Any) -> None:
         self.timeline.plan(self.timeline.now + seconds, call, *arguments)
 
     def step(self, session: SyncStateMachine, seconds: float) -> None:
         self.later(seconds, self.step, session, seconds)
-        for order in session.handle(events.StepTaken(10, seconds), self.timeline.now):
-            if isinstance(order, events.SubmitDelta):
-                session.handle(events.PayloadEncoded(order.id), self.timeline.now)
-                self.later(TRANSFER_SECONDS, self.fragments[order.fragment].take, contribution_of(order))
+        for instruction in session.handle(events.StepTaken(10, seconds), self.timeline.now):
+            if isinstance(instruction, events.SubmitDelta):
+                session.handle(events.PayloadEncoded(instruction.id), self.timeline.now)
+                self.later(TRANSFER_SECONDS, self.fragments[instruction.fragment].accept, contribution_of(instruction))
 
     def run(self) -> tuple[float, float]:
         """Return the rounds per fragment and interval, and the fraction of learners per round."""
@@ -164,16 +164,16 @@ INFOS: Final = tuple(
 )
 
 
-def contribution_of(order: events.SubmitDelta) -> Contribution:
-    name: ContributionId = order.id
+def contribution_of(instruction: events.SubmitDelta) -> Contribution:
+    name: ContributionId = instruction.id
     return Contribution(
         id=name,
-        base_version=order.base_version,
+        base_version=instruction.base_version,
         blob=BlobRef(digest=digest(str(name)), size_bytes=1),
         codec="int4",
-        tokens=order.tokens,
-        steps=order.steps,
-        seconds=order.seconds,
+        tokens=instruction.tokens,
+        steps=instruction.steps,
+        seconds=instruction.seconds,
     )
 
 
@@ -185,7 +185,7 @@ STORMY: Final[tuple[dict[str, Any], ...]] = (
     {"overlap_steps": 3.0, "grace_share": 0.3},
     {"grace_max_seconds": 0.0},
 )
-CALM: Final[tuple[dict[str, Any], ...]] = (
+STABLE: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"overlap_steps": 2.0},
     {"overlap_steps": 3.0, "interval_steps": 2},
@@ -196,35 +196,31 @@ CALM: Final[tuple[dict[str, Any], ...]] = (
 
 @SEEDS
 @pytest.mark.parametrize("settings", STORMY, ids=str)
-def test_a_window_shorter_than_a_step_makes_many_rounds_of_few_and_is_doubted(
-    settings: dict[str, Any], seed: int
-) -> None:
-    world = Simulation(seed, **settings)
-    num_rounds, share = world.run()
+def test_short_grace_window_causes_a_storm_and_a_warning(settings: dict[str, Any], seed: int) -> None:
+    simulation = Simulation(seed, **settings)
+    num_rounds, participation = simulation.run()
     assert num_rounds > 2
-    assert share < 0.8
-    assert grace_window_warning(world.sync)
+    assert participation < 0.8
+    assert grace_window_warning(simulation.sync)
 
 
 @SEEDS
-@pytest.mark.parametrize("settings", CALM, ids=str)
-def test_a_window_of_a_step_and_an_exchange_holds_everybody_once_in_an_interval(
-    settings: dict[str, Any], seed: int
-) -> None:
-    world = Simulation(seed, **settings)
-    num_rounds, share = world.run()
+@pytest.mark.parametrize("settings", STABLE, ids=str)
+def test_sufficient_grace_window_gives_one_full_round_per_interval(settings: dict[str, Any], seed: int) -> None:
+    simulation = Simulation(seed, **settings)
+    num_rounds, participation = simulation.run()
     assert num_rounds < 1.2
-    assert share > 0.95
-    assert grace_window_warning(world.sync) == ""
+    assert participation > 0.95
+    assert grace_window_warning(simulation.sync) == ""
 
 
-def test_without_cues_nobody_is_called_again() -> None:
-    world = Simulation(0, overlap_steps=1.0, has_cues=False)
-    num_rounds, _ = world.run()
+def test_no_storm_without_sync_requests() -> None:
+    simulation = Simulation(0, overlap_steps=1.0, has_cues=False)
+    num_rounds, _ = simulation.run()
     assert num_rounds <= NUM_LEARNERS
-    assert grace_window_warning(world.sync) == ""
+    assert grace_window_warning(simulation.sync) == ""
 
 
 @pytest.mark.parametrize("preset", get_args(Preset))
-def test_no_preset_is_doubted(preset: Preset) -> None:
+def test_no_preset_warns(preset: Preset) -> None:
     assert grace_window_warning(SyncSettings(preset=preset)) == ""

@@ -1,10 +1,8 @@
-"""Workers as far as their ids: each claims one as `isles worker` does, says which, and holds it until it is killed.
+"""Fork minimal workers that each acquire an ID as `isles worker` does, report it, and hold it until killed.
 
-    an order on standard input, one JSON object a line      what happens on standard output, likewise
-    address, key, folder, point                             pid and started; pid, id and rejoin; pid and ended
-
-One process has loaded everything and forks each worker. `point` names a moment at which a worker kills itself; empty
-for one that lives.
+Each line of standard input is a JSON request with `address`, `key`, `folder` and `point`. `point` names the moment at
+which the worker kills itself, or is empty. Each line of standard output is a JSON object with `pid` and one of
+`started`, `id` (with `rejoin` and `folder`), `error` and `ended`.
 """
 
 from __future__ import annotations
@@ -30,8 +28,8 @@ from isles.workers.comm import run_record
 WAIT_SECONDS = 60.0
 
 
-def say(**what: object) -> None:
-    os.write(1, (json.dumps({"pid": os.getpid()} | what) + "\n").encode())
+def emit(**fields: object) -> None:
+    os.write(1, (json.dumps({"pid": os.getpid()} | fields) + "\n").encode())
 
 
 def die(*_: object, **__: object) -> Any:
@@ -50,10 +48,10 @@ def then_die(before: Callable[..., Any]) -> Callable[..., Any]:
 def die_at(point: str) -> None:
     handle, replace, leave = Client.handle, Path.replace, Connection.leave_and_wait
 
-    def die_of_welcome(client: Client, message: Any, *arguments: Any) -> Any:
+    def die_on_welcome(client: Client, message: Any, *arguments: Any) -> Any:
         return die() if isinstance(message, Welcome) else handle(client, message, *arguments)
 
-    def die_of_second(path: Path, target: Any) -> Any:
+    def die_on_saving_token(path: Path, target: Any) -> Any:
         return die() if b"rejoin" in path.read_bytes() else replace(path, target)
 
     def leave_first(*arguments: Any) -> Any:
@@ -61,17 +59,17 @@ def die_at(point: str) -> None:
         die()
 
     match point:
-        case "before it has asked":
+        case "before request":
             run_record.say_hello = die
-        case "when it has asked":
+        case "after request":
             ZmqClient.send = then_die(ZmqClient.send)  # type: ignore[method-assign]
-        case "when it is answered":
-            Client.handle = die_of_welcome  # type: ignore[assignment, method-assign]
-        case "while it keeps the answer":
-            Path.replace = die_of_second  # type: ignore[assignment, method-assign]
-        case "when it has kept the answer":
+        case "on reply":
+            Client.handle = die_on_welcome  # type: ignore[assignment, method-assign]
+        case "while saving reply":
+            Path.replace = die_on_saving_token  # type: ignore[assignment, method-assign]
+        case "after saving reply":
             Connection.leave_and_wait = die  # type: ignore[method-assign]
-        case "when it has confirmed the answer":
+        case "after confirming reply":
             Connection.leave_and_wait = leave_first  # type: ignore[assignment, method-assign]
         case _:
             assert not point, point
@@ -87,28 +85,28 @@ def work(address: str, key: str, folder: str, point: str) -> None:
 
     try:
         with identity.lock_assigned_id(Path(folder), ask) as claimed:
-            say(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
+            emit(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
             signal.pause()
     except IslesError as error:
-        say(error=str(error))
+        emit(error=str(error))
 
 
 def reap(*_: object) -> None:
     with suppress(ChildProcessError):
         while (found := os.waitpid(-1, os.WNOHANG))[0]:
-            say(pid=found[0], ended=os.waitstatus_to_exitcode(found[1]))
+            emit(pid=found[0], ended=os.waitstatus_to_exitcode(found[1]))
 
 
 def main() -> None:
     signal.signal(signal.SIGCHLD, reap)
     for line in sys.stdin:
-        order = json.loads(line)
+        request = json.loads(line)
         child = os.fork()
         if not child:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            work(**order)
+            work(**request)
             os._exit(0)
-        say(pid=child, started=True)
+        emit(pid=child, started=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A broker process with keys, and those who come to its doors."""
+"""A broker process with keys, and helpers for its clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 
 WAIT_SECONDS: Final = 90.0
-"""Bound of every wait here; nothing takes a tenth of it unless it is broken."""
+"""Timeout of every wait, far above the normal duration."""
 NAMES: Final = (
     ("service", "worker"),
     ("us-1", "worker"),
@@ -31,14 +31,14 @@ NAMES: Final = (
     ("outer", "outer"),
     ("admin", "operator"),
 )
-"""Of the keys, with their roles."""
+"""Key names and roles."""
 
 
-class Lines:
-    """What a process says in JSON, one object a line; read as it comes."""
+class JsonLines:
+    """Collects a process's JSON lines in a background thread."""
 
     def __init__(self, stream: IO[str]) -> None:
-        self._said: list[dict[str, Any]] = []
+        self._records: list[dict[str, Any]] = []
         self._changed = threading.Condition()
         self._stream = stream
         self._thread = threading.Thread(target=self._read)
@@ -46,28 +46,28 @@ class Lines:
 
     def _read(self) -> None:
         for line in self._stream:
-            said = json.loads(line) if line.startswith("{") else {"event": "printed", "text": line}
+            record = json.loads(line) if line.startswith("{") else {"event": "printed", "text": line}
             with self._changed:
-                self._said.append(said)
+                self._records.append(record)
                 self._changed.notify_all()
 
-    def wait_for(self, is_wanted: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """The first that is wanted, whenever it is or was said."""
+    def wait_for(self, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Return the first matching record, waiting for it if necessary."""
 
         def find() -> dict[str, Any] | None:
-            return next((said for said in self._said if is_wanted(said)), None)
+            return next((record for record in self._records if predicate(record)), None)
 
         with self._changed:
             found = self._changed.wait_for(find, WAIT_SECONDS)
-        assert found, self._said[-20:]
+        assert found, self._records[-20:]
         return found
 
     def all(self) -> list[dict[str, Any]]:
         with self._changed:
-            return list(self._said)
+            return list(self._records)
 
     def close(self) -> None:
-        """Once the process has ended."""
+        """Release the stream. Call this after the process has exited."""
         self._thread.join(WAIT_SECONDS)
         self._stream.close()
 
@@ -81,8 +81,8 @@ def start_process(*command: object, **streams: Any) -> subprocess.Popen[str]:
 ISLES: Final = Path(sys.executable).with_name("isles")
 
 
-class House:
-    """`isles broker` with keys; it may be killed and started again."""
+class BrokerProcess:
+    """`isles broker` with keys. It can be killed and restarted."""
 
     def __init__(self, folder: Path, *flags: str, keys: KeyFolder | None = None) -> None:
         self.store, self.keys, self.flags = folder / "store", keys or KeyFolder(folder / "keys"), flags
@@ -90,26 +90,26 @@ class House:
             if not (self.keys.exists and self.keys.has_file(name)):
                 self.keys.add(name, role, 0)  # type: ignore[arg-type]
         self._opened: list[Connection] = []
-        self._others: list[tuple[subprocess.Popen[str], Lines]] = []
+        self._others: list[tuple[subprocess.Popen[str], JsonLines]] = []
         self.start()
 
     def start(self) -> None:
         command = (ISLES, "broker", "--store", self.store, "--keys", self.keys.path, "--port", "0")
         self.process = start_process(*command, "--tick-seconds", "0.05", *self.flags, stderr=subprocess.PIPE)
         assert self.process.stderr is not None
-        self.logs = Lines(self.process.stderr)
-        self.address = str(self.logs.wait_for(lambda said: said["event"] == "broker.started")["address"])
+        self.logs = JsonLines(self.process.stderr)
+        self.address = str(self.logs.wait_for(lambda record: record["event"] == "broker.started")["address"])
 
-    def end(self, number: signal.Signals = signal.SIGTERM) -> None:
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
         self.process.send_signal(number)
         self.process.wait(WAIT_SECONDS)
         self.logs.close()
 
-    def begin(self, *arguments: object) -> Lines:
-        """Another process, such as an outer, until the end; what it logs."""
+    def spawn(self, *arguments: object) -> JsonLines:
+        """Start another isles command, which runs until `close`, and return its log."""
         process = start_process(ISLES, *arguments, stderr=subprocess.PIPE)
         assert process.stderr is not None
-        self._others.append((process, Lines(process.stderr)))
+        self._others.append((process, JsonLines(process.stderr)))
         return self._others[-1][1]
 
     def close(self) -> None:
@@ -120,27 +120,27 @@ class House:
             process.wait(WAIT_SECONDS)
             lines.close()
         if self.process.poll() is None:
-            self.end(signal.SIGKILL)
+            self.stop(signal.SIGKILL)
 
     def key(self, name: str) -> Path:
         return self.keys.path / f"{name}.key"
 
-    def knock(self, key: str, role: Role, name: str, **fields: Any) -> Connection:
-        """Somebody who says HELLO as a new incarnation."""
+    def connect(self, key: str, role: Role, name: str, **fields: Any) -> Connection:
+        """Send HELLO as a new incarnation, without waiting for the reply."""
         hello = Hello(role=role, id=name, incarnation=secrets.token_hex(8), **fields)
         connection = Connection(hello, dial(self.address, self.key(key)), SystemClock())
         self._opened.append(connection)
         connection.start()
         return connection
 
-    def enter(self, key: str, role: Role, name: str, **fields: Any) -> Connection:
-        """Somebody who is let in."""
-        connection = self.knock(key, role, name, **fields)
+    def join(self, key: str, role: Role, name: str, **fields: Any) -> Connection:
+        """Connect and wait for WELCOME."""
+        connection = self.connect(key, role, name, **fields)
         wait_for(connection, Welcomed)
         return connection
 
     def status(self) -> Status:
-        operator = self.enter("admin", "operator", "admin")
+        operator = self.join("admin", "operator", "admin")
         answer = ask(operator, AskStatus())
         operator.close()
         self._opened.remove(operator)
@@ -148,76 +148,76 @@ class House:
         return answer
 
     def learners(self) -> set[str]:
-        """The ids of all that there ever were."""
+        """Return the IDs of all learners that ever joined."""
         return {one.learner for one in self.status().learners}
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        """What the broker has logged under this name."""
-        return [said for said in self.logs.all() if said["event"] == name]
+        """Return the broker's log events with this name."""
+        return [record for record in self.logs.all() if record["event"] == name]
 
 
-def wait_for(connection: Connection, kind: type[Any], is_wanted: Callable[[Any], bool] = lambda _: True) -> Any:
-    """The next news of this kind."""
+def wait_for(connection: Connection, kind: type[Any], predicate: Callable[[Any], bool] = lambda _: True) -> Any:
+    """Wait for the next matching client event."""
     clock = SystemClock()
     deadline = clock.now() + WAIT_SECONDS
     seen: list[ClientEvent] = []
     while clock.now() < deadline:
-        for news in connection.poll(0.1):
-            if isinstance(news, kind) and is_wanted(news):
-                return news
-            seen.append(news)
+        for event in connection.poll(0.1):
+            if isinstance(event, kind) and predicate(event):
+                return event
+            seen.append(event)
     raise AssertionError(f"no {kind.__name__} came, only {seen[-5:]}")
 
 
 def ask(connection: Connection, message: Message, payload: bytes | None = None) -> Message:
-    """The answer to a question."""
+    """Send a request and return its reply."""
     connection.ask(message, payload)
-    answered = wait_for(connection, Answered | Refused, lambda news: getattr(news, "ask", message) is message)
+    answered = wait_for(connection, Answered | Refused, lambda event: getattr(event, "ask", message) is message)
     assert isinstance(answered, Answered), answered
     return answered.reply
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
-    """One for all tests of a file."""
-    made = House(tmp_path_factory.mktemp("house"))
-    yield made
-    made.close()
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
+    """One broker for the module."""
+    created = BrokerProcess(tmp_path_factory.mktemp("broker"))
+    yield created
+    created.close()
 
 
 @pytest.fixture
-def build(tmp_path: Path) -> Iterator[Callable[..., House]]:
-    """Makes houses of one's own, of a name and flags, perhaps with the keys of another one."""
-    made: list[House] = []
+def make_broker(tmp_path: Path) -> Iterator[Callable[..., BrokerProcess]]:
+    """Return a factory of brokers that takes a name, flags and optionally another broker's keys."""
+    created: list[BrokerProcess] = []
 
-    def run(name: str, *flags: str, **fields: Any) -> House:
-        made.append(House(tmp_path / name, *flags, **fields))
-        return made[-1]
+    def run(name: str, *flags: str, **fields: Any) -> BrokerProcess:
+        created.append(BrokerProcess(tmp_path / name, *flags, **fields))
+        return created[-1]
 
     yield run
-    for house in made:
-        house.close()
+    for broker in created:
+        broker.close()
 
 
 @pytest.fixture
-def asking() -> Callable[..., Message]:
+def ask_broker() -> Callable[..., Message]:
     return ask
 
 
 @pytest.fixture
-def waiting() -> Callable[..., Any]:
+def wait_for_event() -> Callable[..., Any]:
     return wait_for
 
 
 @pytest.fixture
 def welcomed() -> Callable[[Connection], Welcome]:
-    """The WELCOME of somebody who said HELLO."""
+    """Return a function that waits for a connection's WELCOME."""
     return lambda connection: wait_for(connection, Welcomed).welcome
 
 
 @pytest.fixture
 def denied() -> Callable[[Connection], str]:
-    """Why somebody is refused."""
+    """Return a function that waits for a connection's refusal and returns its text."""
 
     def run(connection: Connection) -> str:
         refused = wait_for(connection, Refused)
@@ -229,6 +229,6 @@ def denied() -> Callable[[Connection], str]:
 
 
 @pytest.fixture(scope="session")
-def lines_of() -> Callable[[IO[str]], Lines]:
-    """Reads what a process says."""
-    return Lines
+def read_json_lines() -> Callable[[IO[str]], JsonLines]:
+    """Return the reader class for a process's JSON lines."""
+    return JsonLines

@@ -1,5 +1,4 @@
-"""What those who keep to no rule cost a broker process of its memory: strangers, messages without an end, connections
-without number."""
+"""A broker process's memory stays bounded under unauthenticated peers, endless messages and connection floods."""
 
 from __future__ import annotations
 
@@ -26,24 +25,27 @@ from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 
 if TYPE_CHECKING:
-    from tests.integration.doors.conftest import House, Lines
+    from tests.integration.auth.conftest import BrokerProcess, JsonLines
 
 MIB = 1 << 20
 WAIT_SECONDS = 90.0
 WAITING_BYTES_MAX = 64 * MIB
-"""The least that may be set."""
+"""The smallest allowed value."""
 GROWTH_BYTES_MAX = 3 * WAITING_BYTES_MAX
-"""That the broker's memory may ever grow: the bound; what loopback, which is faster than any link, brings between two
-looks; and what a process keeps of memory that it has given back."""
-NUM_STRANGERS = 60
+"""Limit on the broker's memory growth.
+
+It allows the buffer limit, the data that loopback delivers between two checks, and freed memory that the allocator
+retains.
+"""
+NUM_UNAUTHENTICATED = 60
 FRAME_BYTES = 8 * MIB
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
 OPEN_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 READY = b"\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 MORE = b"\x03"
-"""Head of a long frame that is not the last one of its message."""
-WHOLE = b"\x02"
-"""Head of a long frame that is."""
+"""Flags of a long frame that more frames follow."""
+LAST = b"\x02"
+"""Flags of a long frame that ends its message."""
 
 
 def memory(pid: int, field: str) -> int:
@@ -52,8 +54,8 @@ def memory(pid: int, field: str) -> int:
     return int(found.split()[1]) << 10
 
 
-def send_until_cut(one: socket.socket, data: bytes, num_bytes_max: int) -> int:
-    """How many bytes were taken before the other side hung up, or until it was so many."""
+def send_until_closed(one: socket.socket, data: bytes, num_bytes_max: int) -> int:
+    """Send until the peer disconnects or `num_bytes_max` is reached, and return the number of bytes sent."""
     one.setblocking(False)
     num_bytes = 0
     with suppress(ConnectionError):
@@ -66,74 +68,74 @@ def send_until_cut(one: socket.socket, data: bytes, num_bytes_max: int) -> int:
     return num_bytes
 
 
-def test_strangers_who_fill_frames_are_hung_up_on_and_those_inside_notice_nothing(
-    build: Callable[..., House], asking: Callable[..., Message]
+def test_unauthenticated_large_frames_are_disconnected(
+    make_broker: Callable[..., BrokerProcess], ask_broker: Callable[..., Message]
 ) -> None:
-    house = build("house", "--waiting-bytes-max", str(WAITING_BYTES_MAX))
-    port = Address.parse(house.address).control_port
-    honest = house.enter("us-1", "worker", "us-1")
-    before = memory(house.process.pid, "VmRSS")
-    strangers = [socket.create_connection(("127.0.0.1", port)) for _ in range(NUM_STRANGERS)]
-    for one in strangers:
+    broker = make_broker("broker", "--waiting-bytes-max", str(WAITING_BYTES_MAX))
+    port = Address.parse(broker.address).control_port
+    honest = broker.join("us-1", "worker", "us-1")
+    before = memory(broker.process.pid, "VmRSS")
+    unauthenticated = [socket.create_connection(("127.0.0.1", port)) for _ in range(NUM_UNAUTHENTICATED)]
+    for one in unauthenticated:
         one.sendall(GREETING)
         with suppress(OSError):
             one.sendall(b"\x06" + FRAME_BYTES.to_bytes(8, "big"))
-        send_until_cut(one, bytes(MIB), FRAME_BYTES - 1)
-    house.logs.wait_for(lambda said: said["event"] == "connections.cut" and said["stranger"] > 0)
-    assert isinstance(asking(honest, AskHeads()), Heads)
-    assert memory(house.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX < NUM_STRANGERS * FRAME_BYTES
-    assert len([said for said in house.events("client.joined") if said["id"] == "us-1"]) == 1
-    for one in strangers:
+        send_until_closed(one, bytes(MIB), FRAME_BYTES - 1)
+    broker.logs.wait_for(lambda line: line["event"] == "connections.cut" and line["stranger"] > 0)
+    assert isinstance(ask_broker(honest, AskHeads()), Heads)
+    assert memory(broker.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX < NUM_UNAUTHENTICATED * FRAME_BYTES
+    assert len([line for line in broker.events("client.joined") if line["id"] == "us-1"]) == 1
+    for one in unauthenticated:
         one.close()
 
 
-def test_connections_of_a_key_beyond_its_number_are_cut_and_another_key_is_not_touched(
-    build: Callable[..., House], asking: Callable[..., Message]
+def test_connection_limit_applies_per_key(
+    make_broker: Callable[..., BrokerProcess], ask_broker: Callable[..., Message]
 ) -> None:
-    house = build("house", "--connections-per-key-max", "8")
-    honest = house.enter("us-1", "worker", "us-1")
-    key = read_client_key(house.key("eu-1"))
+    broker = make_broker("broker", "--connections-per-key-max", "8")
+    honest = broker.join("us-1", "worker", "us-1")
+    key = read_client_key(broker.key("eu-1"))
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    dialled = []
+    sockets = []
     for _ in range(20):
         one = context.socket(zmq.DEALER)
         one.linger, one.reconnect_ivl = 0, -1
         configure_curve_client(one, key, key.broker[0])
-        one.connect(Address.parse(house.address).control)
+        one.connect(Address.parse(broker.address).control)
         one.send(b"anything")
-        dialled.append(one)
-    house.logs.wait_for(lambda said: said["event"] == "connections.cut" and said["surplus"] > 0)
-    assert isinstance(asking(honest, AskHeads()), Heads)
+        sockets.append(one)
+    broker.logs.wait_for(lambda line: line["event"] == "connections.cut" and line["surplus"] > 0)
+    assert isinstance(ask_broker(honest, AskHeads()), Heads)
     context.destroy(linger=0)
 
 
-# ------------------------------------------------------------------------- without keys, where anybody may say anything
+# --------------------------------------------------------------------------------------------------------- without keys
 
 
-class Open:
-    """A broker process without keys, and a client that keeps the rules."""
+class KeylessBroker:
+    """A broker process without keys, and an honest client."""
 
-    def __init__(self, folder: Path, lines_of: Callable[[Any], Lines]) -> None:
+    def __init__(self, folder: Path, read_json_lines: Callable[[Any], JsonLines]) -> None:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("ISLES_")}
         command = [Path(sys.executable).with_name("isles"), "broker", "--store", folder, "--port", "0"]
         command += ["--waiting-bytes-max", str(WAITING_BYTES_MAX)]
         self.process = subprocess.Popen([*map(str, command)], stderr=subprocess.PIPE, text=True, env=environment)
         assert self.process.stderr is not None
-        self.logs = lines_of(self.process.stderr)
-        started = self.logs.wait_for(lambda said: said["event"] == "broker.started")
+        self.logs = read_json_lines(self.process.stderr)
+        started = self.logs.wait_for(lambda line: line["event"] == "broker.started")
         self.address = Address.parse(started["address"])
         hello = Hello(role="worker", id="us-1", incarnation="ab" * 8)
         self.honest = Connection(hello, ZmqClient(self.address), SystemClock())
         self.honest.wait_for_welcome(60.0, address="here")
 
-    def knock(self, channel: Channel) -> socket.socket:
-        """A connection through its handshake, by hand: libzmq itself sends no message that is not whole."""
+    def connect(self, channel: Channel) -> socket.socket:
+        """Complete a handshake on a raw socket, because libzmq cannot send an incomplete message."""
         port = dict(zip(Channel, (self.address.control_port, self.address.bulk_port), strict=False))[channel]
         one = socket.create_connection(("127.0.0.1", port))
         one.sendall(OPEN_GREETING + b"\x04" + bytes([len(READY)]) + READY)
-        heard = b""
-        while b"READY" not in heard:
-            heard += one.recv(4096)
+        received = b""
+        while b"READY" not in received:
+            received += one.recv(4096)
         return one
 
     def close(self) -> None:
@@ -144,48 +146,46 @@ class Open:
 
 
 @pytest.fixture
-def opened(tmp_path: Path, lines_of: Callable[[Any], Lines]) -> Iterator[Open]:
-    made = Open(tmp_path / "store", lines_of)
-    yield made
-    made.close()
+def keyless(tmp_path: Path, read_json_lines: Callable[[Any], JsonLines]) -> Iterator[KeylessBroker]:
+    broker = KeylessBroker(tmp_path / "store", read_json_lines)
+    yield broker
+    broker.close()
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
-def test_a_message_without_an_end_is_cut_off_before_it_fills_the_memory(
-    opened: Open, asking: Callable[..., Message], channel: Channel
+def test_endless_message_is_disconnected_within_memory_limit(
+    keyless: KeylessBroker, ask_broker: Callable[..., Message], channel: Channel
 ) -> None:
-    before = memory(opened.process.pid, "VmRSS")
-    endless = opened.knock(channel)
+    before = memory(keyless.process.pid, "VmRSS")
+    endless = keyless.connect(channel)
     part = MORE + MIB.to_bytes(8, "big") + bytes(MIB)
-    num_bytes = send_until_cut(endless, part, 16 * WAITING_BYTES_MAX)
-    assert num_bytes < 16 * WAITING_BYTES_MAX, "it was hung up on"
-    opened.logs.wait_for(lambda said: said["event"] == "connections.cut" and said["overfull"] == 1)
-    assert isinstance(asking(opened.honest, AskHeads()), Heads)
-    assert memory(opened.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
+    num_bytes = send_until_closed(endless, part, 16 * WAITING_BYTES_MAX)
+    assert num_bytes < 16 * WAITING_BYTES_MAX, "the broker closed the connection"
+    keyless.logs.wait_for(lambda line: line["event"] == "connections.cut" and line["overfull"] == 1)
+    assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)
+    assert memory(keyless.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
     endless.close()
 
 
-def test_a_flood_of_whole_messages_is_read_or_cut_off_before_it_fills_the_memory(
-    opened: Open, asking: Callable[..., Message]
-) -> None:
-    before = memory(opened.process.pid, "VmRSS")
-    flood = opened.knock(Channel.CONTROL)
-    send_until_cut(flood, WHOLE + MIB.to_bytes(8, "big") + bytes(MIB), 8 * WAITING_BYTES_MAX)
-    assert isinstance(asking(opened.honest, AskHeads()), Heads)
-    assert memory(opened.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
+def test_message_flood_stays_within_memory_limit(keyless: KeylessBroker, ask_broker: Callable[..., Message]) -> None:
+    before = memory(keyless.process.pid, "VmRSS")
+    flood = keyless.connect(Channel.CONTROL)
+    send_until_closed(flood, LAST + MIB.to_bytes(8, "big") + bytes(MIB), 8 * WAITING_BYTES_MAX)
+    assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)
+    assert memory(keyless.process.pid, "VmHWM") - before < GROWTH_BYTES_MAX
     flood.close()
 
 
-def test_connections_that_are_reset_behind_a_heartbeat_do_not_end_the_broker(
-    opened: Open, asking: Callable[..., Message]
+def test_connection_reset_after_heartbeat_does_not_crash_broker(
+    keyless: KeylessBroker, ask_broker: Callable[..., Message]
 ) -> None:
-    """libzmq ends a process that reads a heartbeat from behind messages it had no room for, if their sender is gone."""
-    question = pack(AskHeads(request=1))
-    asked = bytes([0, len(question)]) + question
-    beat = b"\x04\x07\x04PING" + (300).to_bytes(2, "big")
+    """libzmq aborts if it reads a heartbeat queued behind unread messages after their sender has disconnected."""
+    request = pack(AskHeads(request=1))
+    frame = bytes([0, len(request)]) + request
+    heartbeat = b"\x04\x07\x04PING" + (300).to_bytes(2, "big")
     for _ in range(10):
-        one = opened.knock(Channel.CONTROL)
-        one.sendall((asked * 20 + beat) * 100)
+        one = keyless.connect(Channel.CONTROL)
+        one.sendall((frame * 20 + heartbeat) * 100)
         one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         one.close()
-        assert isinstance(asking(opened.honest, AskHeads()), Heads)
+        assert isinstance(ask_broker(keyless.honest, AskHeads()), Heads)

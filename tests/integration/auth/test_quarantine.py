@@ -1,5 +1,4 @@
-"""One learner whose work the outer rejects again and again, in processes: it is shut out, the others go on, and it
-comes back when it is pardoned."""
+"""Quarantine and release of a repeatedly rejected learner, with broker and outer processes."""
 
 from __future__ import annotations
 
@@ -36,12 +35,12 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from support.broker_harness import blob_of
 
 if TYPE_CHECKING:
-    from tests.integration.doors.conftest import House
+    from tests.integration.auth.conftest import BrokerProcess
 
 Vector = npt.NDArray[np.float32]
 NUM_VALUES = 40
 HONEST = ("us-1", "eu-1")
-"""Learners, each with a key of its own name."""
+"""Learners whose keys have the same names."""
 BAD = "service-9"
 MANIFEST = Manifest.build([TensorSpec("w", (NUM_VALUES,), "float32", "parameter")], {}, 1)
 RECORD = RunRecord(
@@ -58,33 +57,35 @@ def delta(seed: int) -> Vector:
     return (np.random.default_rng(seed).standard_normal(NUM_VALUES) * 0.01).astype(np.float32)
 
 
-def nonsense() -> bytes:
-    """What no encoder of ours writes: a value that is not finite."""
+def nan_payload() -> bytes:
+    """Return a payload with a NaN, which the encoder refuses to write."""
     vector = delta(0)
     vector[3] = np.nan
     planes = np.ascontiguousarray(vector.view(np.uint8).reshape(-1, 4).T)
     return pack(codec_named("fp32"), num_values=vector.size, scale_exponent=0, raw=planes.tobytes())
 
 
-class Scripted:
-    """A learner that contributes what it is given."""
+class ScriptedLearner:
+    """A learner that contributes the given payloads."""
 
-    def __init__(self, house: House, key: str, name: str, asking: Callable[..., Message], waiting: Any) -> None:
+    def __init__(
+        self, broker: BrokerProcess, key: str, name: str, ask_broker: Callable[..., Message], wait_for_event: Any
+    ) -> None:
         self.name = name
-        self.asking, self.waiting = asking, waiting
-        self.connection = house.enter(key, "worker", name)
+        self.ask_broker, self.wait_for_event = ask_broker, wait_for_event
+        self.connection = broker.join(key, "worker", name)
         self.num_offered = 0
 
     def initialise(self) -> None:
         first = np.zeros(NUM_VALUES, np.float32)
         payload = encode("fp32", first)
-        assert isinstance(self.asking(self.connection, Upload(blob=blob_of(payload)), payload), Stored)
+        assert isinstance(self.ask_broker(self.connection, Upload(blob=blob_of(payload)), payload), Stored)
         digest = digest_of(first.tobytes())
         info = VersionInfo(fragment=0, version=0, parameters_digest=digest, parameters=blob_of(payload))
-        assert isinstance(self.asking(self.connection, Init(run_record=RECORD, versions=(info,))), Initialised)
+        assert isinstance(self.ask_broker(self.connection, Init(run_record=RECORD, versions=(info,))), Initialised)
 
     def offer(self, payload: bytes) -> tuple[Contribution, Offer]:
-        heads = self.asking(self.connection, AskHeads())
+        heads = self.ask_broker(self.connection, AskHeads())
         assert isinstance(heads, Heads)
         self.num_offered += 1
         contribution = Contribution(
@@ -99,51 +100,56 @@ class Scripted:
         return contribution, Offer(contribution=contribution)
 
     def contribute(self, payload: bytes) -> str:
-        """What becomes of one contribution."""
+        """Contribute a payload and return its final state."""
         contribution, offer = self.offer(payload)
-        assert isinstance(self.asking(self.connection, offer, payload), Accepted)
+        assert isinstance(self.ask_broker(self.connection, offer, payload), Accepted)
         while (row := self.row()).id != contribution.id or row.state == "pending":
             self.connection.poll(0.02)
         return row.state
 
     def row(self) -> Row:
-        heads = self.asking(self.connection, AskHeads())
+        heads = self.ask_broker(self.connection, AskHeads())
         assert isinstance(heads, Heads)
         return heads.rows[0]
 
 
 @pytest.fixture
-def come(house: House, asking: Callable[..., Message], waiting: Any) -> Callable[..., Scripted]:
-    return lambda key, name: Scripted(house, key, name, asking, waiting)
+def join_learner(
+    broker: BrokerProcess, ask_broker: Callable[..., Message], wait_for_event: Any
+) -> Callable[..., ScriptedLearner]:
+    return lambda key, name: ScriptedLearner(broker, key, name, ask_broker, wait_for_event)
 
 
-def test_a_learner_that_the_outer_rejects_is_shut_out_until_it_is_pardoned_and_the_others_go_on(
-    house: House, come: Callable[..., Scripted], waiting: Callable[..., Any], capsys: pytest.CaptureFixture[str]
+def test_rejected_learner_is_quarantined_until_released(
+    broker: BrokerProcess,
+    join_learner: Callable[..., ScriptedLearner],
+    wait_for_event: Callable[..., Any],
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    honest = [come(name, name) for name in HONEST]
+    honest = [join_learner(name, name) for name in HONEST]
     honest[0].initialise()
-    bad = come("service", BAD)
-    house.begin("outer", "--broker", house.address, "--key", house.key("outer"), "--id", "outer")
-    assert [bad.contribute(nonsense()) for _ in range(3)] == ["rejected"] * 3
+    bad = join_learner("service", BAD)
+    broker.spawn("outer", "--broker", broker.address, "--key", broker.key("outer"), "--id", "outer")
+    assert [bad.contribute(nan_payload()) for _ in range(3)] == ["rejected"] * 3
     payload = encode("fp32", delta(9))
     bad.connection.ask(bad.offer(payload)[1], payload)
-    refused = waiting(
-        bad.connection, Refused | Answered, lambda news: not isinstance(getattr(news, "reply", None), Heads)
+    refused = wait_for_event(
+        bad.connection, Refused | Answered, lambda event: not isinstance(getattr(event, "reply", None), Heads)
     )
     assert isinstance(refused, Refused)
     assert refused.code == "quarantined"
     assert f"Too many consecutive contributions of learner {BAD} were rejected" in refused.text
     assert "is not finite" in refused.text
-    again = house.knock("service", "worker", BAD)
-    assert waiting(again, Refused).code == "quarantined", "starting anew does not help"
+    again = broker.connect("service", "worker", BAD)
+    assert wait_for_event(again, Refused).code == "quarantined", "a restart does not end the quarantine"
     for number, one in enumerate(honest):
         assert one.contribute(encode("fp32", delta(number))) == "merged"
-    warned = {(one.name, one.subject) for one in house.status().warnings}
+    warned = {(one.name, one.subject) for one in broker.status().warnings}
     assert ("learner.quarantined", BAD) in warned
-    reach = ("--broker", house.address, "--key", str(house.key("admin")))
-    assert isles(["pardon", BAD, *reach]) == 0
+    endpoint = ("--broker", broker.address, "--key", str(broker.key("admin")))
+    assert isles(["pardon", BAD, *endpoint]) == 0
     assert f"{BAD} is no longer quarantined" in capsys.readouterr().out
-    better = come("service", BAD)
-    assert better.contribute(payload) == "merged"
-    assert [said["learner"] for said in house.events("learner.quarantined")] == [BAD]
-    assert house.status().totals.rejected == 3
+    released = join_learner("service", BAD)
+    assert released.contribute(payload) == "merged"
+    assert [line["learner"] for line in broker.events("learner.quarantined")] == [BAD]
+    assert broker.status().totals.rejected == 3

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 WAIT_SECONDS = 240
-"""Far above what any step takes."""
+"""Timeout of every wait, far above the normal duration."""
 
 
 class Process(subprocess.Popen):

@@ -31,7 +31,7 @@ def test_invites_name_the_published_ports_of_brokers_with_keys(merged, name):
         assert (sections["worker"].broker, str(sections["broker"].keys)) == (published, "/keys")
 
 
-def test_every_client_of_the_cluster_knows_both_brokers_and_no_engine(merged):
+def test_cluster_clients_know_both_brokers_and_cannot_reach_storage(merged):
     services = merged("cluster")
     assert services["broker"]["environment"] == services["broker-2"]["environment"]
     assert services["outer"]["deploy"]["replicas"] == 2

@@ -44,7 +44,7 @@ def sbatch(start, deploy, tmp_path):
 
 
 @pytest.mark.parametrize("code", [0, 2, 3, 4, 10, 12])
-def test_a_job_that_a_restart_cannot_help_ends(sbatch, code):
+def test_job_is_not_requeued_after_a_final_exit_code(sbatch, code):
     output = sbatch("--data", "my $data", isles=f'echo "$RANK/$WORLD_SIZE ${{@: -1}}"; exit {code}').finish(code)
     assert sorted(output.splitlines()) == ["0/2 my $data", "1/2 my $data"]
 

@@ -26,7 +26,7 @@ RANK, SIZE = int(os.environ["RANK"]), 72
 
 
 @contextmanager
-def new_world(case):
+def new_cluster(case):
     cluster = Cluster(Path(f"store {case}"))
     if RANK == 0:
         cluster.start_broker()
@@ -40,8 +40,8 @@ def new_world(case):
 
 def describe(net, learner, rates=()):
     values = [one.tolist() for one in net.parameters() if not isinstance(one, DTensor)]
-    facts = {"tokens": learner.tokens, "steps": learner.num_steps, "is_finished": learner.is_finished}
-    return {"seen": net.seen, "values": values, "rates": rates, **facts}
+    counters = {"tokens": learner.tokens, "steps": learner.num_steps, "is_finished": learner.is_finished}
+    return {"seen": net.seen, "values": values, "rates": rates, **counters}
 
 
 def run_sampler(accelerator, case):
@@ -51,7 +51,7 @@ def run_sampler(accelerator, case):
         optimizer = torch.optim.AdamW(net.parameters())
     else:
         model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
-    with new_world(case) as cluster:
+    with new_cluster(case) as cluster:
         options = {"connect": cluster.transport.connect, "sync": cluster.sync, "budget": Budget(tokens=3 * SIZE)}
         with Learner(model, optimizer, learner="us-0", **options) as learner:
             sampler = LeasedSampler(learner, rows, 4)
@@ -66,14 +66,14 @@ def run_sampler(accelerator, case):
 
 def run_script(kind, case, **arguments):
     options = {"budget": Budget(tokens=100)} if "budget" in case else {}
-    with new_world(case) as cluster:
+    with new_cluster(case) as cluster:
         script = kind(Path(case), cluster, size=SIZE, **options).train(**arguments)
     return {case: describe(script.net, script.learner, script.rates)}
 
 
 def run_terminated(kind, case, **options):
     """Only the second rank gets the signal, during the third step."""
-    with new_world(case) as cluster:
+    with new_cluster(case) as cluster:
         script = kind(Path(case), cluster, size=SIZE, **options)
         script.net.register_forward_pre_hook(
             lambda net, _: signal.raise_signal(signal.SIGTERM) if RANK == 1 and len(net.seen) == 8 else None
@@ -85,7 +85,7 @@ def run_terminated(kind, case, **options):
 
 def run_grpo():
     """Three groups of four completions on two ranks, so that the second group is on both."""
-    with new_world("grpo") as cluster:
+    with new_cluster("grpo") as cluster:
         script = GrpoScript(Path("grpo"), cluster, size=12).train(per_device_train_batch_size=3, steps_per_generation=2)
     assert script.learner.is_finished
     return {"grpo": script.generated}

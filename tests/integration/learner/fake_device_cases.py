@@ -19,7 +19,7 @@ from support.fake_device import DEVICE, usage
         (lambda tensor: tensor.copy_(torch.ones(2).double()), "float64"),
     ],
 )
-def test_the_device_refuses_what_real_ones_refuse(mistake, text):
+def test_fake_device_refuses_invalid_operations(mistake, text):
     tensor = torch.ones(2, device=DEVICE)
     with pytest.raises((RuntimeError, TypeError), match=text):
         mistake(tensor)

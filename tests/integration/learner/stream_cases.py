@@ -63,9 +63,11 @@ def random_calls(model, is_async):
         elif action == 9:
             rng.choice(model).data.mul_(0.5)
         elif action == 10:
-            lives, residuals = flat.rounded(fragment)
-            seen.append({name: live + residuals.get(name, torch.zeros(live.shape)) for name, live in lives.items()})
-            flat.restore(fragment, flat.gather(fragment), lives, residuals)
+            native_params, residuals = flat.rounded(fragment)
+            seen.append(
+                {name: live + residuals.get(name, torch.zeros(live.shape)) for name, live in native_params.items()}
+            )
+            flat.restore(fragment, flat.gather(fragment), native_params, residuals)
         elif read := flat.background_reader(fragment):
             read(values.values)
             seen.append(values.values)

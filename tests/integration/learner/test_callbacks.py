@@ -217,7 +217,7 @@ def test_loading_the_best_checkpoint_is_not_submitted(scripts, make_cluster, tmp
     assert torch.equal(*weights)
 
 
-def test_what_no_callback_can_do_is_refused(script, scripts, make_cluster):
+def test_unsupported_data_and_schedulers_are_refused(script, scripts, make_cluster):
     cluster = make_cluster()
     for options, text in [
         ({"rows": Stream(scripts.make_rows(8))}, "IterableDataset.*private_data"),

@@ -11,12 +11,12 @@ from isles.workers.comm.delta_encoding import encode_delta
 def test_the_codec_may_change_with_every_version(cluster, monkeypatch):
     sent = {}
 
-    def encode_and_note(*arguments):
+    def encode_and_record(*arguments):
         encoded = encode_delta(*arguments)
         sent[encoded.contribution.id] = encoded.contribution.codec
         return encoded
 
-    monkeypatch.setattr(thread, "encode_delta", encode_and_note)
+    monkeypatch.setattr(thread, "encode_delta", encode_and_record)
     monkeypatch.setattr(RoundInputs, "_codec", lambda inputs, *_: CODECS[(inputs.head.version + 1) % len(CODECS)])
     monkeypatch.setattr(RoundInputs, "_interval", lambda *_: (5, "schedule"))
     cluster.start_outer()

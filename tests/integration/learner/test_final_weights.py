@@ -76,7 +76,7 @@ def test_all_learners_hold_the_export_bit_for_bit(make_cluster, dtype, sync):
 
 
 @pytest.mark.parametrize("is_old_broker", [False, True])
-def test_it_waits_for_the_last_work_of_a_slow_peer(make_cluster, monkeypatch, is_old_broker):
+def test_final_weights_wait_for_a_slow_peer(make_cluster, monkeypatch, is_old_broker):
     if is_old_broker:
         monkeypatch.setattr(State, "run_state", None)
     cluster, log, is_waiting = make_cluster(interval_steps=1000), ListLogger(), on_wait(monkeypatch)
@@ -194,7 +194,7 @@ def test_unmerged_work_stays_in_the_model(cluster):
     assert "its own work was not merged" in warnings_of(log)[-1][1]
 
 
-def test_a_resumed_run_is_the_same_with_and_without_it(make_cluster, tmp_path):
+def test_loading_final_weights_does_not_change_a_resumed_run(make_cluster, tmp_path):
     histories = []
     for ending in ("drain", "load_final_weights"):
         cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)

@@ -1,4 +1,4 @@
-"""How learners get into a run, and who is not let in."""
+"""Joining a run, and the reasons for which a learner is refused."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm import join
 
 
-def test_a_fresh_learner_never_overwrites_an_existing_run(cluster: Any) -> None:
+def test_new_learner_does_not_overwrite_an_existing_run(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(seed=1) as first:
         first.train_to(1)
@@ -27,7 +27,7 @@ def test_a_fresh_learner_never_overwrites_an_existing_run(cluster: Any) -> None:
     assert cluster.digests(0) == before
 
 
-def test_of_many_that_start_at_once_one_gives_the_weights_and_all_begin_alike(cluster: Any) -> None:
+def test_concurrent_starts_agree_on_initial_weights(cluster: Any) -> None:
     toys = [cluster.make(f"us-{index}", seed=index) for index in range(4)]
     threads = [threading.Thread(target=toy.learner.start) for toy in toys]
     for thread in threads:
@@ -39,7 +39,7 @@ def test_of_many_that_start_at_once_one_gives_the_weights_and_all_begin_alike(cl
         toy.learner.close()
 
 
-def test_a_learner_without_run_settings_waits_for_somebody_who_starts_the_run(cluster: Any) -> None:
+def test_learner_without_run_settings_waits_for_the_run(cluster: Any) -> None:
     waiting = cluster.make("us-1", seed=3, run="", sync=None, budget=None)
     thread = threading.Thread(target=waiting.learner.start)
     thread.start()
@@ -52,24 +52,24 @@ def test_a_learner_without_run_settings_waits_for_somebody_who_starts_the_run(cl
     first.learner.close()
 
 
-def test_a_run_that_nobody_starts_ends_the_wait_with_what_to_do(cluster: Any) -> None:
+def test_waiting_for_a_run_times_out(cluster: Any) -> None:
     with pytest.raises(UnreachableError, match="no run yet"):
         cluster.make(run="", sync=None, budget=None, join_timeout_seconds=0.2).learner.start()
 
 
-def test_without_a_broker_joining_ends_with_what_to_check(cluster: Any) -> None:
+def test_joining_without_a_broker_times_out_with_advice(cluster: Any) -> None:
     cluster.kill_broker()
     with pytest.raises(UnreachableError, match="Check that it is running"):
         cluster.make(join_timeout_seconds=0.1).learner.start()
 
 
-def test_a_learner_that_is_asked_to_stop_does_not_wait_for_a_broker_that_is_away(cluster: Any) -> None:
+def test_stop_ends_the_wait_for_a_broker(cluster: Any) -> None:
     cluster.kill_broker()
     with pytest.raises(UnreachableError, match="stopped before"):
         cluster.make(join_timeout_seconds=3600.0, should_stop=lambda: True).learner.start()
 
 
-def test_a_learner_that_is_asked_to_stop_does_not_wait_for_a_run_nor_is_it_waited_for(cluster: Any) -> None:
+def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any) -> None:
     stop = threading.Event()
     waiting = cluster.make(run="", sync=None, budget=None, join_timeout_seconds=3600.0, should_stop=stop.is_set)
     failed: list[UnreachableError] = []
@@ -84,14 +84,14 @@ def test_a_learner_that_is_asked_to_stop_does_not_wait_for_a_run_nor_is_it_waite
     thread.start()
     deadline = time.monotonic() + 60.0
     while not cluster.status().learners:
-        assert time.monotonic() < deadline, "it was not let in"
+        assert time.monotonic() < deadline, "the learner did not join"
     stop.set()
     thread.join()
     assert "stopped before" in str(failed[0])
     assert not any(one.is_live for one in cluster.status().learners)
 
 
-def test_another_model_is_refused_with_the_tensor_that_differs(cluster: Any) -> None:
+def test_shape_mismatch_names_the_tensor(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has shape .* Give every learner the same model\.$"):
@@ -99,7 +99,7 @@ def test_another_model_is_refused_with_the_tensor_that_differs(cluster: Any) -> 
     first.learner.close()
 
 
-def test_a_learner_that_is_not_let_in_is_not_waited_for(cluster: Any) -> None:
+def test_refused_learner_is_not_live(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with pytest.raises(ManifestMismatchError):
@@ -108,24 +108,22 @@ def test_a_learner_that_is_not_let_in_is_not_waited_for(cluster: Any) -> None:
     first.learner.close()
 
 
-def test_a_learner_whose_first_version_came_too_late_and_that_is_refused_is_not_waited_for(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_learner_refused_after_losing_the_init_race_is_not_live(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     first = cluster.make()
 
-    def come_too_late(*_: object) -> str:
+    def lose_the_race(*_: object) -> str:
         monkeypatch.undo()
         first.learner.start()
         return ""
 
-    monkeypatch.setattr(join, "offer_first_version", come_too_late)
+    monkeypatch.setattr(join, "offer_first_version", lose_the_race)
     with pytest.raises(RefusedError, match=r"sync\.interval_steps"):
         cluster.make("us-1", stated={"sync.interval_steps": 99}).learner.start()
     assert {learner.learner: learner.is_live for learner in cluster.status().learners} == {"us-0": True, "us-1": False}
     first.learner.close()
 
 
-def test_another_run_is_refused(cluster: Any) -> None:
+def test_different_run_name_is_refused(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with pytest.raises(RefusedError, match="run"):
@@ -133,7 +131,7 @@ def test_another_run_is_refused(cluster: Any) -> None:
     first.learner.close()
 
 
-def test_a_stated_setting_that_is_not_the_runs_is_refused_by_name(cluster: Any) -> None:
+def test_conflicting_override_is_refused_by_name(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with pytest.raises(RefusedError, match=r"sync\.interval_steps"):
@@ -141,7 +139,7 @@ def test_a_stated_setting_that_is_not_the_runs_is_refused_by_name(cluster: Any) 
     first.learner.close()
 
 
-def test_stating_a_default_that_the_run_chooses_automatically_gives_a_warning(cluster):
+def test_override_of_an_automatic_setting_warns(cluster):
     warnings = []
 
     class Log(SilentLogger):
@@ -153,7 +151,7 @@ def test_stating_a_default_that_the_run_chooses_automatically_gives_a_warning(cl
         assert ("settings.ignored", ["sync.interval_steps"]) in warnings
 
 
-def test_a_model_of_another_type_is_refused_with_the_tensor_that_differs(cluster: Any) -> None:
+def test_dtype_mismatch_names_the_tensor(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with pytest.raises(ManifestMismatchError, match=r"'0\.bias' has dtype bfloat16 in the local .* float32"):
@@ -161,7 +159,7 @@ def test_a_model_of_another_type_is_refused_with_the_tensor_that_differs(cluster
     first.learner.close()
 
 
-def test_a_model_that_cannot_be_synchronised_is_refused_before_anything_is_said(cluster: Any) -> None:
+def test_meta_model_is_refused_before_joining(cluster: Any) -> None:
     with pytest.raises(ManifestError, match="no values yet"):
         cluster.make(model=torch.nn.Linear(4, 1, device="meta")).learner.start()
     assert cluster.status().run == ""

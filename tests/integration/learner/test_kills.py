@@ -1,4 +1,4 @@
-"""Two learners, a broker and an outer, each of which dies and comes back at moments that a seed decides."""
+"""Two learners, a broker and an outer are killed and restarted on a seeded schedule."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ import torch
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_is_killed_the_books_balance(cluster: Any, tmp_path: Path, seed: int) -> None:
-    draw = random.Random(seed)
+def test_totals_stay_consistent_under_random_kills(cluster: Any, tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
     cluster.start_outer()
     names = ("us-0", "eu-0")
     started: list[Any] = []
 
     def start(name: str) -> Any:
-        toy = cluster.make(name, checkpoint_dir=tmp_path / name, checkpoint_seconds=0.0, seed=draw.randrange(9))
+        toy = cluster.make(name, checkpoint_dir=tmp_path / name, checkpoint_seconds=0.0, seed=rng.randrange(9))
         toy.learner.start()
         started.append(toy)
         return toy
 
     toys = {name: start(name) for name in names}
-    for event in draw.choices(("broker", "outer", "learner", "nothing"), k=12):
+    for event in rng.choices(("broker", "outer", "learner", "nothing"), k=12):
         for name in names:
-            toys[name].train(draw.randrange(1, 12))
+            toys[name].train(rng.randrange(1, 12))
         if event == "broker":
             cluster.kill_broker()
-            toys[draw.choice(names)].train(draw.randrange(1, 12))
+            toys[rng.choice(names)].train(rng.randrange(1, 12))
             cluster.start_broker()
         elif event == "outer":
             cluster.kill_outer()
-            toys[draw.choice(names)].train(draw.randrange(1, 12))
+            toys[rng.choice(names)].train(rng.randrange(1, 12))
             cluster.start_outer()
         elif event == "learner":
-            name = draw.choice(names)
+            name = rng.choice(names)
             toys[name].learner.close()
             toys[name] = start(name)
     for toy in toys.values():

@@ -1,4 +1,4 @@
-"""Metrics on their way from `Learner.step` to the broker."""
+"""Delivery of metrics from `Learner.step` to the broker."""
 
 import math
 from functools import partial

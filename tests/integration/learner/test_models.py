@@ -1,7 +1,7 @@
-"""One table of models, of every kind that people have: each goes through a whole round of two learners.
+"""Many kinds of model, each in a complete round of two learners.
 
-Both learners take a few steps on data of their own and hand everything in, in one round or in two. What comes of it is
-compared with the same mathematics in double precision.
+Both learners take a few steps on their own data and submit all their work, in one round or two. The result is compared
+with a float64 reference.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ NUM_STEPS = 3
 MOMENTUM, RATE = 0.5, 0.7
 
 
-class Table(nn.Module):
-    """The base of the models below: one that sees numbers [rows, 4], and answers with [rows, anything]."""
+class ModelBase(nn.Module):
+    """Base class of the models below, which map [rows, 4] to [rows, any size]."""
 
 
-class Mlp(Table):
+class Mlp(ModelBase):
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 2))
@@ -39,8 +39,8 @@ class Mlp(Table):
         return out
 
 
-class TiedGpt(Table):
-    """An embedding that is the output map as well, under a name that comes first in the alphabet."""
+class TiedGpt(ModelBase):
+    """An embedding tied to the output layer, whose name sorts first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class TiedGpt(Table):
         return out
 
 
-class BatchNorm(Table):
+class BatchNorm(ModelBase):
     def __init__(self) -> None:
         super().__init__()
         self.first, self.norm, self.last = nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 2)
@@ -66,7 +66,7 @@ class BatchNorm(Table):
 
 
 class FrozenBackbone(BatchNorm):
-    """The last map learns; the norm's statistics move with the data although its gain is frozen."""
+    """Only the last layer trains. The norm's statistics still change, although its parameters are frozen."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class FrozenBackbone(BatchNorm):
             part.requires_grad_(False)
 
 
-class Lora(Table):
+class Lora(ModelBase):
     def __init__(self) -> None:
         super().__init__()
         self.base = nn.Linear(4, 6).to(torch.bfloat16).requires_grad_(False)
@@ -87,7 +87,7 @@ class Lora(Table):
         return out
 
 
-class Mixed(Table):
+class Mixed(ModelBase):
     def __init__(self) -> None:
         super().__init__()
         self.wide = nn.Linear(4, 6).to(torch.float64)
@@ -100,22 +100,22 @@ class Mixed(Table):
         return out
 
 
-class Odd(Table):
-    """A scalar, an empty and a transposed parameter; one of these that nothing uses."""
+class Odd(ModelBase):
+    """Scalar, empty, transposed and unused parameters."""
 
     def __init__(self) -> None:
         super().__init__()
         self.scale = nn.Parameter(torch.tensor(1.5))
         self.empty = nn.Parameter(torch.empty(0, 3))
-        self.turned = nn.Parameter(torch.randn(5, 4).t())
+        self.transposed = nn.Parameter(torch.randn(5, 4).t())
         self.unused = nn.Parameter(torch.randn(2, 3))
 
     def forward(self, x: Tensor) -> Tensor:
-        return self.scale * (x @ self.turned) + self.empty.sum()
+        return self.scale * (x @ self.transposed) + self.empty.sum()
 
 
-class Shared(Table):
-    """One module at two places, buffers included."""
+class Shared(ModelBase):
+    """One module, with buffers, registered under two names."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -127,8 +127,8 @@ class Shared(Table):
         return out
 
 
-class Buffers(Table):
-    """Buffers of every kind, which each step changes as if nobody else had them."""
+class Buffers(ModelBase):
+    """Buffers of every kind, all changed by each step."""
 
     moved: Tensor
     steps: Tensor
@@ -167,7 +167,7 @@ class Buffers(Table):
         return out
 
 
-class Bag(Table):
+class Bag(ModelBase):
     def __init__(self) -> None:
         super().__init__()
         self.bag = nn.EmbeddingBag(8, 3)
@@ -179,7 +179,7 @@ class Bag(Table):
 
 @dataclass(frozen=True)
 class Kind:
-    """A row of the table: a model, and what is done with its tensors; those not named are plain parameters."""
+    """A model and the expected roles of its tensors. Unlisted tensors are plain parameters."""
 
     name: str
     build: Callable[[], nn.Module]
@@ -187,7 +187,7 @@ class Kind:
     """Role -> the names of its tensors, separated by spaces."""
     aliases: Mapping[str, str] = field(default_factory=dict)
     num_fragments: int = 2
-    adds: Any = torch.optim.SGD
+    optimizer_class: Any = torch.optim.SGD
 
 
 NORM: Mapping[Role, str] = {
@@ -198,7 +198,7 @@ PAIRS = ("0.weight", "0.bias", "1.weight", "1.bias", "1.running_mean", "1.runnin
 
 KINDS = [
     Kind("a plain model", Mlp),
-    Kind("a plain model with Adam", Mlp, adds=torch.optim.AdamW),
+    Kind("a plain model with Adam", Mlp, optimizer_class=torch.optim.AdamW),
     Kind("a bfloat16 model", lambda: Mlp().to(torch.bfloat16)),
     Kind("a float16 model", lambda: Mlp().to(torch.float16)),
     Kind("a float64 model", lambda: Mlp().to(torch.float64)),
@@ -234,7 +234,9 @@ class Pair:
     def __init__(self, cluster: Any, kind: Kind) -> None:
         self.logs = [ListLogger(), ListLogger()]
         self.toys = [
-            cluster.make(f"us-{index}", model=self._model(kind, index), optimizer=kind.adds, log=self.logs[index])
+            cluster.make(
+                f"us-{index}", model=self._model(kind, index), optimizer=kind.optimizer_class, log=self.logs[index]
+            )
             for index in range(2)
         ]
         for toy in self.toys:
@@ -248,7 +250,7 @@ class Pair:
 
     @staticmethod
     def _model(kind: Kind, index: int) -> nn.Module:
-        """Frozen values are equal; all others of the second learner must give way to those of the first."""
+        """Build a model. Frozen values are equal; the second learner's others must be replaced when it joins."""
         torch.manual_seed(11)
         model = kind.build()
         with torch.no_grad():
@@ -258,7 +260,7 @@ class Pair:
         return model
 
     def merge(self) -> None:
-        """Hands in everything, at the same time."""
+        """Drain both learners concurrently."""
         threads = [threading.Thread(target=toy.learner.drain) for toy in self.toys]
         for thread in threads:
             thread.start()
@@ -276,13 +278,13 @@ def step(toy: Any, inputs: Tensor) -> None:
 
 
 def exact(model: nn.Module) -> dict[str, Tensor]:
-    """All tensors of a model's state, in double precision."""
+    """Return a model's state in double precision."""
     return {name: one.detach().to(torch.complex128 if one.is_complex() else torch.float64, copy=True)
             for name, one in model.state_dict().items()}  # fmt: skip
 
 
 def assert_close(found: Tensor, expected: Tensor, name: str) -> None:
-    """To five digits, or to the precision of the found tensor's own type."""
+    """Compare to five digits, or to the precision of the found tensor's dtype."""
     relative = 1e-5
     if found.is_floating_point():
         relative = max(relative, torch.finfo(found.dtype).eps)
@@ -291,25 +293,25 @@ def assert_close(found: Tensor, expected: Tensor, name: str) -> None:
     torch.testing.assert_close(found.double(), expected, rtol=relative, atol=1e-6, msg=lambda text: f"{name}: {text}")
 
 
-def recipes(cluster: Any, fragment: int) -> list[MergeRecord]:
-    """Of version 1 and up."""
+def merge_records(cluster: Any, fragment: int) -> list[MergeRecord]:
+    """Return the merge records from version 1 on."""
     reply = cluster.ask(AskHistory(fragment=fragment, first=1, num_max=9))
     assert isinstance(reply, History)
     return [info.recipe for info in reply.versions if info.recipe is not None]
 
 
-def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: list[MergeRecord]) -> list[Tensor]:
-    """Versions 0 and up in double precision, from what the learners had before and after their steps.
+def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], records: list[MergeRecord]) -> list[Tensor]:
+    """Compute all versions in double precision.
 
-    `work` is learner -> what it had before minus what it had after, all of which is in its one contribution.
+    `work` maps each learner to its values before training minus those after, which is its one contribution.
     """
     values, buffer = [first], torch.zeros_like(first)
-    for recipe in made_by:
-        part, ingredients = recipe.fraction, recipe.ingredients
-        deltas = [work[ingredient.id.learner] for ingredient in ingredients]
-        total = sum(ingredient.weight for ingredient in ingredients)
+    for record in records:
+        part, inputs = record.fraction, record.ingredients
+        deltas = [work[merge_input.id.learner] for merge_input in inputs]
+        total = sum(merge_input.weight for merge_input in inputs)
         mean = torch.zeros_like(first)
-        for one, delta in zip(ingredients, deltas, strict=True):
+        for one, delta in zip(inputs, deltas, strict=True):
             mean = mean + one.weight / total * delta
         if role == "buffer_maximum":
             step = part * torch.stack(deltas).amin(0)
@@ -324,7 +326,7 @@ def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], made_by: li
 
 @pytest.fixture
 def make_pair(make_cluster: Callable[..., Any]) -> Callable[[Kind], tuple[Any, Pair]]:
-    """A world whose only rounds are those of the drain, and the two learners in it."""
+    """Return a factory of a cluster and two learners. Only their drain causes rounds."""
 
     def make(kind: Kind) -> tuple[Any, Pair]:
         cluster = make_cluster(
@@ -342,25 +344,27 @@ def make_pair(make_cluster: Callable[..., Any]) -> Callable[[Kind], tuple[Any, P
 
 
 def check_versions(cluster: Any, pair: Pair, manifest: Manifest, merged: GlobalParameters) -> dict[str, list[Tensor]]:
-    """Compares the global values with the reference; returns tensor -> its version 0 and up, in double precision."""
+    """Compare the global values with the reference, and return each tensor's reference versions."""
     values: dict[str, list[Tensor]] = {}
     for fragment in manifest.fragments:
-        made_by = recipes(cluster, fragment.fragment_id)
-        assert sum(len(recipe.ingredients) for recipe in made_by) == 2
-        for place in manifest.slices(fragment.fragment_id):
-            first, name = pair.first[0][place.name], place.name
+        records = merge_records(cluster, fragment.fragment_id)
+        assert sum(len(record.ingredients) for record in records) == 2
+        for tensor_slice in manifest.slices(fragment.fragment_id):
+            first, name = pair.first[0][tensor_slice.name], tensor_slice.name
             work = {toy.name: first - last[name] for toy, last in zip(pair.toys, pair.last, strict=True)}
-            values[name] = reference(place.role, first, work, made_by)
-            found = merged.fragments[fragment.fragment_id].values[place.start : place.stop].view(place.shape)
+            values[name] = reference(tensor_slice.role, first, work, records)
+            found = (
+                merged.fragments[fragment.fragment_id]
+                .values[tensor_slice.start : tensor_slice.stop]
+                .view(tensor_slice.shape)
+            )
             assert_close(found, values[name][-1], name)
         assert any(bool((values[name][-1] != pair.first[0][name]).any()) for name in fragment.tensor_names)
     return values
 
 
 @by_name
-def test_a_round_of_two_learners_is_what_double_precision_says(
-    make_pair: Callable[[Kind], tuple[Any, Pair]], kind: Kind
-) -> None:
+def test_round_matches_float64_reference(make_pair: Callable[[Kind], tuple[Any, Pair]], kind: Kind) -> None:
     cluster, pair = make_pair(kind)
     manifest = Manifest.from_text(pair.toys[0].learner.record.manifest)
     roles = {spec.name: spec.role for spec in manifest.tensors}
@@ -368,7 +372,9 @@ def test_a_round_of_two_learners_is_what_double_precision_says(
     assert roles == {name: special.get(name, "parameter") for name in roles}
     assert manifest.aliases == kind.aliases
     fragment_of = {name: one.fragment_id for one in manifest.fragments for name in one.tensor_names}
-    assert all(torch.equal(pair.first[0][name], pair.first[1][name]) for name in fragment_of), "all begin alike"
+    assert all(torch.equal(pair.first[0][name], pair.first[1][name]) for name in fragment_of), (
+        "the initial weights are equal"
+    )
 
     pair.merge()
     merged = cluster.parameters(pair.toys[0].learner.record)
@@ -381,8 +387,8 @@ def test_a_round_of_two_learners_is_what_double_precision_says(
             assert_close(state[name], versions[toy.learner.versions[fragment_of[name]]], name)
         for name in state.keys() - exported.keys():
             assert torch.equal(exact(toy.model)[name], last[name]), f"{name} is the learner's own"
-        (policy,) = [fields for _, event, fields in log.records if event == "model.described"]
-        assert policy["num_averaged"] == len(kind.roles.get("buffer_average", "").split())
+        (described,) = [fields for _, event, fields in log.records if event == "model.described"]
+        assert described["num_averaged"] == len(kind.roles.get("buffer_average", "").split())
         assert "learner.reset" not in log.events()
 
     model = kind.build()

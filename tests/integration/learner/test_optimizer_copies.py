@@ -1,4 +1,4 @@
-"""An optimizer that computes from its own copies of the parameters learns with others like any other."""
+"""Optimizers that keep their own copies of the parameters stay in sync with the run."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 
 
 class ScheduleFree(Optimizer):
-    """The next step begins from `z`; the parameter is an average between that and all earlier ones.
+    """Steps from `z` and sets the parameter to the running average of `z`.
 
-    The number of steps is kept as some do, in the state and under no parameter.
+    Like some real optimizers, it keeps its step count in the state under a key that is not a parameter.
     """
 
     def __init__(self, parameters: Iterable[nn.Parameter], lr: float) -> None:
@@ -33,7 +33,7 @@ class ScheduleFree(Optimizer):
 
 
 def distances(toy: Any) -> Tensor:
-    """Of all parameters from their copies."""
+    """Return the differences between the optimizer's copies and the parameters."""
     found = [(toy.optimizer.state[one]["z"] - one).detach().reshape(-1) for one in toy.model.parameters()]
     return torch.cat(found)
 
@@ -46,7 +46,7 @@ def take_empty_step(toy: Any) -> None:
 
 
 @pytest.mark.parametrize("rule", ["rebase", "overwrite"])
-def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(make_cluster: Any, rule: str) -> None:
+def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
     with cluster.make("us-0") as busy, cluster.make("us-1", optimizer=ScheduleFree) as idle:
         take_empty_step(idle)
@@ -63,7 +63,7 @@ def test_whoever_learns_nothing_takes_nothing_back_of_what_others_have_learned(m
         assert distances(idle).abs().max() < 1e-5
 
 
-def test_copies_follow_to_the_head_when_the_store_has_left_a_checkpoint_behind(cluster: Any, tmp_path: Path) -> None:
+def test_copies_follow_a_reset_from_a_stale_checkpoint(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path, optimizer=ScheduleFree) as first:
         first.train_to(1)

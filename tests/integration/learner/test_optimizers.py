@@ -26,9 +26,9 @@ class Quantised(torch.Tensor):
     """A wrapper subclass with the protocol of torchao's low-bit state."""
 
     def __new__(cls, codes, dtype):
-        made = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=dtype)
-        made.codes = codes
-        return made
+        tensor = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=dtype)
+        tensor.codes = codes
+        return tensor
 
     def __tensor_flatten__(self):
         return ["codes"], [self.dtype]
@@ -71,7 +71,7 @@ def make(cluster, tmp_path):
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant")
 @pytest.mark.parametrize("name", KINDS)
-def test_the_step_after_a_restart_is_the_step_without_one(make, name):
+def test_restart_does_not_change_the_next_step(make, name):
     def tables():
         return nn.ModuleList(nn.Embedding(4, 4, sparse=name.startswith("Sparse")) for _ in range(2))
 

@@ -1,4 +1,4 @@
-"""A learner whose work is rejected again and again: it ends, says why, and comes back when it may."""
+"""A repeatedly rejected learner stops with the reason, and can rejoin after its release."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from isles.proto.messages import Pardon
 REASON = "too odd for this test"
 
 
-def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardoned(cluster: Any) -> None:
-    def judge() -> bool:
-        """Rejects whatever there is; there is never enough: the broker ends it."""
+def test_quarantined_learner_is_refused_until_released(cluster: Any) -> None:
+    def reject_all() -> bool:
+        """Reject all pending work. Always return False, so that only the quarantine ends training."""
         if cluster.status().num_pending.get(0):
             cluster.reject_pending(0, REASON)
         return False
 
     with pytest.raises(QuarantinedError) as caught, cluster.make() as toy:
-        toy.train_until(judge)
+        toy.train_until(reject_all)
     text = str(caught.value)
     assert caught.value.exit_code == 9
     assert "Too many consecutive contributions of learner us-0 were rejected" in text
@@ -28,7 +28,7 @@ def test_a_learner_that_is_quarantined_ends_with_one_sentence_until_it_is_pardon
     assert "isles unquarantine us-0" in text
     assert "\n" not in text
     with pytest.raises(QuarantinedError, match="isles unquarantine us-0"), cluster.make():
-        pytest.fail("it is not let in")
+        pytest.fail("the learner must be refused")
     cluster.ask(Pardon(learner="us-0"))
     cluster.start_outer()
     with cluster.make() as toy:

@@ -1,4 +1,4 @@
-"""A learner that died comes back with its checkpoint, whatever the checkpoint's age and state."""
+"""A learner restarts from its checkpoint, whatever the checkpoint's age and state."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
 
 
-def test_a_restarted_learner_goes_on_where_its_checkpoint_left_it(cluster: Any, tmp_path: Path) -> None:
+def test_restart_resumes_from_the_checkpoint(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     folder = tmp_path / "checkpoint"
     first = cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0)
@@ -44,15 +44,15 @@ def test_a_drained_learner_restarts_without_any_loss(cluster: Any, tmp_path: Pat
 @pytest.mark.parametrize("rule", ["rebase", "blend"])
 def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
-    folder, ages = tmp_path / "checkpoint", []
+    folder, copies = tmp_path / "checkpoint", []
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as first:
         for version in range(1, 5):
             first.train_to(version)
             first.train_until((folder / "checkpoint.json").exists)
             first.learner._writer.wait()
-            ages.append(shutil.copytree(folder, tmp_path / f"age-{version}"))
-    for age in ages:
-        with cluster.make(checkpoint_dir=age) as again:
+            copies.append(shutil.copytree(folder, tmp_path / f"age-{version}"))
+    for checkpoint in copies:
+        with cluster.make(checkpoint_dir=checkpoint) as again:
             version = again.version
             assert bool(torch.isfinite(again.values).all())
             again.train_to(version + 1)
@@ -62,7 +62,7 @@ def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule
     assert status.totals.tokens_merged <= status.totals.tokens_produced
 
 
-def test_a_checkpoint_that_the_store_has_left_behind_starts_over_from_the_head(cluster: Any, tmp_path: Path) -> None:
+def test_stale_checkpoint_resets_to_the_head(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
         first.train_to(1)
@@ -75,7 +75,7 @@ def test_a_checkpoint_that_the_store_has_left_behind_starts_over_from_the_head(c
         assert log.events().count("learner.reset") == 2
 
 
-def test_the_store_wins_when_a_checkpoint_is_damaged(cluster: Any, tmp_path: Path) -> None:
+def test_damaged_checkpoint_falls_back_to_the_store(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
         first.train_to(1)
@@ -106,7 +106,7 @@ def test_a_checkpoint_of_another_inner_optimizer_is_refused(cluster: Any, tmp_pa
         cluster.make(checkpoint_dir=tmp_path, optimizer=torch.optim.SGD).learner.start()
 
 
-def test_a_cursor_that_was_handed_in_comes_back_without_a_checkpoint(cluster: Any) -> None:
+def test_submitted_cursor_is_restored_without_a_checkpoint(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(num_shards=2) as first:
         first.train_until(lambda: len(first.learner.shards) == 2)
@@ -117,7 +117,7 @@ def test_a_cursor_that_was_handed_in_comes_back_without_a_checkpoint(cluster: An
         assert second.learner.shards[shard] == 17
 
 
-def test_a_checkpoint_from_a_moment_of_nan_spoils_no_step_after_the_restart(cluster: Any, tmp_path: Path) -> None:
+def test_checkpoint_with_nan_does_not_corrupt_the_restart(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     folder, kept = tmp_path / "checkpoint", tmp_path / "kept"
     with cluster.make(checkpoint_dir=folder) as toy:

@@ -26,11 +26,11 @@ class Centred(nn.Module):
         return out
 
 
-def test_what_a_skipped_step_left_in_buffers_spoils_no_further_one(make_cluster: Callable[..., Any]) -> None:
+def test_nan_in_buffers_does_not_outlast_a_skipped_step(make_cluster: Callable[..., Any]) -> None:
     toy = make_cluster(num_fragments=1, interval_steps=200).make(model=Centred())
 
     def is_taken(inputs: Tensor) -> bool:
-        """A step as the built-in trainer takes it, or skips it."""
+        """Take or skip a step as the built-in trainer does, and return whether it was taken."""
         loss = toy.model(inputs).square().mean()
         loss.backward()
         if is_finite := math.isfinite(loss.item()):

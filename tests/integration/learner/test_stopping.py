@@ -1,4 +1,4 @@
-"""A stop is heard in every wait of a learner, and is nobody's error."""
+"""A stop request ends every wait of a learner."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ import pytest
 
 from isles.proto.errors import UnreachableError
 
-PATIENCE_SECONDS = 30.0
-"""Bound of a wait; nothing passes because of it."""
-LOOKS_MAX = 200
-"""Far more looks at whether to stop than a start takes."""
+WAIT_SECONDS = 30.0
+"""Timeout of a wait. No test relies on its expiry."""
+POLLS_MAX = 200
+"""Far more calls of `should_stop` than a start makes."""
 
 
 class StopAfter:
-    """Says so from the n-th look on."""
+    """Returns True after `num_polls` calls."""
 
-    def __init__(self, num_looks: int) -> None:
-        self.num_left = num_looks
+    def __init__(self, num_polls: int) -> None:
+        self.num_left = num_polls
 
     def __call__(self) -> bool:
         self.num_left -= 1
         return self.num_left < 0
 
 
-def live_ones(cluster: Any) -> set[str]:
+def live_learners(cluster: Any) -> set[str]:
     return {one.learner for one in cluster.status().learners if one.is_live}
 
 
@@ -42,29 +42,29 @@ def has_started(toy: Any) -> bool:
     return True
 
 
-@pytest.mark.parametrize("is_begun", [False, True])
-def test_a_stop_in_any_wait_of_a_start_ends_it_and_nobody_waits_for_the_learner(cluster: Any, is_begun: bool) -> None:
+@pytest.mark.parametrize("has_run", [False, True])
+def test_stop_ends_every_wait_during_start(cluster: Any, has_run: bool) -> None:
     cluster.kill_broker()
     cluster.lease_seconds = 0.3
     cluster.start_broker()
-    if is_begun:
+    if has_run:
         with cluster.make() as first:
             first.train()
             first.learner.drain(timeout_seconds=0.0)
-    for num_looks in range(LOOKS_MAX):
-        toy = cluster.make(f"eu-{num_looks}", should_stop=StopAfter(num_looks), join_timeout_seconds=3600.0)
+    for num_polls in range(POLLS_MAX):
+        toy = cluster.make(f"eu-{num_polls}", should_stop=StopAfter(num_polls), join_timeout_seconds=3600.0)
         if has_started(toy):
             break
     else:
         pytest.fail("it never started")
-    assert num_looks > 2, "there were waits to be ended"
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while live_ones(cluster) - {toy.name}:  # who stopped before the answer to its HELLO came is live for its lease
+    assert num_polls > 2, "the start has several waits"
+    deadline = time.monotonic() + WAIT_SECONDS
+    while live_learners(cluster) - {toy.name}:  # a learner that stopped before its WELCOME stays live for one lease
         assert time.monotonic() < deadline
     toy.learner.close()
 
 
-def test_a_stop_ends_the_wait_of_a_deterministic_run_for_a_version_that_does_not_come(
+def test_stop_ends_a_deterministic_wait_for_a_version(
     make_cluster: Callable[..., Any],
 ) -> None:
     cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)

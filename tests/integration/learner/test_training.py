@@ -1,4 +1,4 @@
-"""Learners train one model, whatever happens to broker, outer and each other."""
+"""Learners train one model despite failures of the broker, the outer and other learners."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
 
 
-def test_a_learner_trains_hands_in_everything_and_leaves(cluster: Any) -> None:
+def test_learner_trains_submits_all_work_and_leaves(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
         assert toy.learner.versions == {0: 0, 1: 0}
@@ -44,7 +44,7 @@ def test_four_learners_train_one_model(cluster: Any) -> None:
     assert totals.tokens_merged == totals.tokens_produced == sum(10 * toy.learner.num_steps for toy in toys)
 
 
-def test_training_goes_on_without_a_broker_and_the_work_is_handed_in_later(cluster: Any) -> None:
+def test_work_during_a_broker_outage_is_merged_later(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
         toy.train_to(1)
@@ -59,7 +59,7 @@ def test_training_goes_on_without_a_broker_and_the_work_is_handed_in_later(clust
     assert cluster.status().totals.tokens_merged == 10 * steps
 
 
-def test_training_goes_on_without_an_outer_and_the_work_is_handed_in_later(cluster: Any) -> None:
+def test_work_during_an_outer_outage_is_merged_later(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
         toy.train_to(1)
@@ -77,14 +77,14 @@ def test_a_second_incarnation_fences_the_first(cluster: Any) -> None:
     first = cluster.make()
     first.learner.start()
     with cluster.make() as second:
-        for _ in range(2):  # whoever goes on all the same hears the same reason
+        for _ in range(2):  # every later call raises the same error
             with pytest.raises(FencedError):
                 first.train_until(lambda: False)
         second.train()
     first.learner.close()
 
 
-def test_a_rejected_contribution_resets_the_learner_and_it_goes_on(cluster: Any) -> None:
+def test_rejection_resets_the_learner_and_training_continues(cluster: Any) -> None:
     log = ListLogger()
     with cluster.make(log=log) as toy:
         toy.train_until(lambda: cluster.reject_pending(0, "too odd for this test") == 1)
@@ -115,7 +115,7 @@ def test_a_local_nan_is_never_sent_and_training_recovers_from_it(cluster: Any) -
 
 
 @pytest.mark.parametrize("rule", ["rebase", "overwrite", "blend", "hybrid"])
-def test_every_apply_rule_hands_in_all_work(make_cluster: Callable[..., Any], rule: str) -> None:
+def test_every_apply_rule_submits_all_work(make_cluster: Callable[..., Any], rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
     with cluster.make() as toy:
         toy.train_to(3)
@@ -132,7 +132,7 @@ def test_progress_goes_from_zero_to_one(cluster: Any) -> None:
         assert toy.learner.progress == 1.0
 
 
-def test_a_learner_has_enough_once_its_own_work_fills_the_budget_and_overshoots_it_by_less_than_a_step(
+def test_budget_is_reached_by_unmerged_work_within_one_step(
     cluster: Any,
 ) -> None:
     with cluster.make(budget=Budget(tokens=195)) as toy:
@@ -146,7 +146,7 @@ def test_a_learner_has_enough_once_its_own_work_fills_the_budget_and_overshoots_
     assert cluster.status().totals.tokens_merged == 200
 
 
-def test_a_deterministic_run_gives_equal_bits_twice(make_cluster: Callable[..., Any]) -> None:
+def test_deterministic_run_is_reproducible(make_cluster: Callable[..., Any]) -> None:
     results = []
     for _ in range(2):
         cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)
@@ -173,13 +173,13 @@ def test_data_shards_are_leased_and_returned_with_their_cursors(cluster: Any) ->
         assert other.learner.shards[shard] == 5
 
 
-def test_a_drain_that_nobody_merges_ends_at_its_timeout_and_says_so(cluster: Any) -> None:
+def test_drain_without_an_outer_times_out(cluster: Any) -> None:
     with cluster.make() as toy:
         toy.train()
         assert not toy.learner.drain(timeout_seconds=0.1)
 
 
-def test_no_step_may_follow_a_drain_and_none_may_come_before_the_start(cluster: Any) -> None:
+def test_step_is_refused_before_start_and_after_drain(cluster: Any) -> None:
     cluster.start_outer()
     toy = cluster.make()
     with pytest.raises(UsageError, match="has not been started"):
@@ -191,7 +191,7 @@ def test_no_step_may_follow_a_drain_and_none_may_come_before_the_start(cluster: 
             toy.learner.step(tokens=1)
 
 
-def test_an_error_in_the_loop_ends_the_courier_without_a_drain(cluster: Any) -> None:
+def test_error_in_the_loop_stops_the_comm_thread(cluster: Any) -> None:
     class OwnError(Exception):
         pass
 
@@ -205,7 +205,7 @@ def test_an_error_in_the_loop_ends_the_courier_without_a_drain(cluster: Any) -> 
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread")]
 
 
-def test_the_time_that_a_learner_takes_from_the_loop_is_counted(cluster: Any) -> None:
+def test_blocked_time_is_counted(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
         toy.train()

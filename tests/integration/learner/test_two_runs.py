@@ -1,4 +1,4 @@
-"""Two runs that have one name: a process of one of them never becomes a part of the other."""
+"""A process of one run never joins another run with the same name."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from isles.proto.errors import RefusedError
 from isles.workers.checkpoint import origin_of
 
 
-def found_run(cluster: Any) -> None:
-    """Starts the run of a broker with some learner, which leaves at once."""
+def start_run(cluster: Any) -> None:
+    """Start a broker's run with a learner that leaves at once."""
     with cluster.make("founder"):
         pass
 
 
-def test_a_checkpoint_of_another_run_with_the_same_name_is_refused_and_shown(
+def test_checkpoint_of_a_same_named_run_is_refused_with_an_alert(
     make_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:
     mine, other = make_cluster(), make_cluster()
     folder = tmp_path / "checkpoint"
     with mine.make(checkpoint_dir=folder) as toy:
         toy.train(6)
-    found_run(other)
+    start_run(other)
     assert origin_of(folder)[0] == "toy"
     with pytest.raises(RefusedError, match="two runs with the name toy"):
         other.make(checkpoint_dir=folder).learner.start()
@@ -47,19 +47,17 @@ def test_a_checkpoint_starts_no_run_in_an_empty_store(make_cluster: Callable[...
 
 
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
-def test_a_process_that_was_let_in_is_refused_by_another_broker_at_the_same_address(
-    role: str, make_cluster: Callable[..., Any]
-) -> None:
+def test_client_is_refused_by_another_run_at_the_same_address(role: str, make_cluster: Callable[..., Any]) -> None:
     mine, other = make_cluster(), make_cluster()
-    found_run(mine)
-    found_run(other)
+    start_run(mine)
+    start_run(other)
     connection = mine.connect(role, "us-7")
     connection._transport.close()
     connection._transport = other.transport.connect()
     connection.start()
-    news: list[Any] = []
-    while not news:
-        news = [one for one in connection.poll(1.0) if isinstance(one, Refused)]
-    assert news[0].code == "run"
-    assert "two runs with the name toy" in news[0].text
+    refusals: list[Any] = []
+    while not refusals:
+        refusals = [one for one in connection.poll(1.0) if isinstance(one, Refused)]
+    assert refusals[0].code == "run"
+    assert "two runs with the name toy" in refusals[0].text
     connection.close()

@@ -13,7 +13,7 @@ from isles.proto.run_record import Budget
 
 
 class WithUnusedHead(nn.Module):
-    """What remains of a larger model: a second head that nothing is asked of."""
+    """A model with a second head that is never called."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class WithUnusedHead(nn.Module):
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int4", "step1.5"])
-def test_a_run_ends_although_a_whole_fragment_is_never_trained(make_cluster: Callable[..., Any], codec: str) -> None:
+def test_run_finishes_with_an_untrained_fragment(make_cluster: Callable[..., Any], codec: str) -> None:
     cluster = make_cluster(num_fragments=2, codec_up=codec, codec_down=codec, merge_rule="rda")
     toy = cluster.make(model=WithUnusedHead(), budget=Budget(tokens=400))
     unused = toy.model.unused.weight.detach().clone()

@@ -1,4 +1,4 @@
-"""A world in one thread: a real broker, real outers, and learners that do what a test says."""
+"""A single-threaded cluster with a real broker, real outers and scripted learners."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ SHAPES = {"a.weight": (40, 10), "b.bias": (40,), "c.weight": (30, 10)}
 
 
 class HeldJobs(Executor):
-    """Does jobs at once in the caller's thread, but keeps merges back on demand: they take long then."""
+    """Runs jobs inline, and can hold merges to simulate slow ones."""
 
     def __init__(self) -> None:
         self.is_holding = False
@@ -85,39 +85,39 @@ class HeldJobs(Executor):
             work()
 
 
-class Outside:
-    """A process as the broker sees it: asks, and is told."""
+class ScriptedClient:
+    """A client that sends the test's requests and records the replies."""
 
-    def __init__(self, world: World, role: Role, name: str, incarnation: str = "ab" * 8) -> None:
-        self.world = world
+    def __init__(self, cluster: Cluster, role: Role, name: str, incarnation: str = "ab" * 8) -> None:
+        self.cluster = cluster
         self.name = name
         self.incarnation = incarnation
         hello = Hello(role=role, id=name, incarnation=incarnation)
-        self.connection = Connection(hello, world.transport.connect(), world.clock)
+        self.connection = Connection(hello, cluster.transport.connect(), cluster.clock)
         self.answers: list[Answered] = []
         self.blobs: dict[str, bytes] = {}
         self.failed: dict[str, str] = {}
         self.is_welcome = False
         self.connection.start()
-        world.outsiders.append(self)
-        world.until(lambda: self.is_welcome)
+        cluster.clients.append(self)
+        cluster.until(lambda: self.is_welcome)
 
     def turn(self) -> None:
-        for news in self.connection.poll(0.0):
-            match news:
+        for event in self.connection.poll(0.0):
+            match event:
                 case Welcomed():
                     self.is_welcome = True
                 case Answered():
-                    self.answers.append(news)
+                    self.answers.append(event)
                 case Fetched():
-                    self.blobs[news.blob.digest] = bytes(news.data)
+                    self.blobs[event.blob.digest] = bytes(event.data)
                 case FetchFailed():
-                    self.failed[news.blob.digest] = news.text
+                    self.failed[event.blob.digest] = event.text
 
     def ask(self, message: Message, kind: type[_Kind], payload: bytes | None = None) -> _Kind:
-        """The answer, which must be of that kind."""
+        """Send a request and return its reply, which must have type `kind`."""
         self.connection.ask(message, payload)
-        self.world.until(lambda: any(answer.ask is message for answer in self.answers))
+        self.cluster.until(lambda: any(answer.ask is message for answer in self.answers))
         [answer] = [answer for answer in self.answers if answer.ask is message]
         assert isinstance(answer.reply, kind), answer.reply
         return answer.reply
@@ -130,7 +130,7 @@ class Outside:
     def fetch(self, blob: BlobRef | None) -> bytes:
         assert blob is not None
         self.connection.fetch(blob, bytes_max=blob.size_bytes)
-        self.world.until(lambda: blob.digest in self.blobs)
+        self.cluster.until(lambda: blob.digest in self.blobs)
         return self.blobs[blob.digest]
 
     def history(self, fragment: int = 0) -> tuple[VersionInfo, ...]:
@@ -140,11 +140,11 @@ class Outside:
         return self.ask(AskHeads(), Heads).heads[fragment].version
 
 
-class Learner(Outside):
-    """A worker that contributes what a test gives it."""
+class ScriptedLearner(ScriptedClient):
+    """A learner that contributes the given deltas."""
 
-    def __init__(self, world: World, name: str) -> None:
-        super().__init__(world, "worker", name)
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        super().__init__(cluster, "worker", name)
         self.number = 0
 
     def init(self, record: RunRecord, parameters: list[Vector]) -> None:
@@ -156,15 +156,15 @@ class Learner(Outside):
         self.ask(Init(run_record=record, versions=tuple(infos)), Message)
 
     def contribute(self, delta: Vector | bytes, fragment: int = 0, **fields: Any) -> ContributionId:
-        """Hands in a delta; returns when it is durable at the broker."""
-        payload = delta if isinstance(delta, bytes) else encode(self.world.record.sync.codec_up, delta)
+        """Submit a delta and wait until the broker has stored it."""
+        payload = delta if isinstance(delta, bytes) else encode(self.cluster.record.sync.codec_up, delta)
         self.number += 1
         contribution_id = ContributionId(self.name, fragment, self.incarnation, self.number)
         values: dict[str, Any] = {
             "id": contribution_id,
             "base_version": 0,
             "blob": blob_of(payload),
-            "codec": self.world.record.sync.codec_up,
+            "codec": self.cluster.record.sync.codec_up,
             "tokens": 100,
             "steps": 10,
             "seconds": 1.0,
@@ -180,8 +180,8 @@ class Learner(Outside):
         return row
 
 
-class World:
-    """Everybody, and the one loop that moves them."""
+class Cluster:
+    """The broker, outers and clients, driven by one loop on a manual clock."""
 
     def __init__(self, sync: SyncSettings) -> None:
         self.clock = ManualClock()
@@ -189,7 +189,7 @@ class World:
         self.store = Store.in_memory()
         self.broker_logger = ListLogger()
         self.broker: Broker | None = self._make_broker()
-        self.outsiders: list[Outside] = []
+        self.clients: list[ScriptedClient] = []
         self.outers: list[Outer] = []
         specs = [TensorSpec(name, shape, "float32", "parameter") for name, shape in SHAPES.items()]
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
@@ -210,42 +210,42 @@ class World:
         return broker
 
     def restart_broker(self) -> None:
-        """A broker that was killed: it finds its store and knows nobody."""
+        """Simulate a broker crash and a restart on the same store."""
         self.broker = self._make_broker()
 
     def turn(self, seconds: float = TURN_SECONDS) -> None:
         self.clock.advance(seconds)
         if self.broker is not None:
             self.broker.work(0.0)
-        for outsider in self.outsiders:
-            outsider.turn()
+        for client in self.clients:
+            client.turn()
         for outer in self.outers:
             outer.turn(0.0)
 
-    def until(self, is_reached: Callable[[], bool]) -> None:
-        """Lets everybody work until something is so."""
+    def until(self, condition: Callable[[], bool]) -> None:
+        """Run the loop until `condition` holds."""
         for _ in range(TURNS_MAX):
-            if is_reached():
+            if condition():
                 return
             self.turn()
-        raise AssertionError(f"not reached in {TURNS_MAX * TURN_SECONDS:g} s of this world")
+        raise AssertionError(f"not reached in {TURNS_MAX * TURN_SECONDS:g} simulated seconds")
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TURN_SECONDS)):
             self.turn()
 
-    def learner(self, name: str) -> Learner:
-        learner = Learner(self, name)
+    def learner(self, name: str) -> ScriptedLearner:
+        learner = ScriptedLearner(self, name)
         learner.progress()
         return learner
 
-    def outside(self, role: Role, name: str, incarnation: str) -> Outside:
-        return Outside(self, role, name, incarnation)
+    def client(self, role: Role, name: str, incarnation: str) -> ScriptedClient:
+        return ScriptedClient(self, role, name, incarnation)
 
     def outer(
         self, name: str, clock: ManualClock | None = None, *, incarnation: str = "", **settings: Any
     ) -> tuple[Outer, ListLogger, HeldJobs]:
-        """An outer that takes part from now on."""
+        """Start an outer and add it to the loop."""
         logger, jobs = ListLogger(), HeldJobs()
         incarnation = incarnation or digest_of(name.encode())[:16]
         hello = Hello(role="outer", id=name, incarnation=incarnation)
@@ -281,20 +281,20 @@ def sync() -> SyncSettings:
 
 
 @pytest.fixture
-def bare_world(sync: SyncSettings) -> World:
+def empty_cluster(sync: SyncSettings) -> Cluster:
     """A broker whose run has not begun."""
-    return World(sync)
+    return Cluster(sync)
 
 
 @pytest.fixture
-def world(bare_world: World) -> World:
+def cluster(empty_cluster: Cluster) -> Cluster:
     """A run of two fragments with the learners a and b."""
-    first = bare_world.learner("a")
-    first.init(bare_world.record, bare_world.first_parameters())
-    bare_world.learner("b")
-    return bare_world
+    first = empty_cluster.learner("a")
+    first.init(empty_cluster.record, empty_cluster.first_parameters())
+    empty_cluster.learner("b")
+    return empty_cluster
 
 
 @pytest.fixture
-def learners(world: World) -> list[Learner]:
-    return [outsider for outsider in world.outsiders if isinstance(outsider, Learner)]
+def learners(cluster: Cluster) -> list[ScriptedLearner]:
+    return [client for client in cluster.clients if isinstance(client, ScriptedLearner)]

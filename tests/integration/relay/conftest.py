@@ -1,4 +1,4 @@
-"""A home broker, relays and their workers over real sockets, with a link between that can be cut and is counted."""
+"""A home broker, relays and workers over real sockets, with a link that can be cut and that counts bytes."""
 
 from __future__ import annotations
 
@@ -50,18 +50,18 @@ from isles.proto.transport.address import Address
 from support.broker_harness import blob_of
 
 WAIT_SECONDS: Final = 90.0
-"""Bound of every wait here; nothing takes a tenth of it unless it is broken."""
+"""Timeout of every wait, far above the normal duration."""
 POLL_SECONDS: Final = 0.25
 ISLES: Final = Path(sys.executable).with_name("isles")
 LINK: Final = "relay"
 PARAMETERS: Final = b"parameters " * 1000
 
 
-class Lines:
-    """What a process says in JSON, one object a line; read as it comes."""
+class JsonLines:
+    """Collects a process's JSON lines in a background thread."""
 
     def __init__(self, stream: IO[str]) -> None:
-        self._said: list[dict[str, Any]] = []
+        self._records: list[dict[str, Any]] = []
         self._changed = threading.Condition()
         self._stream = stream
         self._thread = threading.Thread(target=self._read)
@@ -69,38 +69,40 @@ class Lines:
 
     def _read(self) -> None:
         for line in self._stream:
-            said = json.loads(line) if line.startswith("{") else {"event": "printed", "text": line}
+            record = json.loads(line) if line.startswith("{") else {"event": "printed", "text": line}
             with self._changed:
-                self._said.append(said)
+                self._records.append(record)
                 self._changed.notify_all()
 
     def wait_for(self, event: str, num: int = 1, **fields: Any) -> dict[str, Any]:
-        """The so-manieth line with this event and these fields, whenever it is or was said."""
+        """Return the `num`-th record with this event and these fields, waiting for it if necessary."""
 
         def find() -> dict[str, Any] | None:
-            found = [said for said in self._said if said["event"] == event and fields.items() <= said.items()]
+            found = [
+                record for record in self._records if record["event"] == event and fields.items() <= record.items()
+            ]
             return found[num - 1] if len(found) >= num else None
 
         with self._changed:
             wanted = self._changed.wait_for(find, WAIT_SECONDS)
-        assert wanted, (event, fields, self._said[-20:])
+        assert wanted, (event, fields, self._records[-20:])
         return wanted
 
     def of(self, event: str, num: int = 0) -> list[dict[str, Any]]:
-        """All lines with this event, once there are so many: an answer may be here before the line about it."""
+        """Return all records of this event. First wait for `num` of them, since a reply can precede its log line."""
         if num:
             self.wait_for(event, num)
         with self._changed:
-            return [said for said in self._said if said["event"] == event]
+            return [record for record in self._records if record["event"] == event]
 
     def close(self) -> None:
-        """Once the process has ended."""
+        """Release the stream. Call this after the process has exited."""
         self._thread.join(WAIT_SECONDS)
         self._stream.close()
 
 
 class BrokerProcess:
-    """`isles broker` with some flags; it may be killed and started again."""
+    """`isles broker` with the given flags. It can be killed and restarted."""
 
     def __init__(self, store: Path, *flags: object) -> None:
         self.store = store
@@ -117,11 +119,11 @@ class BrokerProcess:
             stderr=subprocess.PIPE,
         )
         assert self.process.stderr is not None
-        self.logs = Lines(self.process.stderr)
+        self.logs = JsonLines(self.process.stderr)
         started = "relay.started" if "--upstream" in self._flags else "broker.started"
         self.address = Address.parse(str(self.logs.wait_for(started)["address"]))
 
-    def end(self, number: signal.Signals = signal.SIGTERM) -> int:
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         self.process.send_signal(number)
         code = self.process.wait(WAIT_SECONDS)
         self.logs.close()
@@ -129,35 +131,35 @@ class BrokerProcess:
 
     def close(self) -> None:
         if self.process.poll() is None:
-            self.end(signal.SIGKILL)
+            self.stop(signal.SIGKILL)
 
 
-class Party:
-    """A connection of a worker, an outer or an operator, and what it says and hears."""
+class RegionClient:
+    """The connection of a worker, outer or operator, and the events that it received."""
 
     def __init__(self, route: Route, role: Role, name: str, incarnation: str) -> None:
         self.id, self.incarnation = name, incarnation
         hello = Hello(role=role, id=name, incarnation=incarnation, region="us")
         self.connection = route.connect(hello)
-        self.heard: list[ClientEvent] = []
+        self.received: list[ClientEvent] = []
 
     def join(self) -> Welcome:
         return self.connection.wait_for_welcome(WAIT_SECONDS, address="here").welcome
 
-    def wait_for(self, is_wanted: Callable[[Any], bool]) -> Any:
-        """The first piece of news that is wanted, whenever it comes or came."""
+    def wait_for(self, predicate: Callable[[Any], bool]) -> Any:
+        """Return the first matching event, waiting for it if necessary."""
         clock = SystemClock()
         deadline = clock.now() + WAIT_SECONDS
         while clock.now() < deadline:
-            for news in self.heard:
-                if is_wanted(news):
-                    return news
-            self.heard += self.connection.poll(1.0)
-        raise AssertionError(f"{self.id} did not hear it, but {self.heard[-5:]}")
+            for event in self.received:
+                if predicate(event):
+                    return event
+            self.received += self.connection.poll(1.0)
+        raise AssertionError(f"{self.id} did not receive the event, only {self.received[-5:]}")
 
     def answer(self, ask: Message) -> Message:
-        """The final answer to this very ask."""
-        reply: Message = self.wait_for(lambda news: isinstance(news, Answered) and news.ask is ask).reply
+        """Wait for the final reply to this request."""
+        reply: Message = self.wait_for(lambda event: isinstance(event, Answered) and event.ask is ask).reply
         return reply
 
     def ask(self, message: Message, payload: bytes | None = None) -> Message:
@@ -165,34 +167,34 @@ class Party:
         return self.answer(message)
 
     def fetch(self, blob: BlobRef) -> bytes:
-        def is_it(news: ClientEvent) -> bool:
-            return isinstance(news, Fetched | FetchFailed) and news.blob == blob and news not in before
+        def is_result(event: ClientEvent) -> bool:
+            return isinstance(event, Fetched | FetchFailed) and event.blob == blob and event not in before
 
-        before = list(self.heard)
+        before = list(self.received)
         self.connection.fetch(blob, bytes_max=1 << 30)
-        news = self.wait_for(is_it)
-        assert isinstance(news, Fetched), news
-        return bytes(news.data)
+        event = self.wait_for(is_result)
+        assert isinstance(event, Fetched), event
+        return bytes(event.data)
 
     def status(self) -> Status:
         status = self.ask(AskStatus())
         assert isinstance(status, Status)
         return status
 
-    def poll_until(self, is_done: Callable[[], bool], what: str) -> None:
-        """Goes on with the protocol until something is so."""
+    def poll_until(self, is_done: Callable[[], bool], description: str) -> None:
+        """Poll the connection until `is_done` returns True."""
         clock = SystemClock()
         deadline = clock.now() + WAIT_SECONDS
         while not is_done():
-            assert clock.now() < deadline, f"{what} did not happen"
-            self.heard += self.connection.poll(POLL_SECONDS)
+            assert clock.now() < deadline, f"{description} did not happen"
+            self.received += self.connection.poll(POLL_SECONDS)
 
     def close(self) -> None:
         self.connection.close()
 
 
 class Region:
-    """A run at home, a relay of the region us, and the link between them."""
+    """A home broker, a relay for the region `us`, and the link between them."""
 
     def __init__(self, folder: Path, *flags: object, keys: KeyFolder | None = None) -> None:
         self._folder = folder
@@ -209,9 +211,9 @@ class Region:
         self.network.start()
         self.relay = self.add_relay("relay")
 
-    def _keep(self, made: Any) -> Any:
-        self._closing.append(made)
-        return made
+    def _keep(self, created: Any) -> Any:
+        self._closing.append(created)
+        return created
 
     def add_relay(self, name: str, *flags: object) -> BrokerProcess:
         upstream = self.network.addresses[LINK]
@@ -224,25 +226,27 @@ class Region:
     def _key(self, name: str) -> Path | None:
         return None if self.keys is None else client_file(self.keys.path, name)
 
-    def party(self, route: Route, name: str, role: Role, incarnation: str) -> Party:
-        party: Party = self._keep(Party(route, role, name, incarnation))
-        party.join()
-        return party
+    def client(self, route: Route, name: str, role: Role, incarnation: str) -> RegionClient:
+        client: RegionClient = self._keep(RegionClient(route, role, name, incarnation))
+        client.join()
+        return client
 
-    def dial(self, name: str = "us-1", *, incarnation: str = "a1" * 8) -> Party:
-        """A worker that has not been let in yet."""
+    def dial(self, name: str = "us-1", *, incarnation: str = "a1" * 8) -> RegionClient:
+        """Create a worker without waiting for it to join."""
         route = Route(None, self._key(name), str(self.relay.address))
-        party: Party = self._keep(Party(route, "worker", name, incarnation))
-        return party
+        client: RegionClient = self._keep(RegionClient(route, "worker", name, incarnation))
+        return client
 
-    def worker(self, name: str = "us-1", *, incarnation: str = "a1" * 8, relay: BrokerProcess | None = None) -> Party:
-        """A worker of the relay, or of another one, which has joined."""
+    def worker(
+        self, name: str = "us-1", *, incarnation: str = "a1" * 8, relay: BrokerProcess | None = None
+    ) -> RegionClient:
+        """Join a worker through the given relay, or the default one."""
         address = str((relay or self.relay).address)
-        return self.party(Route(None, self._key(name), address), name, "worker", incarnation)
+        return self.client(Route(None, self._key(name), address), name, "worker", incarnation)
 
-    def at_home(self, name: str = "me", role: Role = "operator", *, incarnation: str = "0f" * 8) -> Party:
-        """Somebody who talks to the home broker itself."""
-        return self.party(Route(str(self.home.address), self._key(name)), name, role, incarnation)
+    def at_home(self, name: str = "me", role: Role = "operator", *, incarnation: str = "0f" * 8) -> RegionClient:
+        """Join a client directly at the home broker."""
+        return self.client(Route(str(self.home.address), self._key(name)), name, role, incarnation)
 
     def cut(self) -> None:
         self.network.shape(LINK, LinkShape(is_blackhole=True))
@@ -250,36 +254,36 @@ class Region:
     def heal(self) -> None:
         self.network.shape(LINK, CLEAR)
 
-    def passed(self, direction: Any) -> int:
-        """Bytes that crossed the link, with everything around them."""
+    def link_bytes(self, direction: Any) -> int:
+        """Return the bytes that crossed the link, including protocol overhead."""
         return self.network.num_bytes(LINK, direction)
 
     def close(self) -> None:
-        for made in reversed(self._closing):
-            made.close()
+        for created in reversed(self._closing):
+            created.close()
         self.network.close()
 
 
 @pytest.fixture
 def make_region(tmp_path: Path) -> Iterator[Callable[..., Region]]:
-    """Makes a region whose relays have some flags; everything ends with the test."""
-    made: list[Region] = []
+    """Return a factory of regions that takes relay flags. Their processes end with the test."""
+    created: list[Region] = []
 
     def make(*flags: object, has_keys: bool = False) -> Region:
         keys = KeyFolder(tmp_path / "keys") if has_keys else None
-        made.append(Region(tmp_path, *flags, keys=keys))
-        return made[-1]
+        created.append(Region(tmp_path, *flags, keys=keys))
+        return created[-1]
 
     yield make
-    for region in made:
+    for region in created:
         region.close()
 
 
 @pytest.fixture
-def initialise() -> Callable[[Party], None]:
-    """Has a party make a run of two fragments."""
+def initialise() -> Callable[[RegionClient], None]:
+    """Return a function that makes a client start a run of two fragments."""
 
-    def run(party: Party, parameters: bytes = PARAMETERS) -> None:
+    def run(client: RegionClient, parameters: bytes = PARAMETERS) -> None:
         specs = [TensorSpec(f"w{number}", (2,), "float32", "parameter") for number in range(2)]
         manifest = Manifest.build(specs, {}, 2)
         record = RunRecord(
@@ -290,26 +294,26 @@ def initialise() -> Callable[[Party], None]:
             manifest_digest=manifest.digest,
             manifest=manifest.to_text(),
         )
-        assert isinstance(party.ask(Upload(blob=blob_of(parameters)), parameters), Stored)
+        assert isinstance(client.ask(Upload(blob=blob_of(parameters)), parameters), Stored)
         versions = tuple(
             VersionInfo(fragment=number, version=0, parameters_digest="0" * 64, parameters=blob_of(parameters))
             for number in range(2)
         )
-        assert isinstance(party.ask(Init(run_record=record, versions=versions)), Initialised)
-        party.connection.start()  # as every worker does, to learn of the run that it has begun
-        party.poll_until(lambda: bool(party.connection.client.session), "a WELCOME to the run")
+        assert isinstance(client.ask(Init(run_record=record, versions=versions)), Initialised)
+        client.connection.start()  # rejoin, as every worker does, to receive the new run record
+        client.poll_until(lambda: bool(client.connection.client.session), "a WELCOME to the run")
 
     return run
 
 
 @pytest.fixture
 def offer_of() -> Callable[..., Offer]:
-    """The OFFER of some bytes by a party."""
+    """Return a function that builds a client's OFFER of some bytes."""
 
-    def make(party: Party, data: bytes, number: int = 0) -> Offer:
+    def make(client: RegionClient, data: bytes, number: int = 0) -> Offer:
         return Offer(
             contribution=Contribution(
-                id=ContributionId(party.id, 0, party.incarnation, number),
+                id=ContributionId(client.id, 0, client.incarnation, number),
                 base_version=0,
                 blob=blob_of(data),
                 codec="int4",
@@ -324,13 +328,13 @@ def offer_of() -> Callable[..., Offer]:
 
 @pytest.fixture
 def commit() -> Callable[..., BlobRef]:
-    """Has an outer at home make version 1 of fragment 0 out of some offers; the blob of its update."""
+    """Return a function that commits offers as version 1 of fragment 0 and returns the update's blob."""
 
-    def run(outer: Party, offers: list[Offer], update: bytes) -> BlobRef:
+    def run(outer: RegionClient, offers: list[Offer], update: bytes) -> BlobRef:
         leased = outer.ask(Lease(fragments=(0,)))
         assert isinstance(leased, Leased)
         assert isinstance(outer.ask(Upload(blob=blob_of(update)), update), Stored)
-        ingredients = tuple(
+        inputs = tuple(
             MergeInput(id=one.id, digest=one.blob.digest, base_version=0, tokens=1, steps=1, weight=1.0)
             for one in sorted((offer.contribution for offer in offers), key=lambda one: one.id)
         )
@@ -342,7 +346,7 @@ def commit() -> Callable[..., BlobRef]:
             parameters_digest="1" * 64,
             optimizer_digest="3" * 64,
             update=blob_of(update),
-            recipe=MergeRecord(ingredients=ingredients, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
+            recipe=MergeRecord(ingredients=inputs, fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
         )
         outer.ask(message)
         return blob_of(update)

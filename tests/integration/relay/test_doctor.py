@@ -1,4 +1,4 @@
-"""`isles doctor` looks through a relay at the broker behind it, and tells a cut link from another program."""
+"""`isles doctor` checks the broker behind a relay, and distinguishes a cut link from another program."""
 
 from __future__ import annotations
 
@@ -14,14 +14,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
 
 def examine(capsys: pytest.CaptureFixture[str], region: Any, *more: str) -> tuple[int, dict[str, Any]]:
-    """Exit code, and finding by check."""
+    """Return the exit code and the findings by check."""
     code = main.run(["doctor", "--relay", str(region.relay.address), "--json", *more])
     return code, {finding["check"]: finding for finding in json.loads(capsys.readouterr().out)["findings"]}
 
 
-def test_with_a_key_that_names_the_relay_everything_is_measured(
-    make_region: Any, initialise: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_all_checks_pass_through_a_relay(make_region: Any, initialise: Any, capsys: pytest.CaptureFixture[str]) -> None:
     region = make_region(has_keys=True)
     initialise(region.worker())
     region.keys.name_relays("me", ["relay"])
@@ -30,9 +28,7 @@ def test_with_a_key_that_names_the_relay_everything_is_measured(
     assert "run trial" in found["answer"]["text"]
 
 
-def test_a_relay_that_has_lost_its_broker_is_told_from_another_program(
-    make_region: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_relay_without_its_broker_is_diagnosed(make_region: Any, capsys: pytest.CaptureFixture[str]) -> None:
     region = make_region()
     region.cut()
     code, found = examine(capsys, region, "--timeout", "1")

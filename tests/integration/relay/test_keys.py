@@ -1,4 +1,4 @@
-"""A region with keys: who is let in, who is cut off, and what a relay cannot do."""
+"""A region with keys: admission, revocation and tampering by a relay."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 PAYLOAD = b"a delta " * 50_000
 
 
-def keep(region: Any, worker: Any, offer: Any) -> None:
-    """Has the relay take an offer while its link is cut."""
+def queue_at_relay(region: Any, worker: Any, offer: Any) -> None:
+    """Cut the link and make the relay queue an offer."""
     region.cut()
     worker.connection.ask(offer, PAYLOAD)
     worker.poll_until(lambda: bool(region.relay.logs.of("contribution.kept")), "the relay keeping the contribution")
 
 
-def test_with_keys_everything_passes_as_without_and_belongs_to_its_makers_key(
-    make_region: Any, initialise: Any, offer_of: Any
-) -> None:
+def test_authenticated_worker_contributes_through_a_relay(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     worker = region.worker()
     initialise(worker)
@@ -33,32 +31,30 @@ def test_with_keys_everything_passes_as_without_and_belongs_to_its_makers_key(
     assert [one.relay for one in status.relays] == ["relay"]
 
 
-def test_a_relay_that_has_never_reached_the_home_broker_turns_no_worker_away(make_region: Any, initialise: Any) -> None:
+def test_relay_without_an_allow_list_defers_workers(make_region: Any, initialise: Any) -> None:
     region = make_region(has_keys=True)
-    region.relay.end()
+    region.relay.stop()
     (region.relay.store / "home.keys").unlink(missing_ok=True)
     region.cut()
     region.relay.start()
     worker = region.dial()
     worker.poll_until(lambda: bool(region.relay.logs.of("link.lost")), "the relay missing the home broker")
-    assert worker.heard == []
+    assert worker.received == []
     region.heal()
     worker.join()
     initialise(worker)
 
 
 def strand(region: Any, initialise: Any, offer_of: Any) -> None:
-    """Leaves an offer on the disk of a relay that was killed, and whose learner is gone."""
+    """Leave an offer on the disk of a killed relay, and disconnect its learner."""
     worker = region.worker()
     initialise(worker)
-    keep(region, worker, offer_of(worker, PAYLOAD))
+    queue_at_relay(region, worker, offer_of(worker, PAYLOAD))
     worker.close()
-    region.relay.end(signal.SIGKILL)
+    region.relay.stop(signal.SIGKILL)
 
 
-def test_a_relay_that_changes_what_an_offer_says_is_refused_by_the_home_broker(
-    make_region: Any, initialise: Any, offer_of: Any
-) -> None:
+def test_offer_altered_by_a_relay_is_refused(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     strand(region, initialise, offer_of)
     [path] = (region.relay.store / "offers").iterdir()
@@ -71,9 +67,7 @@ def test_a_relay_that_changes_what_an_offer_says_is_refused_by_the_home_broker(
     assert region.home.logs.of("contribution.accepted") == []
 
 
-def test_an_offer_that_nobody_changed_is_taken_from_a_relay_that_was_killed(
-    make_region: Any, initialise: Any, offer_of: Any
-) -> None:
+def test_unaltered_offer_is_accepted_after_a_relay_crash(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     strand(region, initialise, offer_of)
     region.heal()
@@ -81,27 +75,23 @@ def test_an_offer_that_nobody_changed_is_taken_from_a_relay_that_was_killed(
     region.home.logs.wait_for("contribution.accepted", learner="us-1")
 
 
-def test_a_worker_whose_key_is_revoked_is_cut_at_the_relay_and_at_home(
-    make_region: Any, initialise: Any, offer_of: Any
-) -> None:
+def test_revocation_applies_at_relay_and_home(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     worker = region.worker()
     initialise(worker)
     other = region.worker("us-2", incarnation="b2" * 8)
     region.keys.revoke("us-1")
-    worker.wait_for(lambda news: isinstance(news, Refused) and news.code == "denied")
+    worker.wait_for(lambda event: isinstance(event, Refused) and event.code == "denied")
     region.home.logs.wait_for("client.revoked", id="us-1")
     region.relay.logs.wait_for("client.revoked", id="us-1")
     assert isinstance(other.ask(offer_of(other, PAYLOAD), PAYLOAD), Accepted)
 
 
-def test_what_a_worker_left_at_the_relay_before_its_key_was_revoked_is_refused(
-    make_region: Any, initialise: Any, offer_of: Any
-) -> None:
+def test_queued_offer_of_a_revoked_key_is_refused(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     worker = region.worker()
     initialise(worker)
-    keep(region, worker, offer_of(worker, PAYLOAD))
+    queue_at_relay(region, worker, offer_of(worker, PAYLOAD))
     region.keys.revoke("us-1")
     region.home.logs.wait_for("keys.changed", num=2)
     region.heal()
@@ -109,7 +99,7 @@ def test_what_a_worker_left_at_the_relay_before_its_key_was_revoked_is_refused(
     assert region.home.logs.of("contribution.accepted") == []
 
 
-def test_a_relay_whose_key_is_revoked_ends(make_region: Any, initialise: Any) -> None:
+def test_revoked_relay_exits(make_region: Any, initialise: Any) -> None:
     region = make_region(has_keys=True)
     initialise(region.worker())
     region.keys.revoke("relay")

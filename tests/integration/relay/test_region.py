@@ -1,4 +1,4 @@
-"""A region behind its relay, over real sockets: kills, a link that is cut, a disk that is lost."""
+"""A region behind its relay, over real sockets: kills, a cut link and a lost disk."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from support.broker_harness import blob_of
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 PAYLOAD_BYTES: Final = 4 << 20
 OVERHEAD: Final = 1.02
-"""Bytes on the link for each payload byte, with headers, heartbeats and hints."""
+"""Bytes on the link per payload byte, including headers, heartbeats and notifications."""
 
 
 @pytest.fixture
 def payload() -> Callable[[int], bytes]:
-    """Bytes that nothing shortens, another set for each number."""
+    """Return a function that makes incompressible bytes from a seed."""
     return lambda number, num_bytes=PAYLOAD_BYTES: random.Random(number).randbytes(num_bytes)
 
 
@@ -43,7 +43,7 @@ def test_each_payload_crosses_the_link_once_in_each_direction(
     initialise(first)
     second = region.worker("us-2", incarnation="b2" * 8)
     workers = [first, second]
-    before = region.passed("up")
+    before = region.link_bytes("up")
     offers = []
     for number, worker in enumerate(workers):
         data = payload(number)
@@ -51,17 +51,17 @@ def test_each_payload_crosses_the_link_once_in_each_direction(
         answer = worker.ask(offers[-1], data)
         assert isinstance(answer, Accepted)
         assert answer.id == offers[-1].contribution.id
-    assert region.passed("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
+    assert region.link_bytes("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
 
     outer = region.at_home("outer", "outer")
     update = commit(outer, offers, payload(9))
-    before = region.passed("down")
+    before = region.link_bytes("down")
     for worker in workers:
         reply = worker.ask(AskVersion(fragment=0, base_version=0))
         assert isinstance(reply, VersionReply)
         assert reply.updates == (update,)
         assert worker.fetch(update) == payload(9)
-    assert region.passed("down") - before <= OVERHEAD * PAYLOAD_BYTES
+    assert region.link_bytes("down") - before <= OVERHEAD * PAYLOAD_BYTES
     assert reply.row is not None
     assert reply.row.id == offers[1].contribution.id
 
@@ -74,16 +74,16 @@ def test_payloads_are_spread_over_several_links_and_still_cross_once(
         region.relay.logs.wait_for("link.joined", link=link)
     initialise(region.worker("us-0"))
     workers = [region.worker(f"us-{number}", incarnation=f"{number:016x}") for number in range(1, 4)]
-    before = region.passed("up")
+    before = region.link_bytes("up")
     offers = [offer_of(worker, payload(number)) for number, worker in enumerate(workers)]
     for number, (worker, offer) in enumerate(zip(workers, offers, strict=True)):
         worker.connection.ask(offer, payload(number))
     for worker, offer in zip(workers, offers, strict=True):
         assert isinstance(worker.answer(offer), Accepted)
-    assert region.passed("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
+    assert region.link_bytes("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
 
 
-def test_an_offer_gets_home_after_kill_9_though_its_learner_is_gone(
+def test_queued_offer_is_forwarded_after_sigkill(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region()
@@ -95,7 +95,7 @@ def test_an_offer_gets_home_after_kill_9_though_its_learner_is_gone(
     worker.connection.ask(offer, data)
     worker.poll_until(lambda: bool(region.relay.logs.of("contribution.kept")), "the relay keeping the contribution")
     worker.close()
-    region.relay.end(signal.SIGKILL)
+    region.relay.stop(signal.SIGKILL)
     region.heal()
     region.relay.start()
     region.home.logs.wait_for("contribution.accepted", learner="us-1", number=0)
@@ -104,7 +104,7 @@ def test_an_offer_gets_home_after_kill_9_though_its_learner_is_gone(
     assert list((region.relay.store / "offers").iterdir()) == []
 
 
-def test_a_relay_that_is_killed_again_and_again_loses_nothing_that_it_said_it_had(
+def test_repeated_relay_kills_lose_no_acknowledged_offer(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region("--ack", "region")
@@ -120,7 +120,7 @@ def test_a_relay_that_is_killed_again_and_again_loses_nothing_that_it_said_it_ha
             "the relay keeping the contribution",
         )
         kept.append(offer)
-        region.relay.end(signal.SIGKILL)
+        region.relay.stop(signal.SIGKILL)
         worker.close()
         region.relay.start()
     for offer in kept:
@@ -129,7 +129,7 @@ def test_a_relay_that_is_killed_again_and_again_loses_nothing_that_it_said_it_ha
     assert sorted(accepted) == ["us-1", "us-2", "us-3"]
 
 
-def test_while_the_link_is_cut_offers_are_taken_up_to_the_quota_and_all_arrive_once_after_it(
+def test_outbox_fills_to_its_quota_and_drains_after_a_cut(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region("--outbox-bytes-max", 700_000)
@@ -145,7 +145,7 @@ def test_while_the_link_is_cut_offers_are_taken_up_to_the_quota_and_all_arrive_o
         num = number + 1 if number < 2 else 1
         worker.poll_until(
             lambda event=logged, num=num: len(region.relay.logs.of(event)) >= num,
-            "the relay taking it or putting it off",
+            "the relay queueing or deferring it",
         )
     assert len(region.relay.logs.of("contribution.kept")) == 2
     region.relay.logs.wait_for("link.lost")
@@ -157,7 +157,7 @@ def test_while_the_link_is_cut_offers_are_taken_up_to_the_quota_and_all_arrive_o
     assert sorted(accepted) == ["us-1", "us-2", "us-3", "us-4"]
 
 
-def test_when_the_disk_of_the_relay_is_lost_learners_offer_again(
+def test_learner_offers_again_after_relay_disk_loss(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region()
@@ -168,7 +168,7 @@ def test_when_the_disk_of_the_relay_is_lost_learners_offer_again(
     offer = offer_of(worker, data)
     worker.connection.ask(offer, data)
     worker.poll_until(lambda: bool(region.relay.logs.of("contribution.kept")), "the relay keeping the contribution")
-    region.relay.end(signal.SIGKILL)
+    region.relay.stop(signal.SIGKILL)
     shutil.rmtree(region.relay.store)
     region.heal()
     region.relay.start()
@@ -184,7 +184,7 @@ def damage(path: Path) -> None:
     path.write_bytes(data)
 
 
-def test_a_damaged_file_of_the_cache_is_fetched_anew(make_region: Any, initialise: Any, payload: Any) -> None:
+def test_damaged_cache_file_is_fetched_again(make_region: Any, initialise: Any, payload: Any) -> None:
     region = make_region()
     founder = region.at_home("founder", "worker")
     parameters = payload(1)
@@ -198,7 +198,7 @@ def test_a_damaged_file_of_the_cache_is_fetched_anew(make_region: Any, initialis
     assert (region.relay.store / "blobs" / blob.digest).read_bytes() == parameters
 
 
-def test_with_region_acks_a_contribution_is_safe_before_home_has_it_and_stays_open_until_then(
+def test_region_ack_keeps_the_offer_open_until_home_accepts(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region("--ack", "region")
@@ -209,13 +209,13 @@ def test_with_region_acks_a_contribution_is_safe_before_home_has_it_and_stays_op
     offer = offer_of(worker, data)
     worker.connection.ask(offer, data)
     worker.poll_until(lambda: bool(region.relay.logs.of("contribution.kept")), "the relay keeping the contribution")
-    assert not any(isinstance(news, Answered) and news.ask is offer for news in worker.heard)
+    assert not any(isinstance(event, Answered) and event.ask is offer for event in worker.received)
     assert worker.connection.client.is_asking(Offer)
     region.heal()
     assert isinstance(worker.answer(offer), Accepted)
 
 
-def test_a_learner_may_change_between_two_relays_and_is_accepted_once(
+def test_offer_through_two_relays_is_accepted_once(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
     region = make_region()
@@ -235,27 +235,27 @@ def test_a_learner_may_change_between_two_relays_and_is_accepted_once(
     assert len(region.home.logs.of("contribution.accepted", 1)) == 1
 
 
-def test_the_home_broker_tells_of_its_relays(make_region: Any, initialise: Any) -> None:
+def test_status_lists_relays(make_region: Any, initialise: Any) -> None:
     region = make_region()
     worker = region.worker()
     initialise(worker)
     operator = region.at_home()
     found: list[Any] = []
 
-    def is_told() -> bool:
+    def is_reported() -> bool:
         found[:] = operator.status().relays
         return bool(found) and found[0].facts.num_clients == 1
 
-    operator.poll_until(is_told, "a beat that counts the worker")
+    operator.poll_until(is_reported, "a heartbeat that counts the worker")
     assert [(one.relay, one.is_live, one.facts.region) for one in found] == [("relay", True, "us")]
     assert isinstance(worker.status(), Status)
 
 
-def test_a_relay_stops_when_it_is_told_to_and_goes_on_where_it_was(make_region: Any, initialise: Any) -> None:
+def test_relay_stops_gracefully_and_restarts(make_region: Any, initialise: Any) -> None:
     region = make_region()
     worker = region.worker()
     initialise(worker)
-    assert region.relay.end() == 0
+    assert region.relay.stop() == 0
     region.relay.start()
     assert isinstance(region.worker("us-2", incarnation="b2" * 8).ask(AskHeads()), Heads)
-    assert region.relay.end() == 0
+    assert region.relay.stop() == 0

@@ -1,4 +1,4 @@
-"""What a learner resumes from is one moment: model, optimizer, data and schedule belong to the same step of one run."""
+"""A checkpoint is consistent: model, optimizer, data cursor and schedule belong to the same step of one run."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from isles.proto.run_record import Budget
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 
 SHARD = 3
-PATIENCE_SECONDS = 30.0
-"""Bound of a wait; nothing passes because of it."""
+WAIT_SECONDS = 30.0
+"""Timeout of a wait. No test relies on its expiry."""
 
 
 def train(toy: Any, num_steps: int) -> None:
-    """Each inner step takes one more item of the shard."""
+    """Train, advancing the shard's cursor by one item per step."""
     for _ in range(num_steps):
         toy.train(cursor={SHARD: toy.learner.num_steps + 1})
 
@@ -32,33 +32,31 @@ def saved(folder: Path) -> dict[str, Any]:
     return found
 
 
-def test_each_checkpoint_has_model_and_data_of_the_same_step(cluster: Any, tmp_path: Path) -> None:
+def test_checkpoint_has_model_and_cursor_of_one_step(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     folder = tmp_path / "checkpoint"
-    ages: list[Path] = []
+    copies: list[Path] = []
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as toy:
         for _ in range(6):
             train(toy, 7)
             toy.learner._writer.wait()
             if (folder / "checkpoint.json").exists():
-                ages.append(shutil.copytree(folder, tmp_path / f"age-{len(ages)}"))
-    assert ages
-    for age in (*ages, folder):
-        index = saved(age)
+                copies.append(shutil.copytree(folder, tmp_path / f"age-{len(copies)}"))
+    assert copies
+    for checkpoint in (*copies, folder):
+        index = saved(checkpoint)
         assert index["cursor"] == {str(SHARD): index["num_steps"]}
         assert index["tokens"] == 10 * index["num_steps"]
         states = [entry for _, entry in index["optimizer_state"]["dict"]]
         assert states
-    for age in ages[:2]:
-        with cluster.make(checkpoint_dir=age) as again:
-            index = saved(age)
+    for checkpoint in copies[:2]:
+        with cluster.make(checkpoint_dir=checkpoint) as again:
+            index = saved(checkpoint)
             steps = {float(one["step"]) for one in again.optimizer.state_dict()["state"].values()}
             assert steps == {float(again.learner.num_steps)} == {float(index["num_steps"])}
 
 
-def test_data_that_a_contribution_was_made_from_is_not_read_again_whatever_the_age_of_the_checkpoint(
-    cluster: Any, tmp_path: Path
-) -> None:
+def test_submitted_data_is_not_reread_after_a_stale_checkpoint(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     folder, old = tmp_path / "checkpoint", tmp_path / "old"
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0, num_shards=1024) as toy:
@@ -68,13 +66,13 @@ def test_data_that_a_contribution_was_made_from_is_not_read_again_whatever_the_a
         toy.learner._writer.wait()
         shutil.copytree(folder, old)
         train(toy, 30)
-    for age in (old, folder, None):
-        with cluster.make(checkpoint_dir=age, num_shards=1024) as again:
+    for checkpoint in (old, folder, None):
+        with cluster.make(checkpoint_dir=checkpoint, num_shards=1024) as again:
             again.train_until(lambda again=again: SHARD in again.learner.shards)
             assert again.learner.shards[SHARD] >= toy.learner.shards[SHARD]
 
 
-def test_nobody_warms_up_again_not_who_is_restarted_nor_who_comes_late(cluster: Any, tmp_path: Path) -> None:
+def test_restarted_and_late_learners_skip_warmup(cluster: Any, tmp_path: Path) -> None:
     schedule = LearningRateSchedule(peak=1.0, warmup_fraction=0.1)
     cluster.start_outer()
     folder, old = tmp_path / "checkpoint", tmp_path / "old"
@@ -85,17 +83,15 @@ def test_nobody_warms_up_again_not_who_is_restarted_nor_who_comes_late(cluster: 
         shutil.copytree(folder, old)
         toy.train_until(lambda: toy.learner.progress > 0.3)
     reached = toy.learner.progress
-    comers = [("us-0", folder), ("us-0", old), ("us-0", None), ("us-1", None)]
-    for name, age in comers:
-        with cluster.make(name, seed=4, checkpoint_dir=age) as comer:
-            assert comer.learner.progress >= reached
-            assert schedule.at(comer.learner.progress) == pytest.approx(schedule.at(reached), abs=1e-9)
+    joiners = [("us-0", folder), ("us-0", old), ("us-0", None), ("us-1", None)]
+    for name, checkpoint in joiners:
+        with cluster.make(name, seed=4, checkpoint_dir=checkpoint) as joiner:
+            assert joiner.learner.progress >= reached
+            assert schedule.at(joiner.learner.progress) == pytest.approx(schedule.at(reached), abs=1e-9)
 
 
 @pytest.mark.parametrize("run", ["toy", "another"])
-def test_a_learner_with_a_checkpoint_does_not_begin_a_run_on_a_store_that_was_emptied(
-    cluster: Any, tmp_path: Path, run: str
-) -> None:
+def test_checkpoint_cannot_start_a_run_on_an_emptied_store(cluster: Any, tmp_path: Path, run: str) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path / "checkpoint") as toy:
         toy.train_to(1)
@@ -110,7 +106,7 @@ def test_a_learner_with_a_checkpoint_does_not_begin_a_run_on_a_store_that_was_em
     assert not any(one.is_live for one in status.learners)
 
 
-def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(cluster: Any, tmp_path: Path) -> None:
+def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp_path: Path) -> None:
     log = ListLogger()
     owner, other = cluster.make("us-0", checkpoint_dir=tmp_path), cluster.make("us-1", checkpoint_dir=tmp_path, log=log)
     with owner as first, other as second:
@@ -127,19 +123,17 @@ def test_two_learners_that_were_given_one_folder_do_not_overwrite_each_other(clu
         again.learner.drain(timeout_seconds=0.0)
 
 
-def test_a_drain_whose_time_is_over_while_a_payload_is_made_still_leaves_all_work_in_the_checkpoint(
-    cluster: Any, tmp_path: Path
-) -> None:
+def test_drain_timeout_during_encoding_checkpoints_all_work(cluster: Any, tmp_path: Path) -> None:
     with cluster.make(checkpoint_dir=tmp_path) as toy:
         released, comm_thread = threading.Event(), toy.learner._running.comm_thread
         submit = comm_thread._worker.submit
 
         def hold(job: Any) -> Any:
-            return submit(lambda: (released.wait(PATIENCE_SECONDS), job())[1])
+            return submit(lambda: (released.wait(WAIT_SECONDS), job())[1])
 
         comm_thread._worker.submit = hold
         toy.train(9)
-        assert toy.learner._running.executor._encoding, "a payload is being made"
+        assert toy.learner._running.executor._encoding, "a payload is being encoded"
         drain = threading.Thread(target=toy.learner.drain, args=(0.0,))
         drain.start()
         released.set()
@@ -151,27 +145,27 @@ def test_a_drain_whose_time_is_over_while_a_payload_is_made_still_leaves_all_wor
     assert cluster.status().totals.tokens_merged == 90
 
 
-def test_a_learner_that_was_frozen_does_not_go_on_with_data_that_others_have_by_now(cluster: Any) -> None:
+def test_frozen_learner_drops_reassigned_shards(cluster: Any) -> None:
     cluster.kill_broker()
     cluster.lease_seconds = 0.3
     cluster.start_broker()
     thawed = threading.Event()
-    with cluster.make("us-0", num_shards=3) as frozen, cluster.make("us-1", num_shards=3) as heir:
+    with cluster.make("us-0", num_shards=3) as frozen, cluster.make("us-1", num_shards=3) as successor:
         frozen.train_until(lambda: len(frozen.learner.shards) == 3)
         before, comm_thread = set(frozen.learner.shards), frozen.learner._running.comm_thread
         report = comm_thread._progress
 
         def freeze() -> Any:
-            assert thawed.wait(PATIENCE_SECONDS)
+            assert thawed.wait(WAIT_SECONDS)
             return report()
 
         comm_thread._progress = freeze
         while any(one.is_live for one in cluster.status().learners if one.learner == "us-0"):
-            heir.train()
-        heir.learner.request_shards(3 + len(before))
-        heir.train_until(lambda: before & set(heir.learner.shards))
+            successor.train()
+        successor.learner.request_shards(3 + len(before))
+        successor.train_until(lambda: before & set(successor.learner.shards))
         thawed.set()
-        frozen.train_until(lambda: not set(frozen.learner.shards) & set(heir.learner.shards))
+        frozen.train_until(lambda: not set(frozen.learner.shards) & set(successor.learner.shards))
         frozen.train_until(lambda: len(frozen.learner.shards) == 3)
-        for toy in (frozen, heir):
+        for toy in (frozen, successor):
             toy.learner.drain(timeout_seconds=0.0)

@@ -103,9 +103,9 @@ def link(cluster, monkeypatch):
     monkeypatch.setattr(version_builder, "FETCH_BYTES_MAX", WIDTH**2)
     monkeypatch.setattr(blob_cache, "BLOB_BYTES_MIN", 0)
     monkeypatch.setattr(blob_cache, "FREE_BYTES_MIN", 0)
-    made = Link(cluster)
-    made.restart_broker()
-    return made
+    slow_link = Link(cluster)
+    slow_link.restart_broker()
+    return slow_link
 
 
 def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, cluster, tmp_path, monkeypatch):

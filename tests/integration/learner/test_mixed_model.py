@@ -1,4 +1,4 @@
-"""Models with everything in them: many rounds under coarse codecs, restarts, and who is not let in."""
+"""A model with mixed dtypes, tied weights and buffers: training, restarts and refused joins."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
 
 
-class Everything(nn.Module):
-    """Narrow and wide types, batch norm, a tie, a frozen table, a counter and a complex buffer."""
+class MixedModel(nn.Module):
+    """Low- and high-precision dtypes, batch norm, tied weights, a frozen table, a counter and a complex buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,10 +39,10 @@ class Everything(nn.Module):
         return out
 
 
-def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_cluster: Callable[..., Any]) -> None:
+def test_mixed_model_trains_with_int4_codecs(make_cluster: Callable[..., Any]) -> None:
     cluster = make_cluster(num_fragments=3, codec_up="int4", codec_down="int4")
     torch.manual_seed(11)
-    models = [Everything() for _ in range(2)]
+    models = [MixedModel() for _ in range(2)]
     models[1].load_state_dict(models[0].state_dict())
     toys = [cluster.make(f"us-{index}", model=model) for index, model in enumerate(models)]
 
@@ -69,12 +69,10 @@ def test_a_model_of_everything_trains_for_many_rounds_under_coarse_codecs(make_c
     assert 0 < int(merged["norm.num_batches_tracked"]) <= counts
 
 
-def test_a_drained_learner_restarts_with_every_bit_of_a_model_of_everything(
-    make_cluster: Callable[..., Any], tmp_path: Path
-) -> None:
+def test_mixed_model_restarts_bit_for_bit(make_cluster: Callable[..., Any], tmp_path: Path) -> None:
     cluster = make_cluster(num_fragments=3)
     torch.manual_seed(11)
-    model, other = Everything(), Everything()
+    model, other = MixedModel(), MixedModel()
     other.table.data.copy_(model.table.data)
     with cluster.make(model=model, checkpoint_dir=tmp_path) as first:
         first.train_to(3)
@@ -87,14 +85,12 @@ def test_a_drained_learner_restarts_with_every_bit_of_a_model_of_everything(
         flats = [toy.learner._running.executor._flat for toy in (first, second)]
         for fragment in range(4):
             assert torch.equal(*(flat.gather(fragment) for flat in flats)), "exact values, too"
-        lags = flats[1].rounded(0)[1] | flats[1].rounded(1)[1] | flats[1].rounded(2)[1]
-        assert any(bool(lag.any()) for lag in lags.values())
+        residuals = flats[1].rounded(0)[1] | flats[1].rounded(1)[1] | flats[1].rounded(2)[1]
+        assert any(bool(residual.any()) for residual in residuals.values())
 
 
-@pytest.mark.parametrize("has_norm", [True, False], ids=["changing", "still"])
-def test_a_deterministic_run_gives_equal_bits_twice_whether_or_not_buffers_change(
-    make_cluster: Callable[..., Any], has_norm: bool
-) -> None:
+@pytest.mark.parametrize("has_norm", [True, False], ids=["changing", "constant"])
+def test_deterministic_run_is_reproducible_with_buffers(make_cluster: Callable[..., Any], has_norm: bool) -> None:
     results = []
     for _ in range(2):
         cluster = make_cluster(num_fragments=2, is_deterministic=True, overlap_steps=2.0)
@@ -111,9 +107,9 @@ def test_a_deterministic_run_gives_equal_bits_twice_whether_or_not_buffers_chang
     assert (len(results[0][2]) > 1) == has_norm
 
 
-def test_frozen_values_that_differ_are_refused_by_name(make_cluster: Callable[..., Any]) -> None:
+def test_different_frozen_tensor_is_refused_by_name(make_cluster: Callable[..., Any]) -> None:
     cluster = make_cluster()
-    model = Everything()
+    model = MixedModel()
     with cluster.make(model=model):
         other = copy.deepcopy(model)
         other.table.data[3] = 3.5
@@ -122,7 +118,7 @@ def test_frozen_values_that_differ_are_refused_by_name(make_cluster: Callable[..
             late.learner.start()
 
 
-def test_an_optimizer_of_another_model_is_refused_before_anything_is_said(make_cluster: Callable[..., Any]) -> None:
+def test_optimizer_of_another_model_is_refused_before_joining(make_cluster: Callable[..., Any]) -> None:
     cluster = make_cluster()
     other = nn.Linear(4, 6)
     toy = cluster.make(optimizer=lambda _, lr: torch.optim.SGD(other.parameters(), lr))

@@ -24,7 +24,7 @@ def files(seed: int = 0) -> SimulatedFiles:
     return SimulatedFiles(random.Random(seed))
 
 
-def test_a_blob_that_was_made_durable_survives_every_power_failure() -> None:
+def test_durable_blob_survives_power_failure() -> None:
     for seed in range(20):
         disk = files(seed)
         blobs = FolderBlobs(FOLDER, disk)
@@ -34,7 +34,7 @@ def test_a_blob_that_was_made_durable_survives_every_power_failure() -> None:
         assert FolderBlobs(FOLDER, disk).read(BLOB, 0, 11) == DATA
 
 
-def test_a_file_that_was_not_synced_may_lose_any_of_its_bytes() -> None:
+def test_unsynced_file_may_lose_any_bytes() -> None:
     left = set()
     for seed in range(60):
         disk = files(seed)
@@ -48,7 +48,7 @@ def test_a_file_that_was_not_synced_may_lose_any_of_its_bytes() -> None:
     assert any(data.strip(b"\0") == b"" and data for data in left)
 
 
-def test_a_name_that_was_not_synced_may_be_gone() -> None:
+def test_unsynced_folder_entry_may_be_lost() -> None:
     found = set()
     for seed in range(20):
         disk = files(seed)
@@ -59,7 +59,7 @@ def test_a_name_that_was_not_synced_may_be_gone() -> None:
     assert found == {(), ("x",)}
 
 
-def test_power_fails_in_the_middle_of_what_a_disk_does() -> None:
+def test_power_can_fail_during_a_blob_write() -> None:
     disk = files()
     blobs = FolderBlobs(FOLDER, disk)
     blobs.write(1, 0, DATA)
@@ -68,7 +68,7 @@ def test_power_fails_in_the_middle_of_what_a_disk_does() -> None:
         blobs.finish(1, BLOB)
 
 
-def test_a_blob_that_rots_is_noticed_when_it_is_read_or_doubted() -> None:
+def test_corrupt_blob_is_detected_on_read_or_when_suspect() -> None:
     seen = set()
     for seed in range(30):
         disk = files(seed)
@@ -87,7 +87,7 @@ def test_a_blob_that_rots_is_noticed_when_it_is_read_or_doubted() -> None:
     assert seen == set(CORRUPTIONS)
 
 
-def test_what_has_rotted_is_whole_again_once_it_was_written_anew_or_put_back() -> None:
+def test_corrupt_blob_is_repaired_by_rewrite_or_restore() -> None:
     for seed in range(6):
         disk = files(seed)
         blobs = FolderBlobs(FOLDER, disk)
@@ -107,7 +107,7 @@ def arrivals(network: Network, direction: str = "up", time: float = 0.0) -> list
     return network.send(b"c1", "l0", "near", "up" if direction == "up" else "down", Channel.CONTROL, time)
 
 
-def test_messages_on_one_link_arrive_in_order_unless_the_weather_is_bad() -> None:
+def test_link_keeps_order_except_under_reordering() -> None:
     network = Network(random.Random(1))
     times = [time for sent in range(100) for time in arrivals(network, time=sent / 10_000)]
     assert len(times) == 100
@@ -117,7 +117,7 @@ def test_messages_on_one_link_arrive_in_order_unless_the_weather_is_bad() -> Non
     assert times != sorted(times)
 
 
-def test_a_partition_of_one_way_lets_the_other_way_through() -> None:
+def test_one_way_partition_blocks_one_direction() -> None:
     network = Network(random.Random(1))
     network.begin(FaultWindow("one-way partition", "near", 5.0, "up"))
     assert arrivals(network, "up", 1.0) == []
@@ -125,19 +125,19 @@ def test_a_partition_of_one_way_lets_the_other_way_through() -> None:
     assert len(arrivals(network, "up", 5.0)) == 1
 
 
-def test_a_clogged_link_delivers_everything_when_it_is_free_again() -> None:
+def test_clogged_link_delivers_everything_afterwards() -> None:
     network = Network(random.Random(1))
     network.begin(FaultWindow("clog", "near", 5.0))
     assert {time for sent in range(10) for time in arrivals(network, time=sent / 10)} == {5.0}
 
 
-def test_other_places_have_their_own_weather() -> None:
+def test_fault_affects_only_its_site() -> None:
     network = Network(random.Random(1))
     network.begin(FaultWindow("partition", "far", 5.0))
     assert len(arrivals(network)) == 1
 
 
-def test_more_than_was_granted_breaks_the_law_of_credit() -> None:
+def test_upload_beyond_credit_is_detected() -> None:
     checker = CreditChecker(chunk_bytes=10, credit_chunks=2)
     checker.on_receive(b"c", Grant(transfer=7, offset=0, credit_chunks=2), is_at_broker=False)
     checker.on_send(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=False)
@@ -147,7 +147,7 @@ def test_more_than_was_granted_breaks_the_law_of_credit() -> None:
     checker.on_send(b"c", Chunk(transfer=7, offset=20), 10, is_from_broker=False)
 
 
-def test_a_broker_sends_no_more_than_was_asked_for() -> None:
+def test_download_beyond_credit_is_detected() -> None:
     checker = CreditChecker(chunk_bytes=10, credit_chunks=1)
     with pytest.raises(AssertionError):
         checker.on_send(b"c", Chunk(transfer=7, offset=0), 10, is_from_broker=True)
@@ -157,7 +157,7 @@ def test_a_broker_sends_no_more_than_was_asked_for() -> None:
     checker.on_send(b"c", Chunk(transfer=7, offset=10), 10, is_from_broker=True)
 
 
-def test_each_item_of_each_learner_has_a_lane_of_its_own() -> None:
+def test_each_item_has_its_own_counter() -> None:
     counters = [item_id_of(index, item) for index in range(8) for item in range(50)]
     total = sum(map(one_hot, counters))
     assert is_once_each(total)
@@ -166,18 +166,18 @@ def test_each_item_of_each_learner_has_a_lane_of_its_own() -> None:
     assert missing(total, total - one_hot(counters[3])) == [counters[3]]
 
 
-def test_values_come_back_from_their_bytes() -> None:
+def test_value_encoding_round_trips() -> None:
     for value in (Pair(0), Pair(-7, one_hot(3)), Pair(12, -one_hot(900) - one_hot(901)), Pair(1, one_hot(0))):
         assert Pair.decode(value.encode()) == value
 
 
-def test_bytes_of_no_value_are_refused() -> None:
+def test_invalid_value_bytes_are_refused() -> None:
     for data in (b"", b"1 2", b"a b c", b"1 2 3 4"):
         with pytest.raises(PayloadError):
             Pair.decode(data)
 
 
-def test_what_two_versions_share_is_added_exactly() -> None:
+def test_value_arithmetic_is_exact() -> None:
     first, second = Pair(3, one_hot(1)), Pair(5, one_hot(1) + one_hot(2))
     assert first + second - second == first
     assert (second - first).counters == one_hot(2)

@@ -1,4 +1,4 @@
-"""What happens in loops of people's own: interrupted calls, changed models, odd folders and optimizers."""
+"""Custom training loops: interrupted calls, changed models, and unusual folders and optimizers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from isles.workers.tensors.snapshots import Snapshotter
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:
-    """The next call raises this after it was done, as an interrupt does."""
+    """Make the next call raise `error` after it completes, like an interrupt."""
     call = getattr(owner, name)
 
-    def fail(*given: Any, **more: Any) -> Any:
-        call(*given, **more)
+    def fail(*args: Any, **kwargs: Any) -> Any:
+        call(*args, **kwargs)
         monkeypatch.setattr(owner, name, call)
         raise error
 
@@ -35,13 +35,13 @@ def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: Ba
 
 
 @pytest.mark.parametrize("error", [MemoryError("none left"), KeyboardInterrupt()])
-def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_checkpoint_replaces_a_sound_one(
+def test_interrupted_step_blocks_further_steps_and_checkpoints(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: BaseException
 ) -> None:
     cluster = make_cluster()
     toy = cluster.make(checkpoint_dir=tmp_path / "own")
 
-    def go_on_after_an_error() -> None:
+    def continue_after_error() -> None:
         with toy:
             toy.train_until(lambda: toy.version >= 1)
             raise_once(monkeypatch, toy.learner._running.executor._flat, "subtract", error)
@@ -51,11 +51,11 @@ def test_after_a_step_that_was_interrupted_halfway_nothing_is_handed_in_and_no_c
                 toy.train()
 
     with pytest.raises(UsageError, match="interrupted halfway"):
-        go_on_after_an_error()
+        continue_after_error()
     assert not list((tmp_path / "own").iterdir())
 
 
-def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_cluster: Callable[..., Any]) -> None:
+def test_fenced_error_is_raised_on_every_step(make_cluster: Callable[..., Any]) -> None:
     toy = make_cluster().make()
     toy.learner.start()
     toy.learner._running.comm_thread.mailbox.post(Fenced())
@@ -65,20 +65,20 @@ def test_a_loop_that_goes_on_after_a_refusal_hears_its_reason_again(make_cluster
     toy.learner.close()
 
 
-def test_a_checkpoint_that_is_interrupted_while_it_takes_news_ends_a_step_halfway_too(
+def test_interrupted_checkpoint_blocks_further_steps(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     toy = make_cluster().make(checkpoint_dir=tmp_path, checkpoint_seconds=0.0)
 
-    def go_on_after_an_interrupt() -> None:
+    def continue_after_interrupt() -> None:
         with toy:
             executor = toy.learner._running.executor
-            cut = executor.capture_checkpoint
+            capture = executor.capture_checkpoint
 
-            def interrupt(*given: Any, **more: Any) -> Any:
+            def interrupt(*args: Any, **kwargs: Any) -> Any:
                 if executor._encoding:
                     raise_once(monkeypatch, executor.comm_thread.mailbox, "take", KeyboardInterrupt())
-                return cut(*given, **more)
+                return capture(*args, **kwargs)
 
             monkeypatch.setattr(executor, "capture_checkpoint", interrupt)
             with pytest.raises(KeyboardInterrupt):
@@ -86,10 +86,10 @@ def test_a_checkpoint_that_is_interrupted_while_it_takes_news_ends_a_step_halfwa
             toy.train()
 
     with pytest.raises(UsageError, match="interrupted halfway"):
-        go_on_after_an_interrupt()
+        continue_after_interrupt()
 
 
-def test_a_copy_that_is_interrupted_right_after_it_was_handed_in_may_be_taken_again(
+def test_drain_succeeds_after_an_interrupted_snapshot_submission(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with make_cluster().make() as toy:
@@ -102,9 +102,7 @@ def test_a_copy_that_is_interrupted_right_after_it_was_handed_in_may_be_taken_ag
         assert toy.learner.drain()
 
 
-def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     toy = cluster.make(checkpoint_dir=tmp_path, drain_timeout_seconds=0.1)
 
     def interrupt_the_wait() -> None:
@@ -120,8 +118,8 @@ def test_who_does_not_wait_for_the_end_finds_all_work_in_the_checkpoint(
         assert torch.equal(again.values, values)
 
 
-def couriers() -> list[threading.Thread]:
-    """They say to the broker that their learner lives."""
+def comm_threads() -> list[threading.Thread]:
+    """Return the running comm threads, whose heartbeats keep a learner live."""
     return [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread-")]
 
 
@@ -130,16 +128,16 @@ def couriers() -> list[threading.Thread]:
     [(CommThread, "start"), (Snapshotter, "start"), (Learner, "_await_heads"), (Learner, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
-def test_a_start_that_is_interrupted_at_any_moment_leaves_no_courier(
+def test_interrupted_start_leaves_no_comm_thread(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str
 ) -> None:
     raise_once(monkeypatch, owner, name, KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         cluster.make(num_shards=1).learner.start()
-    assert not couriers()
+    assert not comm_threads()
 
 
-def test_a_learner_whose_courier_cannot_be_started_hangs_up(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_comm_thread_start_closes_the_connection(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(thread: threading.Thread) -> None:
         if thread.name.startswith("comm_thread-"):
             raise RuntimeError("can't start new thread")
@@ -154,19 +152,17 @@ def test_a_learner_whose_courier_cannot_be_started_hangs_up(cluster: Any, monkey
     assert not connection.send(Channel.CONTROL, b"")
 
 
-def test_who_does_not_wait_for_the_last_copy_leaves_no_courier_either(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupted_close_leaves_no_comm_thread(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     toy = cluster.make()
     toy.learner.start()
     toy.train()
     raise_once(monkeypatch, toy.learner._running.executor.snapshots, "close", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         toy.learner.close()
-    assert not couriers()
+    assert not comm_threads()
 
 
-def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(cluster: Any) -> None:
+def test_step_after_an_interrupted_loop_is_refused(cluster: Any) -> None:
     toy = cluster.make()
 
     def interrupt_between_two_steps() -> None:
@@ -180,7 +176,7 @@ def test_a_loop_that_is_run_again_after_an_interrupt_does_not_train_alone(cluste
         toy.train()
 
 
-def test_a_learner_is_started_once(cluster: Any) -> None:
+def test_second_start_is_refused(cluster: Any) -> None:
     with cluster.make(drain_timeout_seconds=0.0) as toy:
         for _ in range(2):
             with pytest.raises(UsageError, match="Create a new Learner"):
@@ -188,9 +184,7 @@ def test_a_learner_is_started_once(cluster: Any) -> None:
         toy.train()
 
 
-def test_a_checkpoint_folder_may_be_a_text_and_one_that_cannot_be_written_is_refused_at_once(
-    cluster: Any, tmp_path: Path
-) -> None:
+def test_checkpoint_dir_may_be_a_string_and_must_be_writable(cluster: Any, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written"):
         cluster.make(checkpoint_dir=tmp_path / "file" / "own").learner.start()
@@ -199,9 +193,7 @@ def test_a_checkpoint_folder_may_be_a_text_and_one_that_cannot_be_written_is_ref
     assert (tmp_path / "own" / "checkpoint.json").exists()
 
 
-def test_a_learner_without_a_logger_says_on_standard_error_what_went_wrong(
-    cluster: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_default_logger_writes_warnings_to_stderr(cluster: Any, capsys: pytest.CaptureFixture[str]) -> None:
     with cluster.make(drain_timeout_seconds=0.0) as toy:
         toy.train(2)
         assert not capsys.readouterr().err
@@ -212,14 +204,14 @@ def test_a_learner_without_a_logger_says_on_standard_error_what_went_wrong(
 
 
 @pytest.mark.parametrize("apply_rule", ["rebase", "blend"])
-def test_a_learner_keeps_its_memory_on_the_host_whatever_the_programs_default_device_is(
+def test_learner_ignores_the_default_device(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, apply_rule: str
 ) -> None:
     toy = make_cluster(apply_rule=apply_rule).make(checkpoint_dir=tmp_path)
 
-    def with_other_default(call: Callable[..., Any], *given: Any, **more: Any) -> Any:
+    def with_other_default(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with torch.device("meta"):
-            return call(*given, **more)
+            return call(*args, **kwargs)
 
     for name in ("start", "step", "drain"):
         monkeypatch.setattr(toy.learner, name, partial(with_other_default, getattr(toy.learner, name)))
@@ -232,7 +224,7 @@ def test_a_learner_keeps_its_memory_on_the_host_whatever_the_programs_default_de
 
 
 class WithTeacher(nn.Module):
-    """A student beside its own running mean, which is no buffer."""
+    """A student with a running-average teacher that is frozen rather than a buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -266,9 +258,7 @@ def replace(toy: Any) -> None:
         (replace, "was frozen or absent when the learner started"),
     ],
 )
-def test_work_that_no_version_would_contain_ends_the_learner_with_a_sentence(
-    cluster: Any, change: Callable[[Any], None], words: str
-) -> None:
+def test_change_to_unsynchronised_tensors_is_refused(cluster: Any, change: Callable[[Any], None], words: str) -> None:
     def train() -> None:
         with cluster.make(model=WithTeacher()) as toy:
             change(toy)
@@ -278,7 +268,7 @@ def test_work_that_no_version_would_contain_ends_the_learner_with_a_sentence(
         train()
 
 
-def test_frozen_values_may_be_written_anew_if_they_stay_the_same(make_cluster: Callable[..., Any]) -> None:
+def test_rewriting_frozen_tensors_with_equal_values_is_allowed(make_cluster: Callable[..., Any]) -> None:
     with make_cluster().make(model=WithTeacher()) as toy:
         toy.train()
         toy.model.load_state_dict({name: values.clone() for name, values in toy.model.state_dict().items()})
@@ -289,7 +279,7 @@ def test_frozen_values_may_be_written_anew_if_they_stay_the_same(make_cluster: C
 
 
 class Averaging(SGD):
-    """Keeps a mean of the parameters in singles, whatever their own type."""
+    """Keeps a float32 running mean of the parameters, whatever their dtype."""
 
     def step(self, closure: Any = None) -> Any:
         super().step(closure)
@@ -300,7 +290,7 @@ class Averaging(SGD):
 
 
 def restarted(cluster: Any, folder: Path, change: Callable[[Optimizer], object], **arguments: Any) -> Any:
-    """A learner that trains, stops and is started again; `change` is made to both optimizers before."""
+    """Train, stop and restart a learner, applying `change` to each optimizer first."""
     for _ in range(2):
         toy = cluster.make(checkpoint_dir=folder, drain_timeout_seconds=0.0, **arguments)
         change(toy.optimizer)
@@ -309,13 +299,13 @@ def restarted(cluster: Any, folder: Path, change: Callable[[Optimizer], object],
     return toy
 
 
-def test_state_in_singles_of_a_narrow_model_stays_in_singles(cluster: Any, tmp_path: Path) -> None:
-    toy = restarted(cluster, tmp_path, lambda _: None, dtype=torch.bfloat16, optimizer=Averaging, model=Narrow())
+def test_float32_state_of_a_bfloat16_model_stays_float32(cluster: Any, tmp_path: Path) -> None:
+    toy = restarted(cluster, tmp_path, lambda _: None, dtype=torch.bfloat16, optimizer=Averaging, model=Autocasting())
     assert {one["mean"].dtype for one in toy.optimizer.state.values()} == {torch.float32}
 
 
-class Narrow(nn.Sequential):
-    """Takes singles, computes in its own type."""
+class Autocasting(nn.Sequential):
+    """Takes and returns float32, and computes in the dtype of its weights."""
 
     def __init__(self) -> None:
         super().__init__(nn.Linear(4, 4), nn.Linear(4, 1))
@@ -326,14 +316,12 @@ class Narrow(nn.Sequential):
 
 
 @pytest.mark.parametrize("value", [float("inf"), np.float32(0.25)])
-def test_the_optimizers_own_numbers_come_back(cluster: Any, tmp_path: Path, value: Any) -> None:
+def test_custom_group_values_survive_a_restart(cluster: Any, tmp_path: Path, value: Any) -> None:
     toy = restarted(cluster, tmp_path, lambda optimizer: optimizer.param_groups[0].update(limit=value))
     assert toy.optimizer.param_groups[0]["limit"] == value
 
 
-def test_an_optimizer_with_other_groups_than_the_checkpoints_is_refused_with_what_to_do(
-    cluster: Any, tmp_path: Path
-) -> None:
+def test_different_param_groups_are_refused_with_advice(cluster: Any, tmp_path: Path) -> None:
     frozen = nn.Parameter(torch.ones(1), requires_grad=False)
     groups: list[dict[str, Any]] = [{"params": [frozen]}]
 
