@@ -21,8 +21,8 @@ from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.digests import digest_of
 
-CrashMode = Literal["all of it", "what was synced"] | int
-"""Crash mode: a process crash, a worst-case power failure, or the seed of a random state in between."""
+CrashMode = Literal["process crash", "power failure"] | int
+"""A process crash, a worst-case power failure, or the seed of a random state in between."""
 
 ZEROS_PROBABILITY: Final = 0.3
 """Probability that a file keeps its length but not its unsynced bytes, as with delayed allocation."""
@@ -106,53 +106,53 @@ class RecordingFiles(DiskFiles):
 
     def __init__(self, operations: list[Operation]) -> None:
         super().__init__()
-        self._notes = operations
+        self._trace = operations
         self._numbers: dict[int, int] = {}
 
     def create(self, path: Path) -> IO[bytes]:
         file = super().create(path)
-        number = self._numbers[id(file)] = len(self._notes)
-        self._notes.append(Created(path.name, number))
+        number = self._numbers[id(file)] = len(self._trace)
+        self._trace.append(Created(path.name, number))
         return file
 
     def reopen(self, path: Path) -> IO[bytes]:
         file = super().reopen(path)
-        number = self._numbers[id(file)] = len(self._notes)
-        self._notes.append(Reopened(path.name, number))
+        number = self._numbers[id(file)] = len(self._trace)
+        self._trace.append(Reopened(path.name, number))
         return file
 
     def write(self, file: IO[bytes], payload: Bytes) -> None:
         super().write(file, payload)
-        self._notes.append(Wrote(self._numbers[id(file)], bytes(payload)))
+        self._trace.append(Wrote(self._numbers[id(file)], bytes(payload)))
 
     def end(self, file: IO[bytes]) -> None:
         super().end(file)
-        self._notes.append(Truncated(self._numbers[id(file)]))
+        self._trace.append(Truncated(self._numbers[id(file)]))
 
     def sync(self, file: IO[bytes]) -> None:
         super().sync(file)
-        self._notes.append(Synced(self._numbers[id(file)]))
+        self._trace.append(Synced(self._numbers[id(file)]))
 
     def rename(self, path: Path, new_path: Path) -> None:
         super().rename(path, new_path)
-        self._notes.append(Renamed(path.name, new_path.name))
+        self._trace.append(Renamed(path.name, new_path.name))
 
     def sync_folder(self, folder: Path) -> None:
         super().sync_folder(folder)
-        self._notes.append(FolderSynced())
+        self._trace.append(FolderSynced())
 
     def delete(self, path: Path) -> None:
         super().delete(path)
-        self._notes.append(Deleted(path.name))
+        self._trace.append(Deleted(path.name))
 
 
 class RecordingIndex(SqliteIndex):
     """Records every commit that changes the database."""
 
     def __init__(self, path: Path, operations: list[Operation]) -> None:
-        self._notes: list[Operation] | None = None
+        self._trace: list[Operation] | None = None
         super().__init__(path)
-        self._notes = operations
+        self._trace = operations
         self._record_commit()
 
     @contextmanager
@@ -163,13 +163,13 @@ class RecordingIndex(SqliteIndex):
             self._record_commit()
 
     def _record_commit(self) -> None:
-        if self._notes is not None:
+        if self._trace is not None:
             image = self._db.serialize()
             if image != self._last_image():
-                self._notes.append(Committed(image))
+                self._trace.append(Committed(image))
 
     def _last_image(self) -> bytes | None:
-        found = (operation.image for operation in reversed(self._notes or []) if isinstance(operation, Committed))
+        found = (operation.image for operation in reversed(self._trace or []) if isinstance(operation, Committed))
         return next(found, None)
 
 
@@ -212,10 +212,6 @@ class CrashedDisk:
         if self.image is not None:
             index.write_bytes(self.image)
 
-    # Deprecated aliases.
-    put_into = write_to
-    promises = property(lambda self: self.acknowledgements)
-
 
 def crash(operations: Sequence[Operation], mode: CrashMode) -> CrashedDisk:
     """Return the disk state after a crash that follows the last recorded operation."""
@@ -246,7 +242,7 @@ def crash(operations: Sequence[Operation], mode: CrashMode) -> CrashedDisk:
             changes.append(change)
     rng = random.Random(mode)
     for change in changes:
-        if mode == "all of it" or (mode != "what was synced" and rng.random() < 0.5):
+        if mode == "process crash" or (mode != "power failure" and rng.random() < 0.5):
             change.apply(durable)
     found = {name: _surviving_bytes(files[number], mode, rng) for name, number in durable.items()}
     return CrashedDisk(
@@ -282,15 +278,11 @@ def _change_of(operation: Operation, names: dict[str, int]) -> _Change | None:
 
 def _surviving_bytes(file: _File, mode: CrashMode, rng: random.Random) -> bytes:
     """Return a file's contents after a crash."""
-    if mode == "all of it":
+    if mode == "process crash":
         return bytes(file.data)
-    if mode == "what was synced":
+    if mode == "power failure":
         return bytes(file.data[: file.num_synced])
     length = rng.randint(file.num_synced, len(file.data))
     if rng.random() < ZEROS_PROBABILITY:
         return bytes(file.data[: file.num_synced]).ljust(length, b"\0")
     return bytes(file.data[:length])
-
-
-# Deprecated aliases.
-Fate, Promised, Note, Ended = CrashMode, Acknowledged, Operation, Truncated

@@ -52,7 +52,7 @@ def settings() -> RoutingSettings:
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> BrokerHarness:
+def empty_broker(settings: RoutingSettings) -> BrokerHarness:
     """A broker whose run has no parameters yet."""
     return BrokerHarness(settings)
 
@@ -68,7 +68,7 @@ def first_init(record: RunRecord) -> Init:
 
 @pytest.fixture
 def initialise(first_init: Init) -> Callable[[FakeClient], Initialised]:
-    """Uploads version 0 and makes the run."""
+    """Return a function that uploads version 0 and creates the run."""
 
     def run(worker: FakeClient) -> Initialised:
         for data in PARAMETERS:
@@ -81,38 +81,38 @@ def initialise(first_init: Init) -> Callable[[FakeClient], Initialised]:
 
 
 @pytest.fixture
-def stage(empty_stage: BrokerHarness, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
+def broker(empty_broker: BrokerHarness, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     """A broker with a run at version 0."""
-    founder = empty_stage.member("worker", "founder")
-    founder.join()
-    initialise(founder)
-    return empty_stage
+    creator = empty_broker.client("worker", "founder")
+    creator.join()
+    initialise(creator)
+    return empty_broker
 
 
 @pytest.fixture
-def worker(stage: BrokerHarness) -> FakeClient:
-    member = stage.member("worker", "us-1", "a1" * 8)
-    member.join(region="us")
-    return member
+def worker(broker: BrokerHarness) -> FakeClient:
+    client = broker.client("worker", "us-1", "a1" * 8)
+    client.join(region="us")
+    return client
 
 
 @pytest.fixture
-def outer(stage: BrokerHarness) -> FakeClient:
+def outer(broker: BrokerHarness) -> FakeClient:
     """An outer that holds both fragments with epoch 1."""
-    member = stage.member("outer", "outer-1", "b1" * 8)
-    member.join()
-    answer = member.ask(Lease(fragments=(0, 1)))
+    client = broker.client("outer", "outer-1", "b1" * 8)
+    client.join()
+    answer = client.ask(Lease(fragments=(0, 1)))
     assert isinstance(answer, Leased)
     assert answer.epochs == {0: 1, 1: 1}
-    return member
+    return client
 
 
 @pytest.fixture
 def contribute() -> Callable[..., Contribution]:
-    """Makes a contribution of a member; its payload is a function of its number."""
+    """Return a function that builds a client's contribution, whose payload depends on its number."""
 
     def make(
-        member: FakeClient,
+        client: FakeClient,
         number: int,
         *,
         fragment: int = 0,
@@ -121,9 +121,9 @@ def contribute() -> Callable[..., Contribution]:
         cursor: dict[int, int] | None = None,
         data: bytes | None = None,
     ) -> Contribution:
-        payload = payload_of(member, number) if data is None else data
+        payload = payload_of(client, number) if data is None else data
         return Contribution(
-            id=ContributionId(member.id, fragment, member.incarnation, number),
+            id=ContributionId(client.id, fragment, client.incarnation, number),
             base_version=base,
             blob=blob_of(payload),
             codec="int4",
@@ -136,13 +136,13 @@ def contribute() -> Callable[..., Contribution]:
     return make
 
 
-def payload_of(member: FakeClient, number: int) -> bytes:
-    return f"delta {number} of {member.id} {member.incarnation} ".encode() * 400
+def payload_of(client: FakeClient, number: int) -> bytes:
+    return f"delta {number} of {client.id} {client.incarnation} ".encode() * 400
 
 
 @pytest.fixture
 def payload() -> Callable[[FakeClient, int], bytes]:
-    """The bytes of a member's contribution with that number: several chunks."""
+    """Return a function that builds the payload (several chunks) of a client's contribution."""
     return payload_of
 
 
@@ -150,7 +150,7 @@ def payload() -> Callable[[FakeClient, int], bytes]:
 def offered(
     worker: FakeClient, contribute: Callable[..., Contribution], payload: Callable[[FakeClient, int], bytes]
 ) -> Callable[..., Contribution]:
-    """Has the worker's contribution of that number accepted."""
+    """Return a function that uploads the worker's contribution with the given number."""
 
     def run(number: int, *, base: int | None = None, fragment: int = 0) -> Contribution:
         contribution = contribute(worker, number, base=number if base is None else base, fragment=fragment)
@@ -162,7 +162,7 @@ def offered(
 
 @pytest.fixture
 def commit_of() -> Callable[..., Commit]:
-    """Makes a COMMIT of some contributions; its update must be uploaded first."""
+    """Return a function that builds a COMMIT. Its update must be uploaded first."""
 
     def make(
         contributions: list[Contribution],
@@ -200,7 +200,7 @@ def commit_of() -> Callable[..., Commit]:
 
 @pytest.fixture
 def merge(commit_of: Callable[..., Commit]) -> Callable[..., object]:
-    """Uploads a version's update and commits it; the answer."""
+    """Return a function that uploads an update, commits it and returns the reply."""
 
     def run(outer: FakeClient, contributions: list[Contribution], *, base: int = 0, **fields: object) -> object:
         update = f"update {base + 1} ".encode()
@@ -213,7 +213,7 @@ def merge(commit_of: Callable[..., Commit]) -> Callable[..., object]:
 
 @pytest.fixture
 def checkpoint() -> Callable[..., Message]:
-    """Uploads the state of a version and says CHECKPOINT; the answer."""
+    """Return a function that uploads a version's state, sends CHECKPOINT and returns the reply."""
 
     def run(outer: FakeClient, version: int, *, epoch: int = 1, state: bytes | None = None) -> Message:
         parameters = f"parameters of version {version} ".encode() if state is None else state
@@ -230,7 +230,7 @@ def checkpoint() -> Callable[..., Message]:
 def advance(
     outer: FakeClient, offered: Callable[..., Contribution], merge: Callable[..., Message]
 ) -> Callable[[int, int], None]:
-    """Brings fragment 0 from one version to another."""
+    """Return a function that advances fragment 0 from one version to another."""
 
     def run(first: int, last: int) -> None:
         for version in range(first, last):

@@ -64,9 +64,9 @@ def test_a_large_model_passes_every_default_limit(billions, preset):
     assert round(manifest.num_values / 1e9) == billions
     assert 48 < record.sync.num_fragments <= 256
     assert size.largest_values == max(spec.num_values for spec in manifest.tensors)
-    stage = BrokerHarness(RoutingSettings())
-    check_limits(manifest, stage.settings.limits)
-    state = stage.router.state
+    broker = BrokerHarness(RoutingSettings())
+    check_limits(manifest, broker.settings.limits)
+    state = broker.router.state
 
     def upload_all(client, part):
         """Announce every fragment at its worst size under a key, and account for it as if it had arrived."""
@@ -76,15 +76,15 @@ def test_a_large_model_passes_every_default_limit(billions, preset):
             blob = BlobRef(digest=f"{part}{one.fragment_id:063x}", size_bytes=bound_bytes("fp32", one.num_values))
             grant = client.ask(Upload(blob=blob))
             assert isinstance(grant, Grant), grant
-            stage.hear(UploadDurable(grant.transfer))
+            broker.handle(UploadDurable(grant.transfer))
             yield VersionInfo(fragment=one.fragment_id, version=0, parameters_digest="0" * 64, parameters=blob)
 
-    worker, outer = stage.member("worker", "first"), stage.member("outer", "outer")
+    worker, outer = broker.client("worker", "first"), broker.client("outer", "outer")
     versions = tuple(upload_all(worker, 0))
     assert state.unused.num_bytes("site") > 4 * manifest.num_values
     assert isinstance(worker.ask(unpack(pack(Init(run_record=record, versions=versions)))), Initialised)
-    assert unpack(pack(stage.member("worker", "late").join(features=FEATURES))).run_record == record
-    stage.advance(stage.settings.flush_seconds)  # version 0 leaves the quota
+    assert unpack(pack(broker.client("worker", "late").join(features=FEATURES))).run_record == record
+    broker.advance(broker.settings.flush_seconds)  # version 0 leaves the quota
     for part in (1, 2, 3):  # a checkpoint of everything
         list(upload_all(outer, part))
     oversized = BlobRef(digest="f" * 64, size_bytes=size.blob_bytes + (4 << 30))
@@ -113,30 +113,30 @@ def test_the_payload_bound_covers_every_codec(codec):
     assert all(bound_bytes(codec, 3**power) <= blob_bytes_bound(3**power) for power in range(25))
 
 
-def test_the_parts_of_a_checkpoint_are_kept_while_the_next_arrives_but_other_blobs_expire(stage, outer):
+def test_the_parts_of_a_checkpoint_are_kept_while_the_next_arrives_but_other_blobs_expire(broker, outer):
     part, orphan, slow = b"parameters", b"update of a lost round", bytes(range(30))
     for data in (part, orphan):
         assert isinstance(outer.send(Upload(blob=blob_of(data)), data), Stored)
     grant = outer.ask(Upload(blob=blob_of(slow), checkpoint_of=0, earlier_parts=(blob_of(part).digest,)))
     for offset in range(len(slow) - 1):
-        stage.advance(50)
-        outer.say(Chunk(transfer=grant.transfer, offset=offset), slow[offset : offset + 1], Channel.BULK)
-    assert stage.index.blob(blob_of(part).digest)
-    assert not stage.index.blob(blob_of(orphan).digest)
-    stage.advance(601)
-    assert not stage.index.blob(blob_of(part).digest)
+        broker.advance(50)
+        outer.deliver(Chunk(transfer=grant.transfer, offset=offset), slow[offset : offset + 1], Channel.BULK)
+    assert broker.index.blob(blob_of(part).digest)
+    assert not broker.index.blob(blob_of(orphan).digest)
+    broker.advance(601)
+    assert not broker.index.blob(blob_of(part).digest)
 
 
-def test_a_full_disk_raises_the_checkpoint_alert_until_the_checkpoint_is_stored(stage, outer):
+def test_a_full_disk_raises_the_checkpoint_alert_until_the_checkpoint_is_stored(broker, outer):
     data = b"new parameters"
     upload = Upload(blob=blob_of(data), checkpoint_of=0)
-    stage.hear(Tick(0))
+    broker.handle(Tick(0))
     assert isinstance(outer.ask(upload), RetryAfter)
-    [alert] = stage.router.state.alerts.infos()
+    [alert] = broker.router.state.alerts.infos()
     assert "cannot checkpoint fragment 0: the broker's disk has 0 bytes left" in alert.text
-    stage.hear(Tick(1 << 40))
-    stage.router.state.damaged.add(stage.index.head(0).parameters.digest)  # so that version 0 takes a checkpoint
+    broker.handle(Tick(1 << 40))
+    broker.router.state.damaged.add(broker.index.head(0).parameters.digest)  # so that version 0 takes a checkpoint
     outer.send(upload, data)
     outer.ask(Checkpoint(fragment=0, epoch=1, version=0, parameters=upload.blob))
-    assert not stage.router.state.alerts.infos()
-    assert "checkpoint.unblocked" in stage.events()
+    assert not broker.router.state.alerts.infos()
+    assert "checkpoint.unblocked" in broker.events()

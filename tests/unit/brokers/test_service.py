@@ -56,8 +56,8 @@ from isles.proto.transport.memory import MemoryBroker
 from support.broker_harness import blob_of
 
 
-class House:
-    """A broker's shell on a store in memory, turned by hand, and connections to it."""
+class ServiceHarness:
+    """A manually stepped broker on an in-memory store, and connections to it."""
 
     def __init__(self, store: Store | None = None) -> None:
         self.transport = MemoryBroker()
@@ -72,36 +72,36 @@ class House:
     def connect(self, role: Any, name: str) -> Connection:
         connection = Connection(Hello(role=role, id=name, incarnation="ab" * 8), self.transport.connect(), self.clock)
         connection.start()
-        self.turn(connection)
+        self.step(connection)
         return connection
 
-    def turn(self, connection: Connection) -> list[Any]:
-        news: list[Any] = []
+    def step(self, connection: Connection) -> list[Any]:
+        events: list[Any] = []
         for _ in range(40):
             self.broker.work(0.0)
-            news += connection.poll(0.0)
-        return news
+            events += connection.poll(0.0)
+        return events
 
     def ask(self, connection: Connection, message: Message, payload: bytes | None = None) -> Message:
         connection.ask(message, payload)
-        [answered] = [news for news in self.turn(connection) if isinstance(news, Answered)]
+        [answered] = [events for events in self.step(connection) if isinstance(events, Answered)]
         return answered.reply
 
 
 @pytest.fixture
-def house() -> House:
-    return House()
+def harness() -> ServiceHarness:
+    return ServiceHarness()
 
 
-def test_the_golden_path_from_nothing_to_a_version_that_is_fetched(house: House, record: RunRecord) -> None:
-    worker, outer = house.connect("worker", "us-1"), house.connect("outer", "outer-1")
+def test_a_run_goes_from_init_to_a_fetched_version(harness: ServiceHarness, record: RunRecord) -> None:
+    worker, outer = harness.connect("worker", "us-1"), harness.connect("outer", "outer-1")
     parameters, delta, update = b"parameters" * 2000, b"delta" * 3000, b"update" * 1000
-    assert isinstance(house.ask(worker, Upload(blob=blob_of(parameters)), parameters), Stored)
+    assert isinstance(harness.ask(worker, Upload(blob=blob_of(parameters)), parameters), Stored)
     versions = tuple(
         VersionInfo(fragment=number, version=0, parameters_digest="0" * 64, parameters=blob_of(parameters))
         for number in range(2)
     )
-    assert isinstance(house.ask(worker, Init(run_record=record, versions=versions)), Initialised)
+    assert isinstance(harness.ask(worker, Init(run_record=record, versions=versions)), Initialised)
     contribution = Contribution(
         id=ContributionId("us-1", 0, "ab" * 8, 0),
         base_version=0,
@@ -111,10 +111,10 @@ def test_the_golden_path_from_nothing_to_a_version_that_is_fetched(house: House,
         steps=1,
         seconds=1.0,
     )
-    assert isinstance(house.ask(worker, Offer(contribution=contribution), delta), Accepted)
-    assert isinstance(house.ask(outer, Lease(fragments=(0, 1))), Leased)
-    assert isinstance(house.ask(outer, Upload(blob=blob_of(update)), update), Stored)
-    ingredient = MergeInput(
+    assert isinstance(harness.ask(worker, Offer(contribution=contribution), delta), Accepted)
+    assert isinstance(harness.ask(outer, Lease(fragments=(0, 1))), Leased)
+    assert isinstance(harness.ask(outer, Upload(blob=blob_of(update)), update), Stored)
+    merge_input = MergeInput(
         id=contribution.id, digest=contribution.blob.digest, base_version=0, tokens=10, steps=1, weight=100.0
     )
     commit = Commit(
@@ -124,36 +124,36 @@ def test_the_golden_path_from_nothing_to_a_version_that_is_fetched(house: House,
         base_version=0,
         parameters_digest="1" * 64,
         update=blob_of(update),
-        recipe=MergeRecord(ingredients=(ingredient,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
+        recipe=MergeRecord(ingredients=(merge_input,), fraction=1.0, merge_rule="mean", settings_digest="2" * 64),
     )
-    assert isinstance(house.ask(outer, commit), Committed)
-    reply = house.ask(worker, AskVersion(fragment=0, base_version=0))
+    assert isinstance(harness.ask(outer, commit), Committed)
+    reply = harness.ask(worker, AskVersion(fragment=0, base_version=0))
     assert isinstance(reply, VersionReply)
     worker.fetch(reply.updates[0], bytes_max=10**6)
-    [fetched] = [news for news in house.turn(worker) if isinstance(news, Fetched)]
+    [fetched] = [events for events in harness.step(worker) if isinstance(events, Fetched)]
     assert bytes(fetched.data) == update
     assert {"client.joined", "run.initialised", "contribution.accepted", "outer.leased", "round.committed"} <= set(
-        house.logger.events()
+        harness.logger.events()
     )
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
 @pytest.mark.parametrize("header", [b"", b"\xff" * 40, pack(AskHeads())[:-1], pack(AskHeads(session="nobody"))])
-def test_bytes_that_are_no_message_are_answered_and_change_nothing(
-    house: House, header: bytes, channel: Channel
-) -> None:
-    client = house.transport.connect()
+def test_malformed_bytes_are_refused(harness: ServiceHarness, header: bytes, channel: Channel) -> None:
+    client = harness.transport.connect()
     client.send(channel, header)
-    house.broker.work(0.0)
+    harness.broker.work(0.0)
     [arrival] = [arrival for arrival in client.poll(0.0) if arrival.channel is channel]
     answer = unpack(arrival.header)
     assert isinstance(answer, Error)
     assert answer.code in ("bad-message", "unknown-session")
-    assert "message.refused" in house.logger.events()
+    assert "message.refused" in harness.logger.events()
 
 
-def test_nothing_is_answered_when_the_transaction_fails(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    client = house.transport.connect()
+def test_nothing_is_answered_when_the_transaction_fails(
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = harness.transport.connect()
     client.send(Channel.CONTROL, pack(Hello(role="worker", id="us-1", incarnation="ab" * 8)))
     commits: list[str] = []
 
@@ -170,32 +170,32 @@ def test_nothing_is_answered_when_the_transaction_fails(house: House, monkeypatc
         def __getattr__(self, name: str) -> Any:
             return getattr(self._database, name)
 
-    transactions = house.store.index._transactions  # type: ignore[attr-defined]
+    transactions = harness.store.index._transactions  # type: ignore[attr-defined]
     monkeypatch.setattr(transactions, "_database", Refusing(transactions._database))
     with pytest.raises(StoreError, match="disk is full"):
-        house.broker.work(0.0)
+        harness.broker.work(0.0)
     assert commits
     assert client.poll(0.0) == []
 
 
 def test_a_full_disk_under_the_index_ends_the_process_and_loses_nothing(tmp_path: Path, record: RunRecord) -> None:
-    house = House(Store.open(tmp_path / "store"))
-    worker, [kept, lost] = house.connect("worker", "us-1"), [b"kept" * 2000, b"lost" * 3000]
-    assert isinstance(house.ask(worker, Upload(blob=blob_of(kept)), kept), Stored)
-    index: Any = house.store.index
+    harness = ServiceHarness(Store.open(tmp_path / "store"))
+    worker, [kept, lost] = harness.connect("worker", "us-1"), [b"kept" * 2000, b"lost" * 3000]
+    assert isinstance(harness.ask(worker, Upload(blob=blob_of(kept)), kept), Stored)
+    index: Any = harness.store.index
     index._db.execute("PRAGMA max_page_count = 1")
-    connections = (house.connect("outer", f"o-{number}") for number in range(1000))
+    connections = (harness.connect("outer", f"o-{number}") for number in range(1000))
     with pytest.raises(StoreFullError, match="Free disk space, then restart the broker"):
-        all(house.ask(connection, Upload(blob=blob_of(lost)), lost) for connection in connections)
-    house.store.close()
-    house = House(Store.open(tmp_path / "store"))
-    worker = house.connect("worker", "us-1")
-    assert house.store.index.blob(blob_of(kept).digest) == blob_of(kept)
-    assert isinstance(house.ask(worker, Upload(blob=blob_of(lost)), lost), Stored)
-    house.store.close()
+        all(harness.ask(connection, Upload(blob=blob_of(lost)), lost) for connection in connections)
+    harness.store.close()
+    harness = ServiceHarness(Store.open(tmp_path / "store"))
+    worker = harness.connect("worker", "us-1")
+    assert harness.store.index.blob(blob_of(kept).digest) == blob_of(kept)
+    assert isinstance(harness.ask(worker, Upload(blob=blob_of(lost)), lost), Stored)
+    harness.store.close()
 
 
-def test_an_address_that_finds_no_room_is_one_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_at_the_address_file_is_a_store_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -204,101 +204,105 @@ def test_an_address_that_finds_no_room_is_one_sentence(tmp_path: Path, monkeypat
         _write_address(tmp_path / "address", "tcp://127.0.0.1:7700")
 
 
-def test_answers_that_nobody_takes_are_counted_and_told(house: House) -> None:
+def test_undeliverable_replies_are_counted_and_logged(harness: ServiceHarness) -> None:
     for number in range(3):
-        gone = house.connect("operator", f"op-{number}")
+        gone = harness.connect("operator", f"op-{number}")
         gone.ask(AskHeads())
         gone.close()
-    house.broker.work(0.0)
-    assert "messages.dropped" not in house.logger.events(), "one line for many"
+    harness.broker.work(0.0)
+    assert "messages.dropped" not in harness.logger.events(), "drops are logged in batches"
     for _ in range(4):
-        house.clock.advance(20.0)
-        house.broker.work(0.0)
-    told = [fields for _, event, fields in house.logger.records if event == "messages.dropped"]
-    assert told == [{"unsent": 3, "unread": 0, "hints": 0}]
+        harness.clock.advance(20.0)
+        harness.broker.work(0.0)
+    logged = [fields for _, event, fields in harness.logger.records if event == "messages.dropped"]
+    assert logged == [{"unsent": 3, "unread": 0, "hints": 0}]
 
 
-def test_a_mistake_of_ours_costs_one_event_and_is_answered(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    worker = house.connect("worker", "us-1")
-    handle = house.broker.router.handle
+def test_an_internal_error_fails_one_request_and_rolls_it_back(
+    harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = harness.connect("worker", "us-1")
+    handle = harness.broker.router.handle
 
     def break_once(event: Any, now: float, unix: float) -> Any:
         instructions = handle(event, now, unix)
         if isinstance(getattr(event, "message", None), AskHeads):
-            house.store.index.put_value("half", b"done")
+            harness.store.index.put_value("half", b"done")
             raise KeyError("a mistake")
         return instructions
 
-    monkeypatch.setattr(house.broker.router, "handle", break_once)
-    answer = house.ask(worker, AskHeads())
+    monkeypatch.setattr(harness.broker.router, "handle", break_once)
+    answer = harness.ask(worker, AskHeads())
     assert isinstance(answer, Error)
     assert answer.code == "internal"
-    assert house.store.index.value("half") is None
-    assert isinstance(house.ask(worker, AskStatus()), Status)
+    assert harness.store.index.value("half") is None
+    assert isinstance(harness.ask(worker, AskStatus()), Status)
 
 
-def test_a_damaged_entry_is_answered_and_logged_with_its_name_and_no_traceback(house: House, record: RunRecord) -> None:
-    begin(house, record)
-    onlooker = house.connect("operator", "onlooker")
-    spoil(house.store.index, fragment=1)
-    answer = house.ask(onlooker, AskHistory(fragment=1, first=0))
+def test_a_damaged_entry_is_reported_by_name_without_a_traceback(harness: ServiceHarness, record: RunRecord) -> None:
+    create_run(harness, record)
+    observer = harness.connect("operator", "onlooker")
+    corrupt(harness.store.index, fragment=1)
+    answer = harness.ask(observer, AskHistory(fragment=1, first=0))
     assert isinstance(answer, Error)
     assert (answer.code, "entry of version 0 of fragment 1" in answer.text) == ("damaged", True)
-    [fields] = [fields for _, event, fields in house.logger.records if event == "message.refused"]
+    [fields] = [fields for _, event, fields in harness.logger.records if event == "message.refused"]
     assert (fields["code"], fields["about"], fields["text"]) == ("damaged", "AskHistory", answer.text)
     assert "traceback" not in fields
-    assert isinstance(house.ask(onlooker, AskHistory(fragment=0, first=0)), History)
+    assert isinstance(harness.ask(observer, AskHistory(fragment=0, first=0)), History)
 
 
-def test_a_store_whose_newest_version_is_damaged_lets_nobody_in_and_says_why(house: House, record: RunRecord) -> None:
-    begin(house, record)
-    spoil(house.store.index, fragment=1)
-    client = Connection(Hello(role="worker", id="us-2", incarnation="ab" * 8), house.transport.connect(), house.clock)
+def test_a_damaged_head_refuses_joins_with_the_reason(harness: ServiceHarness, record: RunRecord) -> None:
+    create_run(harness, record)
+    corrupt(harness.store.index, fragment=1)
+    client = Connection(
+        Hello(role="worker", id="us-2", incarnation="ab" * 8), harness.transport.connect(), harness.clock
+    )
     client.start()
-    refused = next(news for news in house.turn(client) if isinstance(news, Refused))
+    refused = next(events for events in harness.step(client) if isinstance(events, Refused))
     assert (refused.code, "entry of version 0 of fragment 1" in refused.text) == ("damaged", True)
 
 
-def spoil(index: Any, *, fragment: int) -> None:
+def corrupt(index: Any, *, fragment: int) -> None:
     index._do("UPDATE versions SET info = x'c1' WHERE fragment = ?", fragment)
 
 
-def begin(house: House, record: RunRecord) -> None:
-    """A worker comes and starts the run."""
-    worker, parameters = house.connect("worker", "us-1"), b"parameters" * 2000
-    assert isinstance(house.ask(worker, Upload(blob=blob_of(parameters)), parameters), Stored)
+def create_run(harness: ServiceHarness, record: RunRecord) -> None:
+    """Join a worker and create the run."""
+    worker, parameters = harness.connect("worker", "us-1"), b"parameters" * 2000
+    assert isinstance(harness.ask(worker, Upload(blob=blob_of(parameters)), parameters), Stored)
     versions = tuple(
         VersionInfo(fragment=number, version=0, parameters_digest="0" * 64, parameters=blob_of(parameters))
         for number in range(2)
     )
-    assert isinstance(house.ask(worker, Init(run_record=record, versions=versions)), Initialised)
+    assert isinstance(harness.ask(worker, Init(run_record=record, versions=versions)), Initialised)
 
 
-def test_a_client_goes_on_by_itself_after_the_broker_was_restarted(tmp_path: Path) -> None:
-    house = House(Store.open(tmp_path))
-    client = house.connect("worker", "us-1")
-    house.broker.close()
-    again = House(Store.open(tmp_path))
-    again.transport, house.transport._inbox = house.transport, again.transport._inbox
-    again.broker._transport = house.transport
+def test_a_client_reconnects_after_a_broker_restart(tmp_path: Path) -> None:
+    harness = ServiceHarness(Store.open(tmp_path))
+    client = harness.connect("worker", "us-1")
+    harness.broker.close()
+    again = ServiceHarness(Store.open(tmp_path))
+    again.transport, harness.transport._inbox = harness.transport, again.transport._inbox
+    again.broker._transport = harness.transport
     answer = again.ask(client, AskHeads())
     assert isinstance(answer, Heads)
     assert answer.broker_incarnation == again.broker.incarnation
     again.broker.close()
 
 
-def test_a_start_sweeps_what_an_earlier_process_left(tmp_path: Path) -> None:
+def test_a_start_sweeps_leftover_files(tmp_path: Path) -> None:
     store = Store.open(tmp_path)
     store.close()
     (tmp_path / "blobs" / "17.tmp").write_bytes(b"half")
     (tmp_path / "blobs" / ("0" * 64)).write_bytes(b"never promised")
-    house = House(Store.open(tmp_path))
+    harness = ServiceHarness(Store.open(tmp_path))
     assert list((tmp_path / "blobs").iterdir()) == []
-    assert house.logger.events() == ["store.swept"]
-    house.broker.close()
+    assert harness.logger.events() == ["store.swept"]
+    harness.broker.close()
 
 
-def test_run_works_until_it_is_told_to_stop(tmp_path: Path, record: RunRecord) -> None:
+def test_run_serves_until_stopped(tmp_path: Path, record: RunRecord) -> None:
     transport, clock, stop = MemoryBroker(), SystemClock(), threading.Event()
     broker = Broker(BrokerSettings(tick_seconds=0.01), transport, Store.open(tmp_path), clock, ListLogger())
     thread = threading.Thread(target=broker.run, args=(stop,))
@@ -309,7 +313,7 @@ def test_run_works_until_it_is_told_to_stop(tmp_path: Path, record: RunRecord) -
         connection.ask(Upload(blob=blob_of(b"payload")), b"payload")
         answers: list[Any] = []
         while not answers:
-            answers = [news for news in connection.poll(30.0) if isinstance(news, Answered)]
+            answers = [events for events in connection.poll(30.0) if isinstance(events, Answered)]
         assert isinstance(answers[0].reply, Stored)
     finally:
         stop.set()
@@ -320,42 +324,45 @@ def test_run_works_until_it_is_told_to_stop(tmp_path: Path, record: RunRecord) -
 
 
 @pytest.mark.parametrize("failure", [StoreFencedError, StoreUnavailableError])
-def test_nothing_is_answered_or_flushed_after_the_index_was_lost(house, monkeypatch, failure):
+def test_nothing_is_answered_or_flushed_after_the_index_was_lost(harness, monkeypatch, failure):
     def fail(*_):
         raise failure("lost")
 
-    client = house.transport.connect()
+    client = harness.transport.connect()
     client.send(Channel.CONTROL, pack(AskStatus(request=1)))
-    monkeypatch.setattr(house.broker.router, "handle", fail)
-    monkeypatch.setattr(house.broker.router, "flush", lambda: pytest.fail("stale state was written"))
+    monkeypatch.setattr(harness.broker.router, "handle", fail)
+    monkeypatch.setattr(harness.broker.router, "flush", lambda: pytest.fail("stale state was written"))
     with pytest.raises(failure):
-        house.broker.work(0)
-    house.broker.close()
+        harness.broker.work(0)
+    harness.broker.close()
     assert client.poll(0) == []
 
 
-def test_a_broker_whose_event_loop_hangs_is_stalled(house: House) -> None:
-    house.clock.advance(STALLED_SECONDS)
-    assert not house.broker.is_stalled
-    house.clock.advance(1)
-    assert house.broker.is_stalled
-    house.broker.work(0.0)
-    assert not house.broker.is_stalled
+def test_a_broker_whose_event_loop_hangs_is_stalled(harness: ServiceHarness) -> None:
+    harness.clock.advance(STALLED_SECONDS)
+    assert not harness.broker.is_stalled
+    harness.clock.advance(1)
+    assert harness.broker.is_stalled
+    harness.broker.work(0.0)
+    assert not harness.broker.is_stalled
 
 
-def test_a_damaged_blob_is_an_alert_until_it_is_pruned(house: House) -> None:
+def test_a_damaged_blob_is_an_alert_until_it_is_pruned(harness: ServiceHarness) -> None:
     def alerts() -> list[str]:
-        house.clock.advance(1)
-        house.broker.work(0.0)
-        status = house.ask(operator, AskStatus())
+        harness.clock.advance(1)
+        harness.broker.work(0.0)
+        status = harness.ask(operator, AskStatus())
         assert status.store.num_standbys is None
         return [one.name for one in status.warnings]
 
-    operator, blob = house.connect("operator", "me"), blob_of(b"lost")
-    house.store.index.put_blob(blob, 1.0)
+    operator, blob = harness.connect("operator", "me"), blob_of(b"lost")
+    harness.store.index.put_blob(blob, 1.0)
     assert alerts() == []
-    house.broker.router.state.damaged.add(blob.digest)
+    harness.broker.router.state.damaged.add(blob.digest)
     assert alerts() == ["store.damaged"]
-    house.store.index.delete_blob(blob.digest)
+    harness.store.index.delete_blob(blob.digest)
     assert alerts() == []
-    assert [name for name in house.logger.events() if name.startswith("store.")] == ["store.damaged", "store.repaired"]
+    assert [name for name in harness.logger.events() if name.startswith("store.")] == [
+        "store.damaged",
+        "store.repaired",
+    ]

@@ -12,14 +12,14 @@ from isles.brokers.settings import BrokerSettings
 from isles.ops.cli.main import run
 
 
-def test_the_defaults_agree_with_each_other() -> None:
+def test_the_defaults_are_consistent() -> None:
     settings = BrokerSettings()
     assert (settings.host, settings.ports) == ("127.0.0.1", (7700, 7701, 7702))
     assert BrokerSettings(port=0).ports == (0, 0, 0)
 
 
 @pytest.mark.parametrize("bind", ["tcp://0.0.0.0", "tcp://192.168.1.5", "tcp://broker", "tcp://[::]", "tcp://*"])
-def test_an_address_that_others_reach_needs_keys(bind: str) -> None:
+def test_a_public_address_needs_keys(bind: str) -> None:
     with pytest.raises(ValidationError, match=r"there are no keys|pattern"):
         BrokerSettings(bind=bind)
 
@@ -29,11 +29,11 @@ def test_loopback_needs_no_keys(bind: str) -> None:
     assert BrokerSettings(bind=bind).bind == bind
 
 
-def test_with_keys_any_address_is_taken() -> None:
+def test_with_keys_any_address_is_accepted() -> None:
     assert BrokerSettings(bind="tcp://0.0.0.0", keys=Path("keys")).host == "0.0.0.0"
 
 
-def test_a_relay_needs_its_key_where_others_reach_it() -> None:
+def test_a_public_relay_needs_a_key() -> None:
     with pytest.raises(ValidationError, match="role relay"):
         BrokerSettings(bind="tcp://0.0.0.0", upstream="tcp://home:7700")
     settings = BrokerSettings(bind="tcp://0.0.0.0", upstream="tcp://home:7700", upstream_key=Path("relay-us.key"))
@@ -62,7 +62,7 @@ def test_a_broker_is_either_a_home_broker_or_a_relay(fields: dict[str, object], 
         ({"flight_bytes_max": 1 << 20}, "raise flight_bytes_max"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused_with_the_remedy(fields: dict[str, float], remedy: str) -> None:
+def test_contradictory_settings_are_refused_with_a_remedy(fields: dict[str, float], remedy: str) -> None:
     with pytest.raises(ValidationError, match=remedy):
         RoutingSettings(**fields)  # type: ignore[arg-type]
 

@@ -73,14 +73,14 @@ def make_head() -> Callable[..., VersionInfo]:
 @pytest.fixture
 def make_listing(make_head: Callable[..., VersionInfo]) -> Callable[..., Listing]:
     def make(pending: list[Contribution], learners: list[LearnerInfo], version: int = 0, **head_fields: Any) -> Listing:
-        ordered = tuple(sorted(pending, key=lambda contribution: contribution.id))
-        return Listing(head=make_head(version, **head_fields), pending=ordered, learners=tuple(learners))
+        instructions = tuple(sorted(pending, key=lambda contribution: contribution.id))
+        return Listing(head=make_head(version, **head_fields), pending=instructions, learners=tuple(learners))
 
     return make
 
 
 class FakeContext:
-    """Remembers what is asked and fetched until a test answers; works at once."""
+    """Holds requests and fetches until a test answers them, and runs compute tasks at once."""
 
     def __init__(self) -> None:
         self.clock = ManualClock()
@@ -105,7 +105,7 @@ class FakeContext:
     work_in_background = work_concurrently = work
 
     def answer(self, kind: type[Message], reply: Message) -> Any:
-        """Answers the oldest ask of a kind, which is returned."""
+        """Answer the oldest request of a kind, and return that request."""
         index = next(index for index, (message, _, _) in enumerate(self.asked) if isinstance(message, kind))
         message, then, _ = self.asked.pop(index)
         then(reply)
@@ -115,7 +115,7 @@ class FakeContext:
         return sum(isinstance(message, kind) for message, _, _ in self.asked)
 
     def deliver(self, found: Payload | Unavailable, digest: str | None = None) -> None:
-        """Delivers the fetch of a blob, by default the oldest one."""
+        """Complete the fetch of a blob, by default the oldest one."""
         index = next(index for index, (blob, _) in enumerate(self.fetched) if digest in (None, blob.digest))
         _, then = self.fetched.pop(index)
         then(found)

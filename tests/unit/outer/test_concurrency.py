@@ -10,60 +10,60 @@ from hypothesis import strategies as st
 from isles.outer.concurrency import ConcurrencyLimiter, Release
 
 
-class Guests:
-    """Who has started, by name, with the way to end each."""
+class Jobs:
+    """The release function of each started job, by name."""
 
     def __init__(self) -> None:
-        self.leaves: dict[str, Release] = {}
+        self.releases: dict[str, Release] = {}
 
     def start(self, name: str) -> Callable[[Release], None]:
-        return lambda release: self.leaves.__setitem__(name, release)
+        return lambda release: self.releases.__setitem__(name, release)
 
 
-def test_only_so_many_run_at_a_time_and_the_others_follow_in_order() -> None:
-    limiter, guests = ConcurrencyLimiter(2), Guests()
+def test_jobs_beyond_the_limit_start_in_order() -> None:
+    limiter, jobs = ConcurrencyLimiter(2), Jobs()
     for name in "abcd":
-        limiter.join(guests.start(name))
-    assert list(guests.leaves) == ["a", "b"]
-    guests.leaves["b"]()
-    assert list(guests.leaves) == ["a", "b", "c"]
-    guests.leaves["a"]()
-    assert list(guests.leaves) == ["a", "b", "c", "d"]
+        limiter.join(jobs.start(name))
+    assert list(jobs.releases) == ["a", "b"]
+    jobs.releases["b"]()
+    assert list(jobs.releases) == ["a", "b", "c"]
+    jobs.releases["a"]()
+    assert list(jobs.releases) == ["a", "b", "c", "d"]
 
 
-def test_a_turn_ends_once_however_often_that_is_said() -> None:
-    limiter, guests = ConcurrencyLimiter(1), Guests()
+def test_release_is_idempotent() -> None:
+    limiter, jobs = ConcurrencyLimiter(1), Jobs()
     for name in "abc":
-        limiter.join(guests.start(name))
-    guests.leaves["a"]()
-    guests.leaves["a"]()
-    assert list(guests.leaves) == ["a", "b"]
+        limiter.join(jobs.start(name))
+    jobs.releases["a"]()
+    jobs.releases["a"]()
+    assert list(jobs.releases) == ["a", "b"]
 
 
-def test_a_turn_that_ends_at_once_makes_room_without_deep_calls() -> None:
-    limiter, guests = ConcurrencyLimiter(1), Guests()
-    limiter.join(guests.start("first"))
+def test_immediate_releases_need_no_recursion() -> None:
+    limiter, jobs = ConcurrencyLimiter(1), Jobs()
+    limiter.join(jobs.start("first"))
     for _ in range(5000):
         limiter.join(lambda release: release())
-    limiter.join(guests.start("last"))
-    guests.leaves["first"]()
-    assert list(guests.leaves) == ["first", "last"]
+    limiter.join(jobs.start("last"))
+    jobs.releases["first"]()
+    assert list(jobs.releases) == ["first", "last"]
 
 
-def test_one_that_is_larger_than_all_there_is_runs_alone() -> None:
-    limiter, guests = ConcurrencyLimiter(9, bytes_max=10), Guests()
-    limiter.join(guests.start("small"), 4)
-    limiter.join(guests.start("huge"), 100)
-    limiter.join(guests.start("next"), 4)
-    assert list(guests.leaves) == ["small"]
-    guests.leaves["small"]()
-    assert list(guests.leaves) == ["small", "huge"]
-    guests.leaves["huge"]()
-    assert list(guests.leaves) == ["small", "huge", "next"]
+def test_an_oversized_job_runs_alone() -> None:
+    limiter, jobs = ConcurrencyLimiter(9, bytes_max=10), Jobs()
+    limiter.join(jobs.start("small"), 4)
+    limiter.join(jobs.start("huge"), 100)
+    limiter.join(jobs.start("next"), 4)
+    assert list(jobs.releases) == ["small"]
+    jobs.releases["small"]()
+    assert list(jobs.releases) == ["small", "huge"]
+    jobs.releases["huge"]()
+    assert list(jobs.releases) == ["small", "huge", "next"]
 
 
 @given(st.lists(st.tuples(st.integers(0, 12), st.booleans()), max_size=40), st.integers(1, 4))
-def test_the_sums_are_exact_and_nobody_waits_for_ever(joins: list[tuple[int, bool]], num_max: int) -> None:
+def test_totals_are_exact_and_no_job_starves(joins: list[tuple[int, bool]], num_max: int) -> None:
     limiter = ConcurrencyLimiter(num_max, bytes_max=10)
     running: list[tuple[int, Release]] = []
     for size, should_end in joins:

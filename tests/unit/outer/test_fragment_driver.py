@@ -46,13 +46,13 @@ PARAMETERS = np.ones(6, np.float32)
 STATE = encode("fp32", PARAMETERS)
 DELTA = encode("fp32", np.full(6, 0.5, np.float32))
 GONE = Unavailable("not-found", "no such blob")
-PUT_OFF = Unavailable("internal", "not now")
+DEFERRED = Unavailable("internal", "not now")
 FAR_AWAY = CHECKPOINT_VERSIONS_MAX
 LIST_SECONDS = OuterSettings().list_seconds
 
 
-class Place:
-    """A desk that has its lease and one row; its head is version 0, which is also the newest checkpoint."""
+class DriverHarness:
+    """A driver with its lease and one row. Its head is version 0, which is also the newest checkpoint."""
 
     def __init__(self, listing: Listing, context: Any, checkpoint_versions: int, payload_cache_bytes: int) -> None:
         self.context = context
@@ -84,7 +84,7 @@ class Place:
         self.context.deliver(payload, self.row.blob.digest)
 
     def make_version(self) -> Commit:
-        """Goes as far as COMMIT, which is not answered yet."""
+        """Run a round up to COMMIT, and leave that unanswered."""
         self.deliver_state()
         self.deliver_delta()
         self.context.answer(Upload, Stored(digest="0" * 64))
@@ -96,7 +96,7 @@ class Place:
         self.context.answer(List, self.listing)
         self.driver.tick()
 
-    def look_again(self) -> None:
+    def poll_again(self) -> None:
         self.context.clock.advance(LIST_SECONDS)
         self.driver.tick()
         self.context.answer(List, self.listing)
@@ -107,16 +107,16 @@ class Place:
 
 
 @pytest.fixture
-def make_place(
+def make_harness(
     context: Any,
     make_listing: Callable[..., Listing],
     make_contribution: Callable[..., Contribution],
     make_learner: Callable[..., LearnerInfo],
-) -> Callable[..., Place]:
-    def make(checkpoint_versions: int = FAR_AWAY, payload_cache_bytes: int = 1 << 20) -> Place:
+) -> Callable[..., DriverHarness]:
+    def make(checkpoint_versions: int = FAR_AWAY, payload_cache_bytes: int = 1 << 20) -> DriverHarness:
         row = make_contribution("a", codec="fp32")
         listing = make_listing([row], [make_learner("a")], parameters_digest=parameters_digest(PARAMETERS))
-        return Place(
+        return DriverHarness(
             listing.model_copy(update={"checkpoint": listing.head}), context, checkpoint_versions, payload_cache_bytes
         )
 
@@ -124,37 +124,37 @@ def make_place(
 
 
 @pytest.fixture
-def place(make_place: Callable[..., Place]) -> Place:
-    return make_place()
+def harness(make_harness: Callable[..., DriverHarness]) -> DriverHarness:
+    return make_harness()
 
 
-def test_an_update_is_uploaded_before_it_is_committed_and_the_state_is_not_uploaded(place: Place) -> None:
-    place.deliver_state()
-    place.deliver_delta()
-    assert place.context.asks(Upload) == 1
-    assert place.context.asks(Commit) == 0
-    place.context.answer(Upload, Stored(digest="0" * 64))
-    commit = place.context.answer(Commit, Committed(fragment=0, version=1))
+def test_only_the_update_is_uploaded_before_the_commit(harness: DriverHarness) -> None:
+    harness.deliver_state()
+    harness.deliver_delta()
+    assert harness.context.asks(Upload) == 1
+    assert harness.context.asks(Commit) == 0
+    harness.context.answer(Upload, Stored(digest="0" * 64))
+    commit = harness.context.answer(Commit, Committed(fragment=0, version=1))
     assert commit.optimizer_digest is not None
-    assert "round.merged" in place.logger.events()
-    assert place.context.asks(List) == 1
-    assert place.context.asks(Upload) == 0
+    assert "round.merged" in harness.logger.events()
+    assert harness.context.asks(List) == 1
+    assert harness.context.asks(Upload) == 0
 
 
 def test_the_state_is_recovered_while_rows_are_still_awaited(
-    place: Place, make_listing: Callable[..., Listing]
+    harness: DriverHarness, make_listing: Callable[..., Listing]
 ) -> None:
-    assert place.context.is_fetching(place.listing.head.parameters.digest)  # type: ignore[union-attr]
-    place.deliver_state()
-    assert place.logger.events() == ["round.opened", "state.recovered"]
-    place.deliver_delta()
-    assert place.context.asks(Upload) == 1
+    assert harness.context.is_fetching(harness.listing.head.parameters.digest)  # type: ignore[union-attr]
+    harness.deliver_state()
+    assert harness.logger.events() == ["round.opened", "state.recovered"]
+    harness.deliver_delta()
+    assert harness.context.asks(Upload) == 1
 
 
-def test_the_next_merge_starts_from_the_state_that_was_committed(place: Place) -> None:
-    commit = place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    head = place.listing.head.model_copy(
+def test_the_next_merge_starts_from_the_state_that_was_committed(harness: DriverHarness) -> None:
+    commit = harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    head = harness.listing.head.model_copy(
         update={
             "version": 1,
             "parameters": None,
@@ -162,241 +162,243 @@ def test_the_next_merge_starts_from_the_state_that_was_committed(place: Place) -
             "optimizer_digest": commit.optimizer_digest,
         }
     )
-    row = place.row.model_copy(
-        update={"id": place.row.id._replace(number=2), "blob": BlobRef(digest="7" * 64, size_bytes=9)}
+    row = harness.row.model_copy(
+        update={"id": harness.row.id._replace(number=2), "blob": BlobRef(digest="7" * 64, size_bytes=9)}
     )
-    place.context.answer(List, place.listing.model_copy(update={"head": head, "pending": (row,)}))
-    assert [blob.digest for blob, _ in place.context.fetched] == ["7" * 64]
-    place.context.deliver(DELTA)
-    assert place.context.asks(Upload) == 1
-    assert place.bytes_held == 2 * 72
+    harness.context.answer(List, harness.listing.model_copy(update={"head": head, "pending": (row,)}))
+    assert [blob.digest for blob, _ in harness.context.fetched] == ["7" * 64]
+    harness.context.deliver(DELTA)
+    assert harness.context.asks(Upload) == 1
+    assert harness.bytes_held == 2 * 72
 
 
-def test_a_payload_that_did_not_fit_is_fetched_again_for_the_merge(make_place: Callable[..., Place]) -> None:
-    place = make_place(payload_cache_bytes=0)
-    place.deliver_state()
-    place.deliver_delta()
-    assert place.context.asks(Upload) == 0
-    place.deliver_delta()
-    assert place.context.asks(Upload) == 1
+def test_a_payload_that_did_not_fit_is_fetched_again_for_the_merge(make_harness: Callable[..., DriverHarness]) -> None:
+    harness = make_harness(payload_cache_bytes=0)
+    harness.deliver_state()
+    harness.deliver_delta()
+    assert harness.context.asks(Upload) == 0
+    harness.deliver_delta()
+    assert harness.context.asks(Upload) == 1
 
 
 @pytest.mark.parametrize("again", [GONE, b"not a payload any more, whatever its digest may say"])
-def test_a_payload_that_is_not_had_a_second_time_abandons_the_round_and_is_settled(
-    again: Payload | Unavailable, make_place: Callable[..., Place]
+def test_a_payload_lost_before_the_merge_is_rejected(
+    again: Payload | Unavailable, make_harness: Callable[..., DriverHarness]
 ) -> None:
-    place = make_place(payload_cache_bytes=0)
-    place.deliver_state()
-    place.deliver_delta()
-    place.deliver_delta(again)
-    assert place.logger.events()[-1] == "round.abandoned"
-    place.context.answer(List, place.listing)
-    assert place.context.asks(Settle) == 1
+    harness = make_harness(payload_cache_bytes=0)
+    harness.deliver_state()
+    harness.deliver_delta()
+    harness.deliver_delta(again)
+    assert harness.logger.events()[-1] == "round.abandoned"
+    harness.context.answer(List, harness.listing)
+    assert harness.context.asks(Settle) == 1
 
 
-def test_a_payload_that_is_put_off_a_second_time_abandons_the_round_and_is_not_rejected(
-    make_place: Callable[..., Place],
+def test_a_payload_deferred_before_the_merge_is_not_rejected(
+    make_harness: Callable[..., DriverHarness],
 ) -> None:
-    place = make_place(payload_cache_bytes=0)
-    place.deliver_state()
-    place.deliver_delta()
-    place.deliver_delta(PUT_OFF)
-    assert place.logger.events()[-1] == "round.abandoned"
-    place.next_attempt()
-    assert place.context.asks(Settle) == 0
-    place.deliver_delta()
-    assert place.context.asks(Upload) == 1
+    harness = make_harness(payload_cache_bytes=0)
+    harness.deliver_state()
+    harness.deliver_delta()
+    harness.deliver_delta(DEFERRED)
+    assert harness.logger.events()[-1] == "round.abandoned"
+    harness.next_attempt()
+    assert harness.context.asks(Settle) == 0
+    harness.deliver_delta()
+    assert harness.context.asks(Upload) == 1
 
 
-def test_a_payload_that_is_gone_is_rejected_and_one_that_is_put_off_is_asked_for_again(place: Place) -> None:
-    place.deliver_delta(PUT_OFF)
-    assert place.context.asks(Settle) == 0
-    place.look_again()
-    place.deliver_delta(GONE)
-    assert place.context.asks(Settle) == 1
+def test_a_missing_payload_is_rejected_and_a_deferred_one_retried(harness: DriverHarness) -> None:
+    harness.deliver_delta(DEFERRED)
+    assert harness.context.asks(Settle) == 0
+    harness.poll_again()
+    harness.deliver_delta(GONE)
+    assert harness.context.asks(Settle) == 1
 
 
-def test_the_verdict_on_a_payload_that_nobody_wants_any_more_is_dropped(place: Place) -> None:
-    place.deliver_state()
-    place.driver.handle(events.LeaseLost())
-    place.deliver_delta()
-    assert place.context.fetched == []
-    assert place.context.asks(Upload) == 0
-    assert place.resources.payloads.bytes_held == 0
-    assert place.resources.screenings.num_started == 0
+def test_lease_loss_drops_a_pending_screening(harness: DriverHarness) -> None:
+    harness.deliver_state()
+    harness.driver.handle(events.LeaseLost())
+    harness.deliver_delta()
+    assert harness.context.fetched == []
+    assert harness.context.asks(Upload) == 0
+    assert harness.resources.payloads.bytes_held == 0
+    assert harness.resources.screenings.num_started == 0
 
 
-def test_a_merge_of_a_lost_lease_is_dropped_whatever_arrives(place: Place) -> None:
-    place.deliver_delta()
-    place.driver.handle(events.LeaseLost())
-    place.deliver_state()
-    assert place.context.asks(Upload) == 0
-    assert place.bytes_held == 0
-    assert place.resources.recoveries.num_started == place.resources.merges.num_started == 0
+def test_lease_loss_drops_a_pending_merge(harness: DriverHarness) -> None:
+    harness.deliver_delta()
+    harness.driver.handle(events.LeaseLost())
+    harness.deliver_state()
+    assert harness.context.asks(Upload) == 0
+    assert harness.bytes_held == 0
+    assert harness.resources.recoveries.num_started == harness.resources.merges.num_started == 0
 
 
-def test_a_version_that_was_made_and_not_committed_takes_no_memory_once_the_lease_is_gone(place: Place) -> None:
-    place.make_version()
-    assert place.bytes_held == 24 + 72
-    place.driver.handle(events.LeaseLost())
-    assert place.bytes_held == 24
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    assert place.bytes_held == 24
+def test_lease_loss_frees_an_uncommitted_version(harness: DriverHarness) -> None:
+    harness.make_version()
+    assert harness.bytes_held == 24 + 72
+    harness.driver.handle(events.LeaseLost())
+    assert harness.bytes_held == 24
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    assert harness.bytes_held == 24
 
 
-def test_a_stale_commit_lets_go_of_what_was_made(place: Place) -> None:
-    place.make_version()
-    place.context.answer(Commit, Stale(fragment=0, head=1, reason="the head is 1"))
-    assert place.bytes_held == 24
-    assert "round.abandoned" in place.logger.events()
+def test_a_stale_commit_frees_its_version(harness: DriverHarness) -> None:
+    harness.make_version()
+    harness.context.answer(Commit, Stale(fragment=0, head=1, reason="the head is 1"))
+    assert harness.bytes_held == 24
+    assert "round.abandoned" in harness.logger.events()
 
 
-def test_an_answer_to_an_older_lease_means_nothing(place: Place) -> None:
-    place.deliver_delta(GONE)
-    place.driver.handle(events.LeaseGranted(2))
-    place.context.answer(Settle, Fenced(epoch=2))
-    assert not place.driver.rounds.is_standing_by
+def test_a_reply_for_an_old_lease_is_ignored(harness: DriverHarness) -> None:
+    harness.deliver_delta(GONE)
+    harness.driver.handle(events.LeaseGranted(2))
+    harness.context.answer(Settle, Fenced(epoch=2))
+    assert not harness.driver.rounds.is_standing_by
 
 
-def test_an_answer_that_should_not_have_come_is_logged(place: Place) -> None:
-    place.deliver_delta(GONE)
-    place.context.answer(Settle, Error(code="internal", text="a mistake"))
-    assert "message.refused" in place.logger.events()
+def test_an_unexpected_reply_is_logged(harness: DriverHarness) -> None:
+    harness.deliver_delta(GONE)
+    harness.context.answer(Settle, Error(code="internal", text="a mistake"))
+    assert "message.refused" in harness.logger.events()
 
 
-def test_a_version_that_the_broker_does_not_store_is_made_again(place: Place) -> None:
-    place.deliver_state()
-    place.deliver_delta()
-    place.context.answer(Upload, Error(code="internal", text="disk"))
-    assert "round.abandoned" in place.logger.events()
-    assert place.bytes_held == 24
-    place.next_attempt()
-    assert place.driver.is_busy
+def test_a_failed_upload_repeats_the_round(harness: DriverHarness) -> None:
+    harness.deliver_state()
+    harness.deliver_delta()
+    harness.context.answer(Upload, Error(code="internal", text="disk"))
+    assert "round.abandoned" in harness.logger.events()
+    assert harness.bytes_held == 24
+    harness.next_attempt()
+    assert harness.driver.is_busy
 
 
-def test_a_version_that_is_too_large_for_the_broker_ends_the_outer_with_the_remedy(place: Place) -> None:
-    place.deliver_state()
-    place.deliver_delta()
+def test_an_oversized_version_stops_the_outer_with_a_remedy(harness: DriverHarness) -> None:
+    harness.deliver_state()
+    harness.deliver_delta()
     with pytest.raises(RefusedError, match="Raise that limit"):
-        place.context.answer(Upload, Error(code="too-large", text="blob_bytes_max"))
+        harness.context.answer(Upload, Error(code="too-large", text="blob_bytes_max"))
 
 
 # ------------------------------------------------------------------------------------------------------------ recovery
 
 
-def test_a_listing_that_was_overtaken_by_a_commit_makes_nobody_go_back(place: Place) -> None:
-    place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    place.context.answer(List, place.listing)
-    assert place.context.fetched == []
-    assert place.bytes_held == 72
+def test_an_outdated_listing_is_ignored(harness: DriverHarness) -> None:
+    harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    harness.context.answer(List, harness.listing)
+    assert harness.context.fetched == []
+    assert harness.bytes_held == 72
 
 
-def test_a_head_whose_state_is_put_off_ends_the_outer_after_some_attempts(place: Place) -> None:
-    place.deliver_delta()
+def test_an_unavailable_state_stops_the_outer_after_retries(harness: DriverHarness) -> None:
+    harness.deliver_delta()
     for _ in range(FAILURES_MAX - 1):
-        place.deliver_state(PUT_OFF)
-        place.next_attempt()
+        harness.deliver_state(DEFERRED)
+        harness.next_attempt()
     with pytest.raises(RefusedError, match="attempts failed"):
-        place.deliver_state(PUT_OFF)
+        harness.deliver_state(DEFERRED)
 
 
-def test_a_head_whose_state_is_gone_by_two_listings_ends_the_outer_with_what_to_do(place: Place) -> None:
-    """The first listing may have been of a tape that another outer has moved on meanwhile."""
-    place.deliver_delta()
-    place.deliver_state(GONE)
-    place.next_attempt()
+def test_a_state_missing_in_two_listings_stops_the_outer(harness: DriverHarness) -> None:
+    """Another outer may have advanced the history since the first listing."""
+    harness.deliver_delta()
+    harness.deliver_state(GONE)
+    harness.next_attempt()
     with pytest.raises(StoreError, match=r"checkpoint of fragment 0, version 0 .* no such blob.*`isles export`"):
-        place.deliver_state(GONE)
+        harness.deliver_state(GONE)
 
 
-def test_a_listing_that_was_asked_for_before_the_loss_was_found_proves_nothing(place: Place) -> None:
-    """A broker learns of damage by being asked for the blob; only then it lists another way around it."""
-    place.context.clock.advance(LIST_SECONDS)
-    place.driver.tick()
-    place.deliver_state(GONE)
-    place.deliver_delta()
-    place.context.clock.advance(RETRY_SECONDS)
-    place.context.answer(List, place.listing)
-    assert not place.context.fetched, "nobody follows it, nor looks at once for what was just missed"
-    place.look_again()
+def test_a_listing_requested_before_the_loss_does_not_count(harness: DriverHarness) -> None:
+    """A broker finds damage only when the blob is requested. Only later listings avoid that blob."""
+    harness.context.clock.advance(LIST_SECONDS)
+    harness.driver.tick()
+    harness.deliver_state(GONE)
+    harness.deliver_delta()
+    harness.context.clock.advance(RETRY_SECONDS)
+    harness.context.answer(List, harness.listing)
+    assert not harness.context.fetched, "the old listing triggers no fetch"
+    harness.poll_again()
     with pytest.raises(StoreError, match="no such blob"):
-        place.deliver_state(GONE)
+        harness.deliver_state(GONE)
 
 
-def test_a_loss_that_a_later_listing_goes_around_ends_nothing(place: Place) -> None:
-    place.deliver_delta()
-    place.deliver_state(GONE)
-    place.next_attempt()
-    place.deliver_state(PUT_OFF)
-    place.next_attempt()
-    place.deliver_state()
-    assert "state.recovered" in place.logger.events()
+def test_recovery_succeeds_after_a_transient_loss(harness: DriverHarness) -> None:
+    harness.deliver_delta()
+    harness.deliver_state(GONE)
+    harness.next_attempt()
+    harness.deliver_state(DEFERRED)
+    harness.next_attempt()
+    harness.deliver_state()
+    assert "state.recovered" in harness.logger.events()
 
 
-def test_a_listing_that_the_broker_cannot_read_ends_the_outer_with_its_words(place: Place) -> None:
-    place.context.clock.advance(LIST_SECONDS)
-    place.driver.tick()
+def test_a_damaged_listing_stops_the_outer(harness: DriverHarness) -> None:
+    harness.context.clock.advance(LIST_SECONDS)
+    harness.driver.tick()
     with pytest.raises(StoreError, match="cannot be merged any more: the entry of version 3"):
-        place.context.answer(List, Error(code="damaged", text="the entry of version 3 of fragment 0 is damaged"))
+        harness.context.answer(List, Error(code="damaged", text="the entry of version 3 of fragment 0 is damaged"))
 
 
-def test_a_state_that_fails_without_a_row_to_merge_is_tried_again_at_the_next_look(place: Place) -> None:
-    place.deliver_state(PUT_OFF)
-    assert "recovery.failed" in place.logger.events()
-    place.look_again()
-    place.deliver_state()
-    assert "state.recovered" in place.logger.events()
+def test_a_failed_recovery_is_retried_at_the_next_poll(harness: DriverHarness) -> None:
+    harness.deliver_state(DEFERRED)
+    assert "recovery.failed" in harness.logger.events()
+    harness.poll_again()
+    harness.deliver_state()
+    assert "state.recovered" in harness.logger.events()
 
 
 @pytest.mark.parametrize("state", [b"no payload at all, just bytes of somebody", encode("fp32", 2 * PARAMETERS)])
-def test_a_state_that_is_not_what_was_committed_ends_the_outer_at_once(state: bytes, place: Place) -> None:
+def test_a_corrupt_state_stops_the_outer_at_once(state: bytes, harness: DriverHarness) -> None:
     with pytest.raises(RefusedError, match="fragment 0, version 0"):
-        place.deliver_state(state)
+        harness.deliver_state(state)
 
 
-def test_a_tape_that_cannot_be_read_is_tried_again(place: Place) -> None:
-    place.deliver_state(PUT_OFF)
-    place.context.clock.advance(2 * RETRY_SECONDS)
-    place.driver.tick()
-    head = place.listing.head.model_copy(update={"version": 1, "parameters": None, "parameters_digest": "5" * 64})
-    place.context.answer(List, place.listing.model_copy(update={"head": head}))
-    place.deliver_state()
-    place.context.answer(AskHistory, Error(code="internal", text="a mistake"))
-    [reason] = [fields["reason"] for _, event, fields in place.logger.records if event == "recovery.failed"][1:]
+def test_a_failed_history_read_is_retried(harness: DriverHarness) -> None:
+    harness.deliver_state(DEFERRED)
+    harness.context.clock.advance(2 * RETRY_SECONDS)
+    harness.driver.tick()
+    head = harness.listing.head.model_copy(update={"version": 1, "parameters": None, "parameters_digest": "5" * 64})
+    harness.context.answer(List, harness.listing.model_copy(update={"head": head}))
+    harness.deliver_state()
+    harness.context.answer(AskHistory, Error(code="internal", text="a mistake"))
+    [reason] = [fields["reason"] for _, event, fields in harness.logger.records if event == "recovery.failed"][1:]
     assert "history of fragment 0 cannot be read: a mistake" in reason
 
 
 # --------------------------------------------------------------------------------------------------------- checkpoints
 
 
-def test_a_checkpoint_follows_the_commit_that_makes_it_due_and_rounds_go_on(make_place: Callable[..., Place]) -> None:
-    place = make_place(checkpoint_versions=1)
-    place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    assert place.context.asks(List) == 1
+def test_a_due_checkpoint_follows_the_commit_without_blocking_rounds(
+    make_harness: Callable[..., DriverHarness],
+) -> None:
+    harness = make_harness(checkpoint_versions=1)
+    harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    assert harness.context.asks(List) == 1
     for _ in range(3):
-        assert place.context.asks(Upload) == 1
-        place.context.answer(Upload, Stored(digest="0" * 64))
-    checkpoint = place.context.answer(Checkpoint, Done())
+        assert harness.context.asks(Upload) == 1
+        harness.context.answer(Upload, Stored(digest="0" * 64))
+    checkpoint = harness.context.answer(Checkpoint, Done())
     assert (checkpoint.version, checkpoint.epoch) == (1, 1)
-    assert "checkpoint.stored" in place.logger.events()
-    assert not place.driver.is_busy
+    assert "checkpoint.stored" in harness.logger.events()
+    assert not harness.driver.is_busy
 
 
-def test_a_head_that_has_been_quiet_gets_a_checkpoint_as_nobody_may_be_able_to_join_without(place: Place) -> None:
-    place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    place.context.answer(List, place.listing)
+def test_an_idle_head_gets_a_checkpoint(harness: DriverHarness) -> None:
+    harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    harness.context.answer(List, harness.listing)
     for _ in range(int(IDLE_SECONDS / LIST_SECONDS) - 1):
-        place.look_again()
-    assert place.context.asks(Upload) == 0
-    place.look_again()
-    while place.context.asks(Upload):
-        place.context.answer(Upload, Stored(digest="0" * 64))
-    assert place.context.answer(Checkpoint, Done()).version == 1
-    place.look_again()
-    assert place.context.asks(Upload) == 0
+        harness.poll_again()
+    assert harness.context.asks(Upload) == 0
+    harness.poll_again()
+    while harness.context.asks(Upload):
+        harness.context.answer(Upload, Stored(digest="0" * 64))
+    assert harness.context.answer(Checkpoint, Done()).version == 1
+    harness.poll_again()
+    assert harness.context.asks(Upload) == 0
 
 
 @pytest.mark.parametrize(
@@ -404,47 +406,47 @@ def test_a_head_that_has_been_quiet_gets_a_checkpoint_as_nobody_may_be_able_to_j
     [(events.LeaseGranted(3), 2), (events.Rejoined(), 0)],
     ids=["another outer went on meanwhile", "the store was replaced by an older copy"],
 )
-def test_a_state_that_may_not_be_on_the_tape_any_more_is_not_checkpointed(
-    event: events.Event, head_version: int, place: Place
+def test_a_possibly_diverged_state_is_not_checkpointed(
+    event: events.Event, head_version: int, harness: DriverHarness
 ) -> None:
-    """The broker cannot tell whose state it is given: a wrong one would make the fragment unusable for ever."""
-    place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    place.context.answer(List, place.listing)
-    place.context.clock.advance(IDLE_SECONDS)
-    place.driver.handle(event)
-    head = place.listing.head.model_copy(update={"version": head_version})
-    place.context.answer(List, place.listing.model_copy(update={"head": head, "pending": ()}))
-    assert place.context.asks(Upload) == 0
-    place.driver.stop()
-    assert place.context.asks(Upload) == 0
+    """The broker cannot verify a checkpoint, and a wrong one would make the fragment unusable."""
+    harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    harness.context.answer(List, harness.listing)
+    harness.context.clock.advance(IDLE_SECONDS)
+    harness.driver.handle(event)
+    head = harness.listing.head.model_copy(update={"version": head_version})
+    harness.context.answer(List, harness.listing.model_copy(update={"head": head, "pending": ()}))
+    assert harness.context.asks(Upload) == 0
+    harness.driver.stop()
+    assert harness.context.asks(Upload) == 0
 
 
-def test_a_desk_that_is_told_to_stop_leaves_a_checkpoint_behind(place: Place) -> None:
-    place.make_version()
-    place.driver.stop()
-    assert not place.driver.is_retired
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    assert place.driver.is_retired
-    assert place.driver.is_busy
-    while place.context.asks(Upload):
-        place.context.answer(Upload, Stored(digest="0" * 64))
-    place.context.answer(Checkpoint, Done())
-    assert not place.driver.is_busy
+def test_stop_writes_a_checkpoint(harness: DriverHarness) -> None:
+    harness.make_version()
+    harness.driver.stop()
+    assert not harness.driver.is_retired
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    assert harness.driver.is_retired
+    assert harness.driver.is_busy
+    while harness.context.asks(Upload):
+        harness.context.answer(Upload, Stored(digest="0" * 64))
+    harness.context.answer(Checkpoint, Done())
+    assert not harness.driver.is_busy
 
 
-def test_a_desk_that_has_done_nothing_stops_at_once(place: Place) -> None:
-    place.driver.stop()
-    assert not place.driver.is_busy
-    assert place.driver.rounds.is_standing_by
+def test_an_idle_driver_stops_at_once(harness: DriverHarness) -> None:
+    harness.driver.stop()
+    assert not harness.driver.is_busy
+    assert harness.driver.rounds.is_standing_by
 
 
-def test_a_desk_that_loses_its_lease_while_it_stops_drops_its_checkpoint(place: Place) -> None:
-    place.make_version()
-    place.context.answer(Commit, Committed(fragment=0, version=1))
-    place.driver.stop()
-    assert place.driver.is_busy
-    place.driver.handle(events.LeaseLost())
-    assert not place.driver.is_busy
-    place.context.answer(Upload, Stored(digest="0" * 64))
-    assert place.context.asks(Upload) == place.context.asks(Checkpoint) == 0
+def test_lease_loss_during_stop_drops_the_checkpoint(harness: DriverHarness) -> None:
+    harness.make_version()
+    harness.context.answer(Commit, Committed(fragment=0, version=1))
+    harness.driver.stop()
+    assert harness.driver.is_busy
+    harness.driver.handle(events.LeaseLost())
+    assert not harness.driver.is_busy
+    harness.context.answer(Upload, Stored(digest="0" * 64))
+    assert harness.context.asks(Upload) == harness.context.asks(Checkpoint) == 0

@@ -30,7 +30,7 @@ def test_every_setting_has_a_default_and_a_description() -> None:
         ({"clip_factor": 5.0, "reject_factor": 4.0}, "reject_factor must be at least clip_factor"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_the_remedy(fields: dict[str, Any], word: str) -> None:
+def test_invalid_settings_are_refused_with_a_remedy(fields: dict[str, Any], word: str) -> None:
     with pytest.raises(ValidationError, match=word):
         OuterSettings(**fields)
 
@@ -42,17 +42,17 @@ def test_each_limit_can_be_lifted() -> None:
 
 
 @pytest.mark.parametrize("host", ["gpu-7", "GPU-7.cluster.example", "-", "", "x" * 300, "a" * 50 + "-", "räk.de"])
-def test_a_name_is_made_of_any_host(host: str) -> None:
+def test_any_host_name_gives_a_valid_id(host: str) -> None:
     assert is_name(default_name(host, "0123456789abcdef"))
 
 
-def test_two_outers_without_names_never_have_the_same() -> None:
+def test_default_ids_are_distinct() -> None:
     first, second = make_hello(OuterSettings()), make_hello(OuterSettings())
     assert first.id != second.id
     assert first.incarnation != second.incarnation
 
 
-def test_an_outer_with_a_name_keeps_it_over_restarts() -> None:
+def test_an_explicit_id_is_used_in_hello() -> None:
     settings = OuterSettings(id="merger", region="eu", run="trial")
     hello = make_hello(settings)
     assert (hello.role, hello.id, hello.region, hello.run) == ("outer", "merger", "eu", "trial")

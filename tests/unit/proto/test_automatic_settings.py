@@ -76,7 +76,7 @@ def test_a_change_fixes_only_its_part():
     assert changed(old, old.sync, TOKENS) == old
     new = changed(old, old.sync, TOKENS, ["interval_steps"])
     assert set(old.features) - set(new.features) == {AUTO_INTERVAL, AUTO_CODEC}
-    codecs = {f"sync.codec_{way}": ["automatic", "step1.5"] for way in ("up", "down")}
+    codecs = {f"sync.codec_{direction}": ["automatic", "step1.5"] for direction in ("up", "down")}
     assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
     assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
     new = changed(old, old.sync, TOKENS, ["merge_rule"])

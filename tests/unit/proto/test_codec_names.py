@@ -26,13 +26,13 @@ from isles.proto.run_record import SyncSettings
         ("step2.50", "step2.5"),
     ],
 )
-def test_a_codec_has_one_name_however_it_is_written(given: str, canonical: str) -> None:
+def test_codec_names_are_normalised(given: str, canonical: str) -> None:
     assert canonical_name(given) == canonical
     assert codec_named(given) is codec_named(canonical)
     assert codec_named(given).name == canonical
 
 
-def test_every_member_of_the_family_is_found_by_its_name() -> None:
+def test_every_step_codec_is_found_by_name() -> None:
     for hundredths in range(50, 251):
         codec = step_codec(hundredths)
         assert codec_named(codec.name) is codec
@@ -47,18 +47,18 @@ def test_every_member_of_the_family_is_found_by_its_name() -> None:
         "step1." + "0" * 100, "fp16", "isles.proto.codec",
     ],
 )  # fmt: skip
-def test_anything_else_is_refused_with_what_there_is(name: str) -> None:
+def test_an_unknown_name_lists_the_choices(name: str) -> None:
     with pytest.raises(ConfigError, match=r"set one of fp32, bf16, int8, int4, or step and a number from 0.5 to 2.5"):
         codec_named(name)
 
 
-def test_a_name_of_any_length_is_refused_in_one_short_sentence() -> None:
+def test_a_long_name_gives_a_short_error() -> None:
     with pytest.raises(ValueError, match="unknown codec") as caught:
         canonical_name("step" * 10_000)
     assert len(str(caught.value)) < 300
 
 
-def test_equal_settings_have_equal_digests_however_a_codec_is_written() -> None:
+def test_codec_spelling_does_not_change_the_digest() -> None:
     first, second = SyncSettings(codec_up="step1.50"), SyncSettings(codec_up="step1.5")
     assert first == second
     assert first.digest == second.digest
@@ -66,7 +66,7 @@ def test_equal_settings_have_equal_digests_however_a_codec_is_written() -> None:
     assert first.digest != SyncSettings(codec_up="step1.51").digest
 
 
-def test_settings_with_a_codec_that_does_not_exist_say_what_there_is() -> None:
+def test_settings_with_an_unknown_codec_list_the_choices() -> None:
     with pytest.raises(ValidationError, match="unknown codec 'step3'; set one of"):
         SyncSettings(codec_down="step3")
 

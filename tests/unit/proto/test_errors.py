@@ -11,9 +11,9 @@ from isles.proto.errors import place_of
     ("fault", "wanted"),
     [(("sync", 3, "codec"), "sync.3.codec"), (("two\nlines", "\x1b[31m"), r"two\nlines.\x1b[31m"), ((), "")],
 )
-def test_the_place_of_a_fault_is_one_line_whatever_its_keys_are(fault: tuple[int | str, ...], wanted: str) -> None:
+def test_an_error_location_is_one_line(fault: tuple[int | str, ...], wanted: str) -> None:
     assert place_of(fault) == wanted
 
 
-def test_a_key_of_any_length_leaves_room_for_the_sentence() -> None:
+def test_a_long_key_is_truncated() -> None:
     assert place_of(["k" * 10_000, 0]) == f"{'k' * 64}.0"

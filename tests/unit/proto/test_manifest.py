@@ -73,9 +73,7 @@ def models(draw: st.DrawFn) -> list[TensorSpec]:
 
 
 @given(specs=models(), data=st.data())
-def test_every_value_of_every_parameter_and_merged_buffer_is_in_exactly_one_fragment(
-    specs: list[TensorSpec], data: st.DataObject
-) -> None:
+def test_every_synchronised_value_is_in_exactly_one_fragment(specs: list[TensorSpec], data: st.DataObject) -> None:
     trainable = {spec.name: spec for spec in specs if spec.is_synchronised}
     buffers = {spec.name: spec for spec in specs if spec.is_merged_buffer}
     count = data.draw(st.integers(1, len(trainable)))
@@ -98,9 +96,7 @@ def test_every_value_of_every_parameter_and_merged_buffer_is_in_exactly_one_frag
 
 
 @given(specs=models(), data=st.data())
-def test_equal_models_give_equal_texts_whatever_the_order_of_their_tensors(
-    specs: list[TensorSpec], data: st.DataObject
-) -> None:
+def test_tensor_order_does_not_change_the_manifest(specs: list[TensorSpec], data: st.DataObject) -> None:
     turned = data.draw(st.permutations(specs))
     one, other = (Manifest.build(some, {}, 1) for some in (specs, turned))
     assert one.to_text() == other.to_text()
@@ -110,14 +106,12 @@ def test_equal_models_give_equal_texts_whatever_the_order_of_their_tensors(
 
 
 @given(specs=models(), others=models())
-def test_two_manifests_differ_in_their_texts_exactly_if_a_difference_can_be_named(
-    specs: list[TensorSpec], others: list[TensorSpec]
-) -> None:
+def test_digests_differ_exactly_if_a_difference_is_named(specs: list[TensorSpec], others: list[TensorSpec]) -> None:
     one, other = Manifest.build(specs, {}, 1), Manifest.build(others, {}, 1)
     assert (one.difference(other) is None) == (one.digest == other.digest)
 
 
-def test_buffers_travel_exactly_and_parameters_in_the_codecs_of_the_run(manifest: Manifest) -> None:
+def test_buffers_use_fp32_and_parameters_the_run_codecs(manifest: Manifest) -> None:
     sync = SyncSettings(codec_up="int4", codec_down="int8")
     assert [codecs_of(fragment, sync) for fragment in manifest.fragments] == 3 * [("int4", "int8")] + [("fp32", "fp32")]
     for fragment in manifest.fragments:
@@ -137,7 +131,7 @@ def test_a_model_without_buffers_to_merge_has_no_fragment_for_them() -> None:
     assert len(Manifest.build(specs, {}, 3).fragments) == 3
 
 
-def test_a_large_embedding_is_by_itself_and_the_rest_is_balanced(manifest: Manifest) -> None:
+def test_a_large_embedding_gets_its_own_fragment(manifest: Manifest) -> None:
     assert manifest.fragments == (
         Fragment(0, ("embedding.weight",), 16384),
         Fragment(1, ("block.0.bias", "block.0.weight"), 4096 + 64),
@@ -147,7 +141,7 @@ def test_a_large_embedding_is_by_itself_and_the_rest_is_balanced(manifest: Manif
     assert manifest.num_values == 16384 + 2 * 4096 + 64 + 1
 
 
-def test_frozen_tensors_skipped_buffers_and_empty_parameters_are_recorded_but_not_sent(manifest: Manifest) -> None:
+def test_unsynchronised_tensors_are_recorded_but_not_sent(manifest: Manifest) -> None:
     sent = {name for fragment in manifest.fragments for name in fragment.tensor_names}
     trained = {"embedding.weight", "block.0.weight", "block.0.bias", "block.1.weight", "block.1.scale"}
     assert sent == trained | {"norm.mean", "norm.count"}
@@ -213,7 +207,7 @@ def test_a_tie_needs_one_owner_that_is_a_tensor(aliases: dict[str, str], match: 
         (("a", (1,), "float32", "parameter", "0123456789abcdef"), "any other tensor none"),
     ],
 )
-def test_a_tensor_that_cannot_be_is_refused_by_name(arguments: Any, match: str) -> None:
+def test_an_invalid_tensor_spec_is_refused(arguments: Any, match: str) -> None:
     with pytest.raises(ManifestError, match=match):
         TensorSpec(*arguments)
 
@@ -275,7 +269,7 @@ def test_a_manifest_survives_msgpack_and_its_text(manifest: Manifest) -> None:
         assert copied.difference(manifest) is None
 
 
-def test_the_digest_is_that_of_the_canonical_text_and_never_changes_by_accident(manifest: Manifest) -> None:
+def test_the_digest_is_that_of_the_golden_canonical_text(manifest: Manifest) -> None:
     assert manifest.digest == digest_of(manifest.to_text().encode())
     frozen = TensorSpec("f", (), "bool", "frozen", "0123456789abcdef")
     small = Manifest.build([parameter("w", 2, 3), parameter("b", 4, role="buffer_average"), frozen], {"v": "w"}, 1)
@@ -287,7 +281,7 @@ def test_the_digest_is_that_of_the_canonical_text_and_never_changes_by_accident(
     )
 
 
-def test_aliases_cannot_be_changed_under_a_digest(manifest: Manifest) -> None:
+def test_aliases_are_immutable(manifest: Manifest) -> None:
     with pytest.raises(TypeError):
         manifest.aliases["x"] = "mask"  # type: ignore[index]
 
@@ -296,7 +290,7 @@ def changed(data: dict[str, Any], **fields: Any) -> dict[str, Any]:
     return copy.deepcopy(data) | fields
 
 
-def test_anything_but_a_manifest_is_refused_when_read(manifest: Manifest) -> None:
+def test_an_invalid_manifest_dict_is_refused(manifest: Manifest) -> None:
     data = manifest.to_dict()
     rows = data["tensors"]
     odd_rows: list[object] = [
@@ -377,7 +371,7 @@ def test_random_data_in_any_cell_is_refused_or_harmless(row: int, column: int, v
 
 
 @pytest.mark.parametrize(
-    ("specs", "aliases", "num_fragments", "sentence"),
+    ("specs", "aliases", "num_fragments", "expected_text"),
     [
         (SPECS[1:], {}, 3, "tensor 'embedding.weight' (embedding) is only in the local model"),
         ((*SPECS, parameter("zzz", 1, role="frozen")), ALIASES, 3, "tensor 'zzz' (frozen) is only in the other model"),
@@ -424,10 +418,10 @@ def test_random_data_in_any_cell_is_refused_or_harmless(row: int, column: int, v
     ],
 )
 def test_a_difference_names_the_first_tensor_that_differs(
-    manifest: Manifest, specs: tuple[TensorSpec, ...], aliases: dict[str, str], num_fragments: int, sentence: str
+    manifest: Manifest, specs: tuple[TensorSpec, ...], aliases: dict[str, str], num_fragments: int, expected_text: str
 ) -> None:
     other = Manifest.build(specs, aliases, num_fragments)
-    assert manifest.difference(other) == sentence
+    assert manifest.difference(other) == expected_text
     assert other.difference(manifest) is not None
     assert other.digest != manifest.digest
 

@@ -6,7 +6,7 @@ from isles.proto.manifest import Manifest, TensorSpec, summarize_roles
 from isles.proto.observability.events import EVENTS
 
 
-def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:
+def test_the_summary_counts_roles_and_names_the_first_buffers() -> None:
     specs = [
         TensorSpec("w", (2, 3), "float32", "parameter"),
         TensorSpec("e", (4,), "float32", "embedding"),
@@ -26,6 +26,6 @@ def test_the_policy_counts_what_is_done_and_names_the_first_buffers() -> None:
     }
 
 
-def test_the_event_has_at_least_the_fields_it_promises() -> None:
+def test_the_summary_has_the_documented_event_fields() -> None:
     fields = summarize_roles(Manifest.build([TensorSpec("w", (1,), "float32", "parameter")], {}, 1))
     assert set(EVENTS["model.described"]) <= set(fields)

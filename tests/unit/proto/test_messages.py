@@ -38,7 +38,7 @@ CONTRIBUTION = Contribution(
 )
 
 
-def test_a_message_comes_back_as_it_was_packed() -> None:
+def test_a_message_round_trips() -> None:
     offer = Offer(request=5, session="cd" * 8, contribution=CONTRIBUTION)
     assert unpack(pack(offer)) == offer
 
@@ -80,13 +80,13 @@ def test_a_field_that_has_its_default_takes_no_bytes() -> None:
         (bytes(HEADER_BYTES_MAX + 1), "over the limit"),
     ],
 )
-def test_what_is_no_message_is_refused_in_one_sentence(header: bytes, fault: str) -> None:
+def test_a_malformed_header_is_refused(header: bytes, fault: str) -> None:
     with pytest.raises(MessageError, match=fault):
         unpack(header)
 
 
 @pytest.mark.parametrize("key", ["a\nb", "a\u2028b", "a\x1b[2Jb", "a\x00b"])
-def test_what_a_peer_calls_something_cannot_end_the_sentence_about_it(key: str) -> None:
+def test_peer_text_is_escaped_in_errors(key: str) -> None:
     header = msgpack.packb([Leased.tag, {"epochs": {key: 1}, "lease_seconds": 1.0}])
     with pytest.raises(MessageError, match=r"^Leased: epochs\.a\\.*b") as caught:
         unpack(header)
@@ -103,7 +103,7 @@ def test_a_learner_cannot_be_named_like_a_path(name: str) -> None:
         unpack(msgpack.packb([tag, fields]))
 
 
-def test_a_contribution_is_of_a_learner_that_has_a_name() -> None:
+def test_a_contribution_needs_a_learner_id() -> None:
     tag, fields = msgpack.unpackb(pack(Offer(contribution=CONTRIBUTION)), strict_map_key=False)
     fields["contribution"]["id"][0] = ""
     with pytest.raises(MessageError):
@@ -117,7 +117,7 @@ def test_a_digest_is_hexadecimal_and_nothing_else() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_refused_or_understood_but_never_crash(header: bytes) -> None:
+def test_random_bytes_never_crash(header: bytes) -> None:
     with suppress(MessageError):
         unpack(header)
 
@@ -140,12 +140,12 @@ _FIELD_NAMES = sorted({name for cls in MESSAGES.values() for name in cls.model_f
 
 
 @given(st.sampled_from(sorted(MESSAGES)), st.dictionaries(st.sampled_from(_FIELD_NAMES), _ANYTHING, max_size=6))
-def test_fields_of_any_type_are_refused_or_understood_but_never_crash(tag: int, fields: dict[str, object]) -> None:
+def test_fields_of_any_type_never_crash(tag: int, fields: dict[str, object]) -> None:
     with suppress(MessageError):
         unpack(msgpack.packb([tag, fields]))
 
 
-def test_messages_are_values_that_cannot_be_changed() -> None:
+def test_messages_are_immutable() -> None:
     with pytest.raises(ValueError, match="frozen"):
         AskVersion(fragment=1).fragment = 2  # type: ignore[misc]
 
@@ -156,7 +156,7 @@ def test_a_hello_states_its_settings_as_plain_values() -> None:
     assert unpack(pack(hello)) == hello
 
 
-def test_a_message_is_addressed_as_a_copy_is_changed() -> None:
+def test_addressed_returns_an_updated_copy() -> None:
     ask = AskVersion(fragment=2, base_version=7)
     sent = ask.addressed(request=5, session="ab" * 8)
     assert sent == ask.model_copy(update={"request": 5, "session": "ab" * 8})

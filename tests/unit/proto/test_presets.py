@@ -12,7 +12,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 NAMES: tuple[Preset, ...] = get_args(Preset)
 UNIVERSAL = {"interval_steps", "codec_up", "codec_down", "preset"}
-"""What no preset decides: it depends on the length of the run and on its links."""
+"""Settings that no preset fixes, because they depend on the run's length and links."""
 
 
 def resolved(preset: Preset, **stated: Any) -> SyncSettings:
@@ -20,7 +20,7 @@ def resolved(preset: Preset, **stated: Any) -> SyncSettings:
 
 
 @pytest.mark.parametrize("preset", NAMES)
-def test_a_preset_gives_known_settings_and_values_that_they_may_have(preset: Preset) -> None:
+def test_a_preset_has_valid_settings(preset: Preset) -> None:
     sync = resolved(preset)
     assert {name: getattr(sync, name) for name in PRESETS[preset]} == PRESETS[preset]
     assert not PRESETS[preset].keys() & UNIVERSAL
@@ -31,20 +31,20 @@ def test_every_preset_has_a_table_and_every_table_is_a_preset() -> None:
     assert set(PRESETS) == set(NAMES)
 
 
-def test_without_a_preset_the_defaults_are_the_projects_own() -> None:
+def test_the_default_preset_is_decoupled() -> None:
     assert SyncSettings() == resolved("decoupled")
     assert PRESETS["decoupled"] == {}
 
 
 @pytest.mark.parametrize("preset", NAMES)
-def test_a_stated_setting_wins_even_if_it_is_the_usual_default(preset: Preset) -> None:
+def test_an_explicit_setting_overrides_the_preset(preset: Preset) -> None:
     usual = SyncSettings()
     for name in PRESETS[preset]:
         assert getattr(resolved(preset, **{name: getattr(usual, name)}), name) == getattr(usual, name)
 
 
 @pytest.mark.parametrize("preset", ["diloco", "streaming", "local-sgd"])
-def test_synchronous_methods_wait_for_everybody(preset: Preset) -> None:
+def test_synchronous_presets_wait_for_all_learners(preset: Preset) -> None:
     assert resolved(preset).quorum == QUORUM_MAX
 
 
@@ -54,7 +54,7 @@ def test_an_unknown_preset_is_refused_by_its_name() -> None:
 
 
 @pytest.mark.parametrize("preset", NAMES)
-def test_a_record_holds_the_resolved_values_on_the_wire_and_in_the_store(preset: Preset) -> None:
+def test_a_record_holds_resolved_values(preset: Preset) -> None:
     """A default that is left out would come back as the preset's."""
     usual = SyncSettings()
     sync = resolved(preset, **{name: getattr(usual, name) for name in PRESETS[preset]})

@@ -74,12 +74,12 @@ def test_saved_settings_create_the_same_run(given, tmp_path):
         "copy": copy.deepcopy(sync.model_copy()),
         "pickle": unpickled(sync),
     }
-    for way, one in loaded.items():
+    for method, one in loaded.items():
         assert (one, one.has_explicit_fragments, record_of(one)) == (
             sync,
             sync.has_explicit_fragments,
             record_of(sync),
-        ), way
+        ), method
 
 
 def test_only_what_isles_chooses_is_written_as_auto():

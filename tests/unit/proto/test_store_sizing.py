@@ -5,7 +5,7 @@ from isles.proto.run_record import SyncSettings
 from isles.proto.sizing import ModelSize
 
 
-def test_an_automatic_outer_step_needs_room_for_momentum_whatever_the_fixed_value():
+def test_an_automatic_outer_step_reserves_space_for_momentum():
     size, sync, features = ModelSize(1000, 1000, 1), SyncSettings(outer_momentum=0), (AUTO_OUTER_STEP,)
     assert size.store_bytes_min(sync) == 3 * size.snapshot_bytes
     assert size.store_bytes_min(sync, features) == 4 * size.snapshot_bytes

@@ -25,7 +25,7 @@ KEYS: dict[str, tuple[str, KeyRole]] = {
     "a": ("admin", "operator"),
     "r": ("relay-1", "relay"),
 }
-"""First letter of the public key -> its name and role."""
+"""First letter of the public key -> (name, role)."""
 
 
 def _allow(letters: str, **others: tuple[str, KeyRole]) -> AllowList:
@@ -35,72 +35,74 @@ def _allow(letters: str, **others: tuple[str, KeyRole]) -> AllowList:
     )
 
 
-EVERYBODY = "".join(KEYS)
+ALL_LETTERS = "".join(KEYS)
 
 
 @pytest.fixture
 def public() -> Callable[[str], str]:
-    """The public key of a letter."""
+    """Return a function that maps a letter to its public key."""
     return _public
 
 
 @pytest.fixture
 def allow() -> Callable[..., AllowList]:
-    """Makes an allow-list of the keys of some letters, and of others: letter -> name and role."""
+    """Return a function that builds an allow-list from letters and extra `letter=(name, role)` entries."""
     return _allow
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> BrokerHarness:
+def empty_broker(settings: RoutingSettings) -> BrokerHarness:
     """A broker with keys whose run has no parameters yet."""
-    return BrokerHarness(settings, allowed=_allow(EVERYBODY), verify=lambda _proof, _words: False)
+    return BrokerHarness(settings, allowed=_allow(ALL_LETTERS), verify=lambda _proof, _words: False)
 
 
-Come = Callable[..., FakeClient]
+JoinAs = Callable[..., FakeClient]
 
 
 @pytest.fixture
-def come(empty_stage: BrokerHarness) -> Come:
-    """Has a process with the key of that letter say HELLO; a new incarnation each time."""
+def join_as(empty_broker: BrokerHarness) -> JoinAs:
+    """Return a function that joins a new incarnation with the key of the given letter."""
     numbers: Iterator[int] = count(1)
 
     def run(letter: str, role: Role = "worker", name: str = "us-1", **fields: str) -> FakeClient:
-        member = empty_stage.member(role, name, f"{next(numbers):016x}", key=_public(letter) if letter else "")
-        member.join(**fields)
-        return member
+        client = empty_broker.client(role, name, f"{next(numbers):016x}", key=_public(letter) if letter else "")
+        client.join(**fields)
+        return client
 
     return run
 
 
 @pytest.fixture
-def stage(empty_stage: BrokerHarness, come: Come, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
+def broker(
+    empty_broker: BrokerHarness, join_as: JoinAs, initialise: Callable[[FakeClient], Initialised]
+) -> BrokerHarness:
     """A broker with keys and a run at version 0."""
-    initialise(come("a", "operator", "founder"))
-    return empty_stage
+    initialise(join_as("a", "operator", "founder"))
+    return empty_broker
 
 
 @pytest.fixture
-def worker(stage: BrokerHarness, come: Come) -> FakeClient:
-    return come("u")
+def worker(broker: BrokerHarness, join_as: JoinAs) -> FakeClient:
+    return join_as("u")
 
 
 @pytest.fixture
-def outer(stage: BrokerHarness, come: Come) -> FakeClient:
+def outer(broker: BrokerHarness, join_as: JoinAs) -> FakeClient:
     """An outer that holds both fragments with epoch 1."""
-    member = come("o", "outer", "outer-1")
-    member.ask(Lease(fragments=(0, 1)))
-    return member
+    client = join_as("o", "outer", "outer-1")
+    client.ask(Lease(fragments=(0, 1)))
+    return client
 
 
 @pytest.fixture
-def given(stage: BrokerHarness) -> Callable[..., tuple[FakeClient, Welcome]]:
-    """Has a worker of the service come without an id; the member, which has one then, and its WELCOME."""
+def join_unnamed(broker: BrokerHarness) -> Callable[..., tuple[FakeClient, Welcome]]:
+    """Return a function that joins a worker without an ID, and returns the client and its WELCOME."""
 
     def run(incarnation: str, letter: str = "s", rejoin: str = "") -> tuple[FakeClient, Welcome]:
-        member = stage.member("worker", "", incarnation, key=_public(letter))
-        answer = member.join(rejoin=rejoin)
+        client = broker.client("worker", "", incarnation, key=_public(letter))
+        answer = client.join(rejoin=rejoin)
         assert isinstance(answer, Welcome), answer
-        member.id = answer.learner
-        return member, answer
+        client.id = answer.learner
+        return client, answer
 
     return run

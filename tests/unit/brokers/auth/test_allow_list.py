@@ -28,7 +28,7 @@ Allow = Callable[..., AllowList]
 
 
 class CountingBroker(MemoryBroker):
-    """Counts how often it was told that the list has changed."""
+    """Counts notifications that the allow-list changed."""
 
     num_rechecks = 0
 
@@ -36,8 +36,8 @@ class CountingBroker(MemoryBroker):
         self.num_rechecks += 1
 
 
-class House:
-    """A broker's shell with a key folder, turned by hand."""
+class ServiceHarness:
+    """A manually stepped broker with a key folder."""
 
     def __init__(self, folder: Path) -> None:
         self.transport = CountingBroker()
@@ -51,24 +51,24 @@ class House:
         )
         self.broker.start()
 
-    def come(self, letter: str, role: Role = "worker", name: str = "us-1") -> Connection:
+    def join_as(self, letter: str, role: Role = "worker", name: str = "us-1") -> Connection:
         hello = Hello(role=role, id=name, incarnation="ab" * 8)
         connection = Connection(hello, self.transport.connect(letter * 40), self.clock)
         connection.start()
         return connection
 
-    def turn(self, connection: Connection) -> list[Any]:
-        news: list[Any] = []
+    def step(self, connection: Connection) -> list[Any]:
+        events: list[Any] = []
         for _ in range(5):
             self.broker.work(0.0)
-            news += connection.poll(0.0)
-        return news
+            events += connection.poll(0.0)
+        return events
 
     def tick(self) -> None:
         self.clock.advance(1.0)
         self.broker.work(0.0)
 
-    def said(self, event: str) -> list[dict[str, Any]]:
+    def logged(self, event: str) -> list[dict[str, Any]]:
         return [fields for _, name, fields in self.logger.records if name == event]
 
 
@@ -78,45 +78,45 @@ def folder(tmp_path: Path, allow: Allow) -> Path:
     return tmp_path
 
 
-def is_in(news: list[Any]) -> bool:
-    return any(isinstance(one, Welcomed) for one in news)
+def is_admitted(events: list[Any]) -> bool:
+    return any(isinstance(one, Welcomed) for one in events)
 
 
-def denial(news: list[Any]) -> str:
-    [(code, text)] = {(one.code, one.text) for one in news if isinstance(one, Refused)}
+def denial(events: list[Any]) -> str:
+    [(code, text)] = {(one.code, one.text) for one in events if isinstance(one, Refused)}
     assert code == "denied"
     return text
 
 
-def test_who_is_in_the_list_comes_in_and_nobody_else(folder: Path) -> None:
-    house = House(folder)
-    assert is_in(house.turn(house.come("u")))
-    assert "allow-list" in denial(house.turn(house.come("e", name="eu-1")))
+def test_only_listed_keys_are_admitted(folder: Path) -> None:
+    harness = ServiceHarness(folder)
+    assert is_admitted(harness.step(harness.join_as("u")))
+    assert "allow-list" in denial(harness.step(harness.join_as("e", name="eu-1")))
 
 
-def test_a_key_that_is_added_while_the_broker_runs_opens_it(folder: Path, allow: Allow) -> None:
-    house = House(folder)
+def test_an_added_key_works_without_a_restart(folder: Path, allow: Allow) -> None:
+    harness = ServiceHarness(folder)
     write_allow_list(folder, allow("uae"))
-    house.tick()
-    assert is_in(house.turn(house.come("e", name="eu-1")))
-    assert house.said("keys.changed") == [{"num_keys": 3, "num_names": 3}]
-    assert house.transport.num_rechecks == 0, "whoever hears hints may go on to hear them"
+    harness.tick()
+    assert is_admitted(harness.step(harness.join_as("e", name="eu-1")))
+    assert harness.logged("keys.changed") == [{"num_keys": 3, "num_names": 3}]
+    assert harness.transport.num_rechecks == 0, "subscribers need no recheck"
 
 
-def test_a_key_that_is_taken_off_ends_its_sessions_at_the_next_look(folder: Path, allow: Allow) -> None:
-    house = House(folder)
-    worker = house.come("u")
-    assert is_in(house.turn(worker))
+def test_a_removed_key_loses_its_sessions_at_the_next_poll(folder: Path, allow: Allow) -> None:
+    harness = ServiceHarness(folder)
+    worker = harness.join_as("u")
+    assert is_admitted(harness.step(worker))
     write_allow_list(folder, allow("a"))
-    house.tick()
+    harness.tick()
     assert "not in the allow-list any more" in denial(worker.poll(0.0))
-    assert house.transport.num_rechecks == 1
-    assert not house.allow_list.is_allowed("u" * 40)
-    assert [fields["id"] for fields in house.said("client.revoked")] == ["us-1"]
+    assert harness.transport.num_rechecks == 1
+    assert not harness.allow_list.is_allowed("u" * 40)
+    assert [fields["id"] for fields in harness.logged("client.revoked")] == ["us-1"]
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [
         lambda path: path.write_text("[[keys]\n"),
         lambda path: path.write_text('[[keys]]\nname = "x"\nrole = "king"\npublic = "short"\n'),
@@ -128,42 +128,42 @@ def test_a_key_that_is_taken_off_ends_its_sessions_at_the_next_look(folder: Path
     ],
     ids=["no TOML", "no allow-list", "no text", "gone", "a folder", "a pipe", "far too long"],
 )
-def test_a_list_that_breaks_while_the_broker_runs_lets_nobody_in_and_nobody_out(
-    folder: Path, allow: Allow, spoil: Callable[[Path], object]
+def test_an_invalid_list_leaves_the_previous_one_in_force(
+    folder: Path, allow: Allow, corrupt: Callable[[Path], object]
 ) -> None:
-    house = House(folder)
-    worker = house.come("u")
-    house.turn(worker)
-    spoil(folder / ALLOW_LIST_FILE)
-    house.tick()
-    [complaint] = house.said("keys.unreadable")
-    assert ALLOW_LIST_FILE in complaint["text"]
-    assert "The previous allow-list stays in force" in complaint["text"]
+    harness = ServiceHarness(folder)
+    worker = harness.join_as("u")
+    harness.step(worker)
+    corrupt(folder / ALLOW_LIST_FILE)
+    harness.tick()
+    [logged_error] = harness.logged("keys.unreadable")
+    assert ALLOW_LIST_FILE in logged_error["text"]
+    assert "The previous allow-list stays in force" in logged_error["text"]
     worker.ask(AskHeads())
-    assert [type(one).__name__ for one in house.turn(worker)] == ["Answered"]
-    denial(house.turn(house.come("e", name="eu-1")))
-    house.tick()
-    assert len(house.said("keys.unreadable")) == 1, "once is enough for a minute"
-    house.clock.advance(REMIND_SECONDS)
-    house.tick()
-    assert len(house.said("keys.unreadable")) == 2
+    assert [type(one).__name__ for one in harness.step(worker)] == ["Answered"]
+    denial(harness.step(harness.join_as("e", name="eu-1")))
+    harness.tick()
+    assert len(harness.logged("keys.unreadable")) == 1, "logged at most once a minute"
+    harness.clock.advance(REMIND_SECONDS)
+    harness.tick()
+    assert len(harness.logged("keys.unreadable")) == 2
     path = folder / ALLOW_LIST_FILE
     if path.is_dir():
         path.rmdir()
     write_allow_list(folder, allow("e"))
-    house.tick()
+    harness.tick()
     denial(worker.poll(0.0))
-    assert is_in(house.turn(house.come("e", name="eu-1"))), "the mended one counts at once"
+    assert is_admitted(harness.step(harness.join_as("e", name="eu-1"))), "the repaired list applies at once"
 
 
-def test_without_a_list_a_broker_with_keys_does_not_start(tmp_path: Path) -> None:
+def test_a_missing_list_prevents_the_start(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="isles keys new"):
         AllowListFile(tmp_path)
 
 
-def test_a_list_that_was_only_touched_changes_nothing(folder: Path) -> None:
-    house = House(folder)
+def test_touching_the_list_changes_nothing(folder: Path) -> None:
+    harness = ServiceHarness(folder)
     os.utime(folder / ALLOW_LIST_FILE, ns=(1, 1))
-    house.tick()
-    assert house.said("keys.changed") == []
-    assert house.transport.num_rechecks == 0
+    harness.tick()
+    assert harness.logged("keys.changed") == []
+    assert harness.transport.num_rechecks == 0

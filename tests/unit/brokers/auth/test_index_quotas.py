@@ -20,7 +20,7 @@ def settings() -> RoutingSettings:
 
 
 @pytest.fixture
-def stage(settings: RoutingSettings, allow: Callable[..., AllowList]) -> BrokerHarness:
+def broker(settings: RoutingSettings, allow: Callable[..., AllowList]) -> BrokerHarness:
     """A broker with keys whose run has not begun."""
     return BrokerHarness(settings, allowed=allow("soa", z=("eval", "operator")))
 
@@ -33,36 +33,36 @@ def text_of(answer: Message, code: str) -> str:
 
 @pytest.mark.parametrize(("letter", "role"), [("s", "worker"), ("o", "outer"), ("a", "evaluator")])
 @pytest.mark.parametrize("is_one_name", [True, False])
-def test_the_starts_that_a_key_may_have_are_counted_whatever_they_are_called(
-    stage: BrokerHarness, letter: str, role: str, is_one_name: bool
+def test_starts_per_key_are_bounded_under_any_name(
+    broker: BrokerHarness, letter: str, role: str, is_one_name: bool
 ) -> None:
     def start(number: int, key: str = letter * 40) -> tuple[FakeClient, Message]:
         name = "one" if is_one_name else f"name-{number}"
-        member = stage.member(role, name, f"{number:016x}", key=key)  # type: ignore[arg-type]
-        return member, member.join()
+        client = broker.client(role, name, f"{number:016x}", key=key)  # type: ignore[arg-type]
+        return client, client.join()
 
     for number in range(NUM_STARTS):
         last, answer = start(number)
         assert isinstance(answer, Welcome)
-    for restart in (lambda: None, stage.restart):
+    for restart in (lambda: None, broker.restart):
         restart()
         text = text_of(start(NUM_STARTS)[1], "denied")
         assert f"had {NUM_STARTS} starts in this run (broker.starts_per_key_max)" in text
-        assert isinstance(last.join(), Welcome), "whoever is here already says HELLO as often as it likes"
+        assert isinstance(last.join(), Welcome), "a repeated HELLO is not a new start"
     if role == "evaluator":
-        assert isinstance(start(NUM_STARTS, "z" * 40)[1], Welcome), "another key has its own"
+        assert isinstance(start(NUM_STARTS, "z" * 40)[1], Welcome), "each key has its own limit"
 
 
-def test_operators_leave_nothing_and_are_not_counted(stage: BrokerHarness) -> None:
+def test_operator_starts_are_not_counted(broker: BrokerHarness) -> None:
     for number in range(3 * NUM_STARTS):
-        assert isinstance(stage.member("operator", "me", f"{number:016x}", key="a" * 40).join(), Welcome)
+        assert isinstance(broker.client("operator", "me", f"{number:016x}", key="a" * 40).join(), Welcome)
 
 
-def test_without_keys_all_together_are_counted(settings: RoutingSettings) -> None:
-    stage = BrokerHarness(settings)
+def test_without_keys_all_starts_share_one_limit(settings: RoutingSettings) -> None:
+    broker = BrokerHarness(settings)
     for number in range(NUM_STARTS):
-        assert isinstance(stage.member("worker", f"us-{number}").join(), Welcome)
-    assert "all processes together" in text_of(stage.member("worker", "us-9").join(), "denied")
+        assert isinstance(broker.client("worker", f"us-{number}").join(), Welcome)
+    assert "all processes together" in text_of(broker.client("worker", "us-9").join(), "denied")
 
 
 def report_until_refused(evaluator: FakeClient) -> tuple[int, str]:
@@ -73,44 +73,44 @@ def report_until_refused(evaluator: FakeClient) -> tuple[int, str]:
     pytest.fail("it is never refused")
 
 
-def test_the_figures_that_a_key_may_report_are_bounded(
-    stage: BrokerHarness, initialise: Callable[[FakeClient], object]
+def test_reported_metrics_per_key_are_bounded(
+    broker: BrokerHarness, initialise: Callable[[FakeClient], object]
 ) -> None:
-    founder = stage.member("operator", "founder", key="a" * 40)
-    founder.join()
-    initialise(founder)
-    first = stage.member("evaluator", "first", key="a" * 40)
+    creator = broker.client("operator", "founder", key="a" * 40)
+    creator.join()
+    initialise(creator)
+    first = broker.client("evaluator", "first", key="a" * 40)
     first.join()
     num_taken, text = report_until_refused(first)
     assert num_taken > 10
     assert "the key admin reported 2000 bytes (broker.figures_bytes_per_key_max)" in text
-    assert report_until_refused(founder)[0] == 0, "it is of the key, not of the process"
-    second = stage.member("evaluator", "second", key="z" * 40)
+    assert report_until_refused(creator)[0] == 0, "the limit is per key, not per process"
+    second = broker.client("evaluator", "second", key="z" * 40)
     second.join()
     assert isinstance(second.ask(Report(name="loss", value=1.0)), Done)
-    stage.restart()
+    broker.restart()
     first.join()
     assert report_until_refused(first)[0] == 0
     status = first.ask(AskStatus())
     assert isinstance(status, Status)
-    assert len(status.reports) == num_taken + 1, "nothing that was taken is lost"
+    assert len(status.reports) == num_taken + 1, "no accepted report is lost"
 
 
-def test_a_status_fits_a_message_however_long_the_figures_are(
+def test_a_status_with_large_metrics_fits_a_message(
     allow: Callable[..., AllowList], initialise: Callable[[FakeClient], object]
 ) -> None:
-    stage = BrokerHarness(RoutingSettings(chunk_bytes=4096), allowed=allow("a"))
-    founder = stage.member("operator", "founder", key="a" * 40)
-    founder.join()
-    initialise(founder)
+    broker = BrokerHarness(RoutingSettings(chunk_bytes=4096), allowed=allow("a"))
+    creator = broker.client("operator", "founder", key="a" * 40)
+    creator.join()
+    initialise(creator)
     for number in range(90):
         long = Report(name="loss", value=1.0, versions=dict.fromkeys(range(4000), 10**12 + number))
-        assert isinstance(founder.ask(long), Done)
+        assert isinstance(creator.ask(long), Done)
     seen: list[int] = []
     while len(seen) < 90:
-        status = founder.ask(AskStatus(reports_after=seen[-1] if seen else 0))
+        status = creator.ask(AskStatus(reports_after=seen[-1] if seen else 0))
         assert isinstance(status, Status)
         assert len(pack(status)) < HEADER_BYTES_MAX // 2
-        assert status.reports, "each answer brings some"
+        assert status.reports, "each reply has at least one report"
         seen += [report.seq for report in status.reports]
     assert seen == list(range(1, 91))

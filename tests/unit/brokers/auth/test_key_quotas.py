@@ -43,53 +43,53 @@ Allow = Callable[..., AllowList]
 Initialise = Callable[[FakeClient], Initialised]
 
 TIGHT = RoutingSettings(chunk_bytes=4096, credit_chunks=2, num_shards=8, flight_bytes_max=32 << 10)
-"""16 KiB each way: with three names, one chunk and a bit for each."""
+"""16 KiB in each direction: with three names, a little more than one chunk each."""
 
 
-def limited(stage: BrokerHarness, **limits: int) -> None:
-    """Changes limits of a broker that runs."""
-    state = stage.router.state
+def set_limits(broker: BrokerHarness, **limits: int) -> None:
+    """Change the limits of a running broker."""
+    state = broker.router.state
     settings = state.settings.model_copy(update=limits)
-    stage.settings = state.settings = state.uploads.settings = state.downloads.settings = settings
+    broker.settings = state.settings = state.uploads.settings = state.downloads.settings = settings
     state.sessions.num_per_key_max = settings.sessions_per_key_max
     state.offers.per_minute_max = settings.offers_per_minute_max
 
 
-def later(answer: Message) -> str:
+def retry_reason(answer: Message) -> str:
     assert isinstance(answer, RetryAfter), answer
     return answer.reason
 
 
-class Honest:
-    """The real core of a client, connected to a stage."""
+class WellBehavedClient:
+    """A real client state machine, connected to the harness."""
 
-    def __init__(self, stage: BrokerHarness, name: str, key: str, incarnation: str) -> None:
-        self.stage = stage
+    def __init__(self, broker: BrokerHarness, name: str, key: str, incarnation: str) -> None:
+        self.broker = broker
         self.key = key
         self.connection = f"honest/{name}/{incarnation}".encode()
         self.client = Client(Hello(role="worker", id=name, incarnation=incarnation))
-        self.news: list[Instruction] = []
-        self.num_put_off = 0
+        self.received: list[Instruction] = []
+        self.num_deferred = 0
         self._num_read = 0
-        self.do(self.client.start(stage.now))
+        self.execute(self.client.start(broker.now))
 
-    def do(self, instructions: list[Instruction]) -> None:
+    def execute(self, instructions: list[Instruction]) -> None:
         for one in instructions:
             if isinstance(one, Send):
                 payload = None if one.payload is None else bytes(one.payload)
-                self.stage.hear(MessageArrived(one.channel, self.connection, one.message, payload, self.key))
+                self.broker.handle(MessageArrived(one.channel, self.connection, one.message, payload, self.key))
             else:
-                self.news.append(one)
+                self.received.append(one)
 
-    def listen(self) -> None:
-        """Takes what the broker has sent since the last time."""
-        while self._num_read < len(self.stage.sent):
-            send = self.stage.sent[self._num_read]
+    def receive(self) -> None:
+        """Process the messages that the broker has sent since the last call."""
+        while self._num_read < len(self.broker.sent):
+            send = self.broker.sent[self._num_read]
             self._num_read += 1
             if send.connection == self.connection:
-                self.num_put_off += isinstance(send.message, RetryAfter)
+                self.num_deferred += isinstance(send.message, RetryAfter)
                 payload = None if send.payload is None else bytes(send.payload)
-                self.do(self.client.handle(send.message, self.stage.now, payload))
+                self.execute(self.client.handle(send.message, self.broker.now, payload))
 
     def offer(self, data: bytes) -> None:
         hello = self.client.hello
@@ -102,24 +102,24 @@ class Honest:
             steps=1,
             seconds=1.0,
         )
-        self.do(self.client.ask(Offer(contribution=contribution), self.stage.now, data))
+        self.execute(self.client.ask(Offer(contribution=contribution), self.broker.now, data))
 
     def fetch(self, blob: BlobRef) -> None:
-        self.do(self.client.fetch(blob, self.stage.now, bytes_max=1 << 30))
+        self.execute(self.client.fetch(blob, self.broker.now, bytes_max=1 << 30))
 
     @property
     def replies(self) -> list[Message]:
-        return [one.reply for one in self.news if isinstance(one, Answered)]
+        return [one.reply for one in self.received if isinstance(one, Answered)]
 
 
-def bound(stage: BrokerHarness) -> int:
-    """Of payload bytes in memory, each way."""
-    flight = stage.router.state.uploads.memory
-    return max(flight.bytes_max, flight.num_keys * stage.settings.chunk_bytes)
+def bound(broker: BrokerHarness) -> int:
+    """Return the limit on payload bytes in memory, per direction."""
+    memory = broker.router.state.uploads.memory
+    return max(memory.bytes_max, memory.num_keys * broker.settings.chunk_bytes)
 
 
-def bytes_waiting(stage: BrokerHarness) -> int:
-    return sum(len(order.payload) for order in stage.waiting if isinstance(order, WriteChunk))
+def bytes_waiting(broker: BrokerHarness) -> int:
+    return sum(len(instruction.payload) for instruction in broker.waiting if isinstance(instruction, WriteChunk))
 
 
 # -------------------------------------------------------------------------------------------------------------- memory
@@ -128,208 +128,204 @@ def bytes_waiting(stage: BrokerHarness) -> int:
 @pytest.fixture
 def tight(allow: Allow, initialise: Initialise) -> BrokerHarness:
     """A broker with very little memory for payloads, and a run."""
-    stage = BrokerHarness(TIGHT, allowed=allow("sea"))
-    founder = stage.member("operator", "founder", key="a" * 40)
-    founder.join()
-    initialise(founder)
-    return stage
+    broker = BrokerHarness(TIGHT, allowed=allow("sea"))
+    creator = broker.client("operator", "founder", key="a" * 40)
+    creator.join()
+    initialise(creator)
+    return broker
 
 
-class Hostile:
-    """A worker that knows the protocol and keeps none of its rules."""
+class HostileClient:
+    """A worker that speaks the protocol but breaks its rules."""
 
-    def __init__(self, stage: BrokerHarness, chance: random.Random) -> None:
-        self.stage = stage
-        self.chance = chance
+    def __init__(self, broker: BrokerHarness, rng: random.Random) -> None:
+        self.broker = broker
+        self.rng = rng
         self.numbers = count(1)
         self.transfers = [1]
-        self.come()
+        self.rejoin()
 
-    def come(self) -> None:
-        name = f"evil-{self.chance.randrange(3)}"
-        self.member = self.stage.member("worker", name, f"{next(self.numbers):016x}", key="s" * 40)
-        self.member.join()
+    def rejoin(self) -> None:
+        name = f"evil-{self.rng.randrange(3)}"
+        self.client = self.broker.client("worker", name, f"{next(self.numbers):016x}", key="s" * 40)
+        self.client.join()
 
     def act(self) -> None:
-        chance, size = self.chance, self.stage.settings.chunk_bytes
-        match chance.randrange(8):
+        rng, size = self.rng, self.broker.settings.chunk_bytes
+        match rng.randrange(8):
             case 0:
-                self.come()
+                self.rejoin()
             case 1 | 2:
-                data = chance.randbytes(chance.choice((1, size, 5 * size)))
-                answer = self.member.ask(Upload(blob=blob_of(data)))
+                data = rng.randbytes(rng.choice((1, size, 5 * size)))
+                answer = self.client.ask(Upload(blob=blob_of(data)))
                 if isinstance(answer, Grant):
                     self.transfers.append(answer.transfer)
             case 3 | 4 | 5:
-                transfer = chance.choice(self.transfers)
-                upload = self.stage.router.state.uploads._open.get(transfer)
+                transfer = rng.choice(self.transfers)
+                upload = self.broker.router.state.uploads._open.get(transfer)
                 offset, length = (upload.received, size) if upload is not None else (0, size)
-                if chance.random() < 0.3:
-                    offset, length = chance.choice((0, size, 1 << 40)), chance.choice((0, 1, size, size + 1))
-                self.member.say(Chunk(transfer=transfer, offset=offset), bytes(length), Channel.BULK)
+                if rng.random() < 0.3:
+                    offset, length = rng.choice((0, size, 1 << 40)), rng.choice((0, 1, size, size + 1))
+                self.client.deliver(Chunk(transfer=transfer, offset=offset), bytes(length), Channel.BULK)
             case 6:
-                blob = chance.choice(sorted(self.stage.index.digests()))
-                fetch = Fetch(transfer=chance.randrange(9), digest=blob, credit_chunks=chance.choice((1, 1024)))
-                self.member.say(fetch, channel=Channel.BULK)
+                blob = rng.choice(sorted(self.broker.index.digests()))
+                fetch = Fetch(transfer=rng.randrange(9), digest=blob, credit_chunks=rng.choice((1, 1024)))
+                self.client.deliver(fetch, channel=Channel.BULK)
             case 7:
-                offset = chance.choice((0, size, 1 << 40))
-                self.member.say(Credit(transfer=chance.randrange(9), offset=offset), channel=Channel.BULK)
+                offset = rng.choice((0, size, 1 << 40))
+                self.client.deliver(Credit(transfer=rng.randrange(9), offset=offset), channel=Channel.BULK)
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_whatever_is_sent_the_payloads_in_memory_stay_within_the_bound_and_others_go_on(
-    tight: BrokerHarness, seed: int
-) -> None:
-    chance = random.Random(seed)
-    big = chance.randbytes(60_000)
-    founder = tight.member("operator", "founder", key="a" * 40)
-    founder.join()
-    assert isinstance(founder.send(Upload(blob=blob_of(big)), big), Stored)
+def test_hostile_clients_neither_exceed_the_memory_limit_nor_block_others(tight: BrokerHarness, seed: int) -> None:
+    rng = random.Random(seed)
+    big = rng.randbytes(60_000)
+    creator = tight.client("operator", "founder", key="a" * 40)
+    creator.join()
+    assert isinstance(creator.send(Upload(blob=blob_of(big)), big), Stored)
     tight.is_disk_slow = True
-    enemies = [Hostile(tight, chance) for _ in range(4)]
-    honest = Honest(tight, "eu-1", "e" * 40, "ee" * 8)
-    honest.listen()
-    honest.offer(chance.randbytes(30_000))
-    honest.fetch(blob_of(big))
+    hostile_clients = [HostileClient(tight, rng) for _ in range(4)]
+    well_behaved = WellBehavedClient(tight, "eu-1", "e" * 40, "ee" * 8)
+    well_behaved.receive()
+    well_behaved.offer(rng.randbytes(30_000))
+    well_behaved.fetch(blob_of(big))
     state = tight.router.state
     for _ in range(400):
-        chance.choice(enemies).act()
-        honest.listen()
+        rng.choice(hostile_clients).act()
+        well_behaved.receive()
         assert bytes_waiting(tight) <= bound(tight)
         assert state.uploads.memory.total == bytes_waiting(tight)
         assert state.downloads.memory.total <= bound(tight)
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             now_done, tight.waiting = tight.waiting[:2], tight.waiting[2:]
             later_done, tight.waiting = tight.waiting, now_done
-            tight.work()
+            tight.run_disk_io()
             tight.waiting = later_done + tight.waiting
-        if chance.random() < 0.05:
+        if rng.random() < 0.05:
             tight.advance(1.0)
-            honest.do(honest.client.tick(tight.now))
+            well_behaved.execute(well_behaved.client.tick(tight.now))
     while tight.waiting:
-        tight.work()
-        honest.listen()
-    for _ in range(30):  # whatever a full broker put off is asked for again
+        tight.run_disk_io()
+        well_behaved.receive()
+    for _ in range(30):  # deferred requests are retried
         tight.advance(1.0)
-        honest.do(honest.client.tick(tight.now))
-        honest.listen()
+        well_behaved.execute(well_behaved.client.tick(tight.now))
+        well_behaved.receive()
         while tight.waiting:
-            tight.work()
-            honest.listen()
-    assert any(isinstance(reply, Accepted) for reply in honest.replies)
-    assert any(isinstance(one, Fetched) for one in honest.news)
+            tight.run_disk_io()
+            well_behaved.receive()
+    assert any(isinstance(reply, Accepted) for reply in well_behaved.replies)
+    assert any(isinstance(one, Fetched) for one in well_behaved.received)
     tight.advance(tight.settings.session_idle_seconds + tight.settings.upload_idle_seconds)
-    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "everything is given back"
+    assert (state.uploads.memory.total, state.downloads.memory.total) == (0, 0), "all memory is released"
 
 
-def test_many_of_one_key_send_and_fetch_more_than_fits_at_once_and_all_arrive(tight: BrokerHarness) -> None:
-    chance = random.Random(1)
+def test_transfers_beyond_the_memory_limit_all_complete(tight: BrokerHarness) -> None:
+    rng = random.Random(1)
     tight.is_disk_slow = True
-    crowd = [Honest(tight, f"us-{number}", "s" * 40, f"{number:016x}") for number in range(12)]
+    learners = [WellBehavedClient(tight, f"us-{number}", "s" * 40, f"{number:016x}") for number in range(12)]
     [head] = [info for info in tight.index.heads() if info.fragment == 0]
     assert head.parameters is not None
-    for one in crowd:
-        one.listen()
-        one.offer(chance.randbytes(20_000))
+    for one in learners:
+        one.receive()
+        one.offer(rng.randbytes(20_000))
         one.fetch(head.parameters)
-    num_turns = 0
-    while not all(one.replies and any(isinstance(news, Fetched) for news in one.news) for one in crowd):
-        num_turns += 1
-        assert num_turns < 2000, "somebody is forgotten"
+    num_iterations = 0
+    while not all(one.replies and any(isinstance(received, Fetched) for received in one.received) for one in learners):
+        num_iterations += 1
+        assert num_iterations < 2000, "a client is starved"
         assert bytes_waiting(tight) <= bound(tight)
         first, tight.waiting = tight.waiting[:1], tight.waiting[1:]
         rest, tight.waiting = tight.waiting, first
-        tight.work()
+        tight.run_disk_io()
         tight.waiting = rest + tight.waiting
-        for one in crowd:
-            one.listen()
-    assert all(isinstance(one.replies[0], Accepted) for one in crowd)
-    assert {one.num_put_off for one in crowd} == {0}, "nobody is told to come later"
+        for one in learners:
+            one.receive()
+    assert all(isinstance(one.replies[0], Accepted) for one in learners)
+    assert {one.num_deferred for one in learners} == {0}, "no client gets RETRY_AFTER"
 
 
-def test_the_share_of_a_key_is_its_own(tight: BrokerHarness) -> None:
-    flight = MemoryQuota(bytes_max=900, share_bytes_min=100, num_keys=3)
-    flight.take("a", 300)
-    assert (flight.available_bytes("a"), flight.available_bytes("b"), flight.available_bytes("c")) == (0, 300, 300)
-    flight.num_keys = 30
-    assert (flight.share_bytes, flight.available_bytes("a")) == (100, -200)
-    flight.release("a", 300)
-    assert (flight.total, flight.available_bytes("a")) == (0, 100)
+def test_each_key_has_its_own_memory_share(tight: BrokerHarness) -> None:
+    memory = MemoryQuota(bytes_max=900, share_bytes_min=100, num_keys=3)
+    memory.take("a", 300)
+    assert (memory.available_bytes("a"), memory.available_bytes("b"), memory.available_bytes("c")) == (0, 300, 300)
+    memory.num_keys = 30
+    assert (memory.share_bytes, memory.available_bytes("a")) == (100, -200)
+    memory.release("a", 300)
+    assert (memory.total, memory.available_bytes("a")) == (0, 100)
 
 
-def test_more_names_in_the_list_make_the_shares_smaller(stage: BrokerHarness, allow: Allow) -> None:
-    share = stage.router.state.uploads.memory
+def test_more_names_make_the_shares_smaller(broker: BrokerHarness, allow: Allow) -> None:
+    share = broker.router.state.uploads.memory
     assert share.num_keys == 5 + RELAY_SHARES, "five names, and a relay"
     assert share.share_bytes == share.bytes_max // (5 + RELAY_SHARES)
     assert share.share_of("relay-1") == RELAY_SHARES * share.share_bytes
-    stage.admit(allow("s", u=("us-1", "worker"), v=("us-1", "worker")))
-    assert share.num_keys == 2, "two keys of one name are one"
+    broker.set_allow_list(allow("s", u=("us-1", "worker"), v=("us-1", "worker")))
+    assert share.num_keys == 2, "two keys of one name share a quota"
     assert share.share_bytes == share.bytes_max // 2
 
 
 # -------------------------------------------------------------------------------------------------------------- limits
 
 
-def test_the_open_uploads_of_a_key_are_bounded_and_anothers_are_not_its(
-    stage: BrokerHarness, come: Callable[..., FakeClient]
-) -> None:
-    limited(stage, uploads_per_key_max=2)
-    first, second, other = come("s", name="a"), come("s", name="b"), come("u", name="c")
-    for number, member in enumerate((first, second)):
-        assert isinstance(member.ask(Upload(blob=blob_of(b"%d" % number))), Grant)
-    assert "uploads_per_key_max" in later(second.ask(Upload(blob=blob_of(b"one more"))))
+def test_open_uploads_per_key_are_bounded(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, uploads_per_key_max=2)
+    first, second, other = join_as("s", name="a"), join_as("s", name="b"), join_as("u", name="c")
+    for number, client in enumerate((first, second)):
+        assert isinstance(client.ask(Upload(blob=blob_of(b"%d" % number))), Grant)
+    assert "uploads_per_key_max" in retry_reason(second.ask(Upload(blob=blob_of(b"one more"))))
     assert isinstance(other.ask(Upload(blob=blob_of(b"another"))), Grant)
-    stage.advance(stage.settings.upload_idle_seconds + 1)
-    assert isinstance(second.ask(Upload(blob=blob_of(b"one more"))), Grant), "nothing was lost by waiting"
+    broker.advance(broker.settings.upload_idle_seconds + 1)
+    assert isinstance(second.ask(Upload(blob=blob_of(b"one more"))), Grant), "the retry succeeds"
 
 
-def test_the_fetches_of_a_key_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
-    limited(stage, downloads_per_key_max=2)
+def test_fetches_per_key_are_bounded(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, downloads_per_key_max=2)
     blob = blob_of(b"parameters of fragment 0" * 40)
-    stage.is_disk_slow = True
-    first, second, other = come("s", name="a"), come("s", name="b"), come("u", name="c")
-    for member in (first, second):
-        assert member.say(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
-    [send] = second.say(Fetch(transfer=2, digest=blob.digest), channel=Channel.BULK)
-    assert "downloads_per_key_max" in later(send.message)
-    assert other.say(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
+    broker.is_disk_slow = True
+    first, second, other = join_as("s", name="a"), join_as("s", name="b"), join_as("u", name="c")
+    for client in (first, second):
+        assert client.deliver(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
+    [send] = second.deliver(Fetch(transfer=2, digest=blob.digest), channel=Channel.BULK)
+    assert "downloads_per_key_max" in retry_reason(send.message)
+    assert other.deliver(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
 
 
-def test_the_sessions_of_a_key_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
-    limited(stage, sessions_per_key_max=2)
-    first, _ = come("s", name="a"), come("s", name="b")
-    third = stage.member("worker", "c", "cc" * 8, key="s" * 40)
-    assert "sessions_per_key_max" in later(third.join())
-    assert isinstance(come("u", name="d").ask(AskHeads()), Heads)
-    assert isinstance(first.join(), Welcome), "a repeated HELLO opens no other one"
-    stage.advance(stage.settings.session_idle_seconds + 1)
+def test_sessions_per_key_are_bounded(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, sessions_per_key_max=2)
+    first, _ = join_as("s", name="a"), join_as("s", name="b")
+    third = broker.client("worker", "c", "cc" * 8, key="s" * 40)
+    assert "sessions_per_key_max" in retry_reason(third.join())
+    assert isinstance(join_as("u", name="d").ask(AskHeads()), Heads)
+    assert isinstance(first.join(), Welcome), "a repeated HELLO opens no new session"
+    broker.advance(broker.settings.session_idle_seconds + 1)
     assert isinstance(third.join(), Welcome)
 
 
-def test_a_hello_that_is_put_off_retires_nobody(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
-    limited(stage, sessions_per_key_max=1)
-    member = come("s", name="a")
-    later(stage.member("worker", "a", "cc" * 8, key="s" * 40).join())
-    assert isinstance(member.ask(AskHeads()), Heads)
+def test_a_deferred_hello_retires_no_incarnation(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, sessions_per_key_max=1)
+    client = join_as("s", name="a")
+    retry_reason(broker.client("worker", "a", "cc" * 8, key="s" * 40).join())
+    assert isinstance(client.ask(AskHeads()), Heads)
 
 
-def test_the_offers_of_a_learner_in_a_minute_are_bounded(
-    stage: BrokerHarness, come: Callable[..., FakeClient], contribute: Callable[..., Contribution]
+def test_offers_per_minute_are_bounded(
+    broker: BrokerHarness, join_as: Callable[..., FakeClient], contribute: Callable[..., Contribution]
 ) -> None:
-    limited(stage, offers_per_minute_max=5)
-    first, second = come("s", name="a"), come("s", name="b")
+    set_limits(broker, offers_per_minute_max=5)
+    first, second = join_as("s", name="a"), join_as("s", name="b")
     for number in range(5):
         first.ask(Offer(contribution=contribute(first, number)))
-    stage.now += 20.0
+    broker.now += 20.0
     answer = first.ask(Offer(contribution=contribute(first, 5)))
     assert isinstance(answer, RetryAfter)
     assert ("offers_per_minute_max" in answer.reason, answer.seconds) == (True, 40.0)
-    assert not isinstance(second.ask(Offer(contribution=contribute(second, 0))), RetryAfter), "of each learner its own"
-    stage.now += 40.0
+    assert not isinstance(second.ask(Offer(contribution=contribute(second, 0))), RetryAfter), "the limit is per learner"
+    broker.now += 40.0
     assert not isinstance(first.ask(Offer(contribution=contribute(first, 5))), RetryAfter)
 
 
-def test_minutes_that_are_over_are_forgotten() -> None:
+def test_old_offer_counts_are_dropped() -> None:
     rates = OfferRates(1)
     for number in range(100):
         rates.count(Owner("worker", f"l-{number}", "key"), now=float(number))
@@ -337,37 +333,35 @@ def test_minutes_that_are_over_are_forgotten() -> None:
     assert len(rates._counted) == 39, "those that began less than a minute ago"
 
 
-def test_stored_bytes_that_nothing_refers_to_are_bounded(stage: BrokerHarness, come: Callable[..., FakeClient]) -> None:
-    limited(stage, unused_bytes_per_key_max=1000)
-    worker = come("s", name="a")
+def test_unreferenced_bytes_per_key_are_bounded(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, unused_bytes_per_key_max=1000)
+    worker = join_as("s", name="a")
     assert isinstance(worker.send(Upload(blob=blob_of(b"a" * 900)), b"a" * 900), Stored)
-    assert "unused_bytes_per_key_max" in later(worker.ask(Upload(blob=blob_of(b"b" * 200))))
-    assert isinstance(come("u", name="c").ask(Upload(blob=blob_of(b"b" * 200))), Grant)
-    stage.advance(stage.settings.unused_blob_seconds + 1)
-    stage.advance(stage.settings.flush_seconds)
+    assert "unused_bytes_per_key_max" in retry_reason(worker.ask(Upload(blob=blob_of(b"b" * 200))))
+    assert isinstance(join_as("u", name="c").ask(Upload(blob=blob_of(b"b" * 200))), Grant)
+    broker.advance(broker.settings.unused_blob_seconds + 1)
+    broker.advance(broker.settings.flush_seconds)
     worker.join()
-    assert isinstance(worker.ask(Upload(blob=blob_of(b"b" * 200))), Grant), "once they are gone there is room again"
+    assert isinstance(worker.ask(Upload(blob=blob_of(b"b" * 200))), Grant), "the sweep frees the quota"
 
 
-def test_stored_blobs_that_nothing_refers_to_are_counted_however_short_they_are(
-    stage: BrokerHarness, come: Callable[..., FakeClient]
-) -> None:
-    limited(stage, unused_blobs_per_key_max=3)
-    worker = come("s", name="a")
+def test_unreferenced_blobs_per_key_are_bounded(broker: BrokerHarness, join_as: Callable[..., FakeClient]) -> None:
+    set_limits(broker, unused_blobs_per_key_max=3)
+    worker = join_as("s", name="a")
     for text in (b"a", b"b"):
         assert isinstance(worker.send(Upload(blob=blob_of(text)), text), Stored)
     assert isinstance(worker.ask(Upload(blob=blob_of(b"c"))), Grant)
-    assert "unused_blobs_per_key_max" in later(worker.ask(Upload(blob=blob_of(b"d")))), "one is under way"
-    assert isinstance(worker.send(Upload(blob=blob_of(b"a")), b"a"), Stored), "what is there costs nothing more"
-    assert isinstance(come("u", name="c").ask(Upload(blob=blob_of(b"d"))), Grant)
-    stage.advance(stage.settings.unused_blob_seconds + 1)
-    stage.advance(stage.settings.flush_seconds)
+    assert "unused_blobs_per_key_max" in retry_reason(worker.ask(Upload(blob=blob_of(b"d")))), "one upload is in flight"
+    assert isinstance(worker.send(Upload(blob=blob_of(b"a")), b"a"), Stored), "a stored blob is not counted twice"
+    assert isinstance(join_as("u", name="c").ask(Upload(blob=blob_of(b"d"))), Grant)
+    broker.advance(broker.settings.unused_blob_seconds + 1)
+    broker.advance(broker.settings.flush_seconds)
     worker.join()
-    assert isinstance(worker.ask(Upload(blob=blob_of(b"d"))), Grant), "once they are gone there is room again"
+    assert isinstance(worker.ask(Upload(blob=blob_of(b"d"))), Grant), "the sweep frees the quota"
 
 
-def test_no_contribution_is_longer_than_its_fragment_can_make_it(
-    stage: BrokerHarness, worker: FakeClient, contribute: Callable[..., Contribution]
+def test_an_oversized_contribution_is_refused(
+    broker: BrokerHarness, worker: FakeClient, contribute: Callable[..., Contribution]
 ) -> None:
     huge = contribute(worker, 1).model_copy(update={"blob": BlobRef(digest="5e" * 32, size_bytes=(16 << 20) + 100)})
     answer = worker.ask(Offer(contribution=huge))
@@ -375,63 +369,63 @@ def test_no_contribution_is_longer_than_its_fragment_can_make_it(
     assert answer.code == "too-large"
 
 
-def test_one_client_with_many_fetches_reads_them_in_turn_without_being_put_off(
-    stage: BrokerHarness, come: Callable[..., FakeClient]
+def test_concurrent_fetches_of_one_client_are_not_deferred(
+    broker: BrokerHarness, join_as: Callable[..., FakeClient]
 ) -> None:
-    limited(stage, window_bytes_per_client_max=4 * 4096)
+    set_limits(broker, window_bytes_per_client_max=4 * 4096)
     data = [bytes([number]) * 40_000 for number in range(6)]
-    outer = come("o", "outer", "outer-1")
+    outer = join_as("o", "outer", "outer-1")
     for one in data:
         assert isinstance(outer.send(Upload(blob=blob_of(one)), one), Stored)
-    honest = Honest(stage, "us-1", "u" * 40, "ab" * 8)
-    stage.is_disk_slow = True
-    honest.listen()
+    well_behaved = WellBehavedClient(broker, "us-1", "u" * 40, "ab" * 8)
+    broker.is_disk_slow = True
+    well_behaved.receive()
     for one in data:
-        honest.fetch(blob_of(one))
-    flight = stage.router.state.downloads.memory
-    while stage.waiting:
-        assert flight.total <= 4 * 4096 + 4 * 4096
-        stage.work()
-        honest.listen()
-    fetched = [one.data for one in honest.news if isinstance(one, Fetched)]
+        well_behaved.fetch(blob_of(one))
+    memory = broker.router.state.downloads.memory
+    while broker.waiting:
+        assert memory.total <= 4 * 4096 + 4 * 4096
+        broker.run_disk_io()
+        well_behaved.receive()
+    fetched = [one.data for one in well_behaved.received if isinstance(one, Fetched)]
     assert sorted(bytes(one) for one in fetched) == data
-    assert honest.num_put_off == 0
+    assert well_behaved.num_deferred == 0
 
 
-def test_256_learners_that_share_a_key_never_meet_a_limit(
+def test_256_learners_on_one_key_reach_no_limit(
     allow: Allow, initialise: Initialise, payload: Callable[[FakeClient, int], bytes]
 ) -> None:
-    stage = BrokerHarness(RoutingSettings(chunk_bytes=4096, num_shards=256), allowed=allow("sa"))
-    founder = stage.member("operator", "founder", key="a" * 40)
-    founder.join()
-    initialise(founder)
-    crowd: list[FakeClient] = []
+    broker = BrokerHarness(RoutingSettings(chunk_bytes=4096, num_shards=256), allowed=allow("sa"))
+    creator = broker.client("operator", "founder", key="a" * 40)
+    creator.join()
+    initialise(creator)
+    learners: list[FakeClient] = []
     for number in range(256):
-        member = stage.member("worker", "", f"{number:016x}", key="s" * 40)
-        answer = member.join()
+        client = broker.client("worker", "", f"{number:016x}", key="s" * 40)
+        answer = client.join()
         assert isinstance(answer, Welcome)
-        member.id = answer.learner
-        crowd.append(member)
-    assert len({member.id for member in crowd}) == 256
-    stage.is_disk_slow = True
-    for number, member in enumerate(crowd):
-        honest = blob_of(b"%d" % number)
+        client.id = answer.learner
+        learners.append(client)
+    assert len({client.id for client in learners}) == 256
+    broker.is_disk_slow = True
+    for number, client in enumerate(learners):
+        well_behaved = blob_of(b"%d" % number)
         contribution = Contribution(
-            id=ContributionId(member.id, 0, member.incarnation, 1),
+            id=ContributionId(client.id, 0, client.incarnation, 1),
             base_version=0,
-            blob=honest,
+            blob=well_behaved,
             codec="int4",
             tokens=1,
             steps=1,
             seconds=1.0,
         )
-        assert isinstance(member.send(Offer(contribution=contribution), b"%d" % number), Grant)
+        assert isinstance(client.send(Offer(contribution=contribution), b"%d" % number), Grant)
         blob = blob_of(b"parameters of fragment 0" * 40)
-        assert member.say(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
-    stage.work()
-    while stage.waiting:
-        stage.work()
-    assert [send for send in stage.sent if isinstance(send.message, RetryAfter | Error)] == []
-    assert sum(isinstance(send.message, Accepted) for send in stage.sent) == 256
-    for member in crowd:
-        member.ask(Leave())
+        assert client.deliver(Fetch(transfer=1, digest=blob.digest), channel=Channel.BULK) == []
+    broker.run_disk_io()
+    while broker.waiting:
+        broker.run_disk_io()
+    assert [send for send in broker.sent if isinstance(send.message, RetryAfter | Error)] == []
+    assert sum(isinstance(send.message, Accepted) for send in broker.sent) == 256
+    for client in learners:
+        client.ask(Leave())

@@ -70,7 +70,7 @@ def test_a_stale_folder_neither_restores_nor_removes_a_key(here, there, index):
     assert names(second) == names(first) == []
 
 
-def test_a_revocation_while_no_broker_runs_counts_and_the_name_can_be_reused(here, there, index):
+def test_an_offline_revocation_applies_and_frees_the_name(here, there, index):
     start(here, index)
     here.revoke("old")
     key = here.issue("old", "outer", 1)
@@ -100,14 +100,14 @@ def test_a_revocation_in_an_index_without_keys_is_an_error(here, index):
 def test_another_broker_key_is_refused_and_changes_nothing(here, index, tmp_path):
     start(here, index)
     before, other = dict(index), KeyFolder(tmp_path / "other")
-    other.add("stranger", "worker", 0)
+    other.add("other", "worker", 0)
     for attempt in (lambda: start(other, index), lambda: check_has_no_keys(index), KeyFolder(other.path, URL).allowed):
         with pytest.raises(ConfigError, match="Broker key mismatch"):
             attempt()
     assert index == before
 
 
-def test_a_rotated_broker_key_replaces_the_old_one_for_good(here, there, index):
+def test_a_rotated_broker_key_replaces_the_old_one(here, there, index):
     running = start(there, index)
     here.rotate_broker(1)
     assert names(start(here, index)) == names(running) == ["old"]
@@ -156,7 +156,7 @@ def test_a_copy_in_a_folder_continues_the_shared_list(here, there, index):
     assert names(start(here, index)) == ["new"]
 
 
-def test_revocations_are_read_as_an_editor_saves_them(here):
+def test_revocations_accept_a_bom_and_crlf(here):
     here.revoke("old")
     path, (public,) = here.path / REVOKED_FILE, read_key_state(here.path).revoked
     path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b" \r\n\r\n"))

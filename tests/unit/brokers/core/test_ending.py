@@ -36,24 +36,24 @@ LEASE_SECONDS = 10.0
 class Run:
     """A run with a budget of 1000 tokens and two fragments, and an outer that merges on request."""
 
-    def __init__(self, stage, outer, contribute, payload, commit_of):
-        self.stage, self.outer = stage, outer
+    def __init__(self, broker, outer, contribute, payload, commit_of):
+        self.broker, self.outer = broker, outer
         self._contribute, self._payload, self._commit_of = contribute, payload, commit_of
         self._numbers = itertools.count(1)
-        founder = stage.member("worker", "founder")
-        founder.join()
-        founder.ask(Leave())
+        creator = broker.client("worker", "founder")
+        creator.join()
+        creator.ask(Leave())
 
     def learner(self, name, incarnation="a1" * 8):
-        member = self.stage.member("worker", name, incarnation)
-        member.join()
-        member.ask(Progress(steps=1, step_seconds=0.1))
-        return member
+        client = self.broker.client("worker", name, incarnation)
+        client.join()
+        client.ask(Progress(steps=1, step_seconds=0.1))
+        return client
 
-    def offer(self, member, fragment=0, tokens=10):
+    def offer(self, client, fragment=0, tokens=10):
         number, base = next(self._numbers), self.versions[fragment]
-        self.last = self._contribute(member, number, fragment=fragment, base=base, tokens=tokens)
-        return member.send(Offer(contribution=self.last), self._payload(member, number))
+        self.last = self._contribute(client, number, fragment=fragment, base=base, tokens=tokens)
+        return client.send(Offer(contribution=self.last), self._payload(client, number))
 
     def merge(self, fragment=0):
         listing, update = self.outer.ask(List(fragment=fragment)), f"update {next(self._numbers)}".encode()
@@ -61,30 +61,30 @@ class Run:
         fields = {"base": listing.head.version, "fragment": fragment, "commit_id": f"{next(self._numbers):016x}"}
         assert isinstance(self.outer.ask(self._commit_of(listing.pending, update=update, **fields)), Committed)
 
-    def train(self, member, tokens=1000):
+    def train(self, client, tokens=1000):
         for fragment in (0, 1):
-            assert isinstance(self.offer(member, fragment, tokens), Accepted)
+            assert isinstance(self.offer(client, fragment, tokens), Accepted)
             self.merge(fragment)
 
-    def wait(self, seconds, *beating, steps=1):
+    def wait(self, seconds, *live, steps=1):
         for _ in range(int(seconds)):
-            self.stage.advance(1.0)
-            for member in beating:
-                member.ask(Progress(steps=steps, step_seconds=0.1))
+            self.broker.advance(1.0)
+            for client in live:
+                client.ask(Progress(steps=steps, step_seconds=0.1))
 
     def restart(self):
-        self.stage.restart()
+        self.broker.restart()
         self.outer.join()
         self.outer.ask(Lease(fragments=(0, 1)))
 
     def raise_budget(self, **budget):
-        operator = self.stage.member("operator", "change")
+        operator = self.broker.client("operator", "change")
         operator.join()
         return operator.ask(RaiseBudget(budget=Budget(**budget)))
 
     @property
     def versions(self):
-        return tuple(head.version for head in self.stage.index.heads())
+        return tuple(head.version for head in self.broker.index.heads())
 
     @property
     def status(self):
@@ -96,8 +96,8 @@ class Run:
 
 
 @pytest.fixture
-def run(stage, outer, contribute, payload, commit_of):
-    return Run(stage, outer, contribute, payload, commit_of)
+def run(broker, outer, contribute, payload, commit_of):
+    return Run(broker, outer, contribute, payload, commit_of)
 
 
 @pytest.fixture
@@ -114,8 +114,8 @@ def is_unused(answer):
     return isinstance(answer, Rejected) and answer.reason == UNUSED_REASON
 
 
-def drained(member):
-    return member.ask(Progress(steps=1, is_draining=True, is_drained=True)).run_state
+def drained(client):
+    return client.ask(Progress(steps=1, is_draining=True, is_drained=True)).run_state
 
 
 def test_the_model_is_final_once_all_live_learners_have_drained(run):
@@ -129,7 +129,7 @@ def test_the_model_is_final_once_all_live_learners_have_drained(run):
     run.merge()
     assert drained(boris).final_versions == (3, 2)
     assert anna.ask(AskHeads()).run_state.final_versions == (3, 2)
-    assert [one for one in run.stage.events() if one in ("budget.reached", "model.final")] == [
+    assert [one for one in run.broker.events() if one in ("budget.reached", "model.final")] == [
         "budget.reached",
         "model.final",
     ]
@@ -137,17 +137,17 @@ def test_the_model_is_final_once_all_live_learners_have_drained(run):
 
 
 def test_late_work_is_settled_as_unused_without_an_upload(final):
-    late, stored_bytes = final.learner("late"), final.stage.index.stored_bytes()
-    for _ in range(2 * final.stage.settings.quarantine_rejections):
+    late, stored_bytes = final.learner("late"), final.broker.index.stored_bytes()
+    for _ in range(2 * final.broker.settings.quarantine_rejections):
         assert is_unused(final.offer(late))
     assert is_unused(late.ask(Offer(contribution=final.last)))
     row = late.ask(AskVersion(fragment=0)).row
     assert (row.id, row.state, row.reason) == (final.last.id, "rejected", UNUSED_REASON)
     status = final.status
-    assert status.totals.unused == 2 * final.stage.settings.quarantine_rejections
-    assert status.totals.unused == final.stage.events().count("contribution.unused")
+    assert status.totals.unused == 2 * final.broker.settings.quarantine_rejections
+    assert status.totals.unused == final.broker.events().count("contribution.unused")
     assert (status.totals.rejected, status.warnings, sum(status.num_pending.values())) == (0, (), 0)
-    assert final.stage.index.stored_bytes() == stored_bytes
+    assert final.broker.index.stored_bytes() == stored_bytes
 
 
 def test_a_repeated_offer_of_merged_work_is_not_called_unused(run):
@@ -179,7 +179,7 @@ def test_a_dead_learner_is_awaited_for_its_lease(run):
     assert is_unused(run.offer(dead))
 
 
-def test_a_learner_that_slept_through_the_last_rounds_is_not_awaited_for_its_lease(run):
+def test_a_learner_absent_from_the_last_rounds_is_not_awaited(run):
     anna, sleeper = run.learner("anna"), run.learner("sleeper")
     for _ in range(4):
         run.wait(1, anna)
@@ -197,7 +197,7 @@ def test_a_hung_learner_is_not_awaited(run):
 
 
 def test_a_learner_that_is_still_loading_is_awaited_for_one_lease(run):
-    anna, loading = run.learner("anna"), run.stage.member("worker", "loading")
+    anna, loading = run.learner("anna"), run.broker.client("worker", "loading")
     loading.join()
     run.train(anna)
     anna.ask(Leave())
@@ -236,17 +236,17 @@ def test_the_model_is_not_final_while_accepted_work_is_pending(run, is_merged):
 
 def test_an_upload_that_began_before_the_model_was_final_is_unused(run, contribute, payload):
     anna, sleeper = run.learner("anna"), run.learner("sleeper")
-    run.stage.is_disk_slow = True
+    run.broker.is_disk_slow = True
     offer = Offer(contribution=contribute(sleeper, 1, data=b"small"))
     sleeper.send(offer, b"small")
-    held, run.stage.waiting, run.stage.is_disk_slow = run.stage.waiting, [], False
+    held, run.broker.waiting, run.broker.is_disk_slow = run.broker.waiting, [], False
     run.wait(LEASE_SECONDS + 1)
     run.train(anna)
     assert drained(anna).final_versions
-    run.stage.waiting = held
-    run.stage.work()
-    assert is_unused(run.stage.sent[-1].message)
-    assert not run.stage.index.pending(0)
+    run.broker.waiting = held
+    run.broker.run_disk_io()
+    assert is_unused(run.broker.sent[-1].message)
+    assert not run.broker.index.pending(0)
 
 
 def test_a_final_model_stays_final_after_a_restart(run):
@@ -265,8 +265,8 @@ def test_a_restart_during_the_drain_keeps_the_work_of_live_learners(run, is_stor
     run.train(anna)
     anna.ask(Leave())
     if not is_stored:
-        run.stage.index.delete_value(RUN_END)
-    run.stage.now += 3600
+        run.broker.index.delete_value(RUN_END)
+    run.broker.now += 3600
     run.restart()
     run.wait(LEASE_SECONDS + 5)
     assert run.state.num_awaited == 2
@@ -284,8 +284,8 @@ def test_a_run_that_a_release_finished_is_final_before_anyone_joins(run):
         run.wait(2, anna)
         run.train(anna, 250)
     anna.ask(Leave())
-    run.stage.index.delete_value(RUN_END)
-    run.stage.restart()
+    run.broker.index.delete_value(RUN_END)
+    run.broker.restart()
     sleeper.join()
     assert is_unused(run.offer(sleeper))
 
@@ -310,7 +310,7 @@ def test_a_learner_that_had_drained_is_awaited_again_under_a_raised_budget(run):
 
 
 def test_a_budget_raised_in_the_stopped_store_reopens_the_run(final, record):
-    ledger.put_run_record(final.stage.index, record.model_copy(update={"budget": Budget(tokens=2000)}))
+    ledger.put_run_record(final.broker.index, record.model_copy(update={"budget": Budget(tokens=2000)}))
     final.restart()
     assert isinstance(final.offer(final.learner("late")), Accepted)
 
@@ -318,7 +318,7 @@ def test_a_budget_raised_in_the_stopped_store_reopens_the_run(final, record):
 def test_a_repeated_request_does_not_reopen_the_run(final):
     assert isinstance(final.raise_budget(tokens=1000), BudgetRaised)
     assert final.state.final_versions
-    assert "run.changed" not in final.stage.events()
+    assert "run.changed" not in final.broker.events()
 
 
 @pytest.mark.parametrize(("budget", "text"), [({"tokens": 999}, "not lowered"), ({"rounds": 5000}, "unit")])
@@ -327,13 +327,13 @@ def test_a_smaller_budget_or_another_unit_is_refused(final, budget, text):
     assert final.state.budget == Budget(tokens=1000)
 
 
-def test_a_process_may_state_any_budget_that_the_run_has_had(final):
+def test_a_process_may_state_any_past_budget(final):
     final.raise_budget(tokens=2000)
     final.raise_budget(tokens=3000)
-    member = final.stage.member("worker", "anna", "b2" * 8)
+    client = final.broker.client("worker", "anna", "b2" * 8)
     for tokens in (1000, 2000, 3000):
-        welcome = member.join(stated={"budget.tokens": tokens})
+        welcome = client.join(stated={"budget.tokens": tokens})
         assert isinstance(welcome, Welcome)
         assert welcome.run_record.budget == Budget(tokens=3000)
-    assert "isles change" not in member.join(stated={"budget.tokens": 1500}).text
-    assert "isles change --broker ADDRESS --tokens 4000" in member.join(stated={"budget.tokens": 4000}).text
+    assert "isles change" not in client.join(stated={"budget.tokens": 1500}).text
+    assert "isles change --broker ADDRESS --tokens 4000" in client.join(stated={"budget.tokens": 4000}).text

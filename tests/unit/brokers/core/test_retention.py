@@ -47,8 +47,8 @@ MakeCheckpoint = Callable[..., Message]
 Advance = Callable[[int, int], None]
 
 
-def way(worker: FakeClient, base: int | None) -> tuple[int | None, int]:
-    """Where the way from `base` to the head begins, and how many updates it has."""
+def update_chain(worker: FakeClient, base: int | None) -> tuple[int | None, int]:
+    """Return the start and the length of the update chain from `base` to the head."""
     reply = worker.ask(AskVersion(fragment=0, base_version=base))
     assert isinstance(reply, VersionReply)
     begin = base if reply.snapshot is None else reply.snapshot.version
@@ -57,16 +57,16 @@ def way(worker: FakeClient, base: int | None) -> tuple[int | None, int]:
 
 
 def is_cut_off(outer: FakeClient) -> bool:
-    """What a listing says of the way to the head."""
+    """Return whether the listing reports that no intact update chain leads to the head."""
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
     return listing.is_cut_off
 
 
-def kept(stage: BrokerHarness, num: int) -> list[int]:
-    """Versions whose updates are in the store."""
-    stage.advance(stage.settings.flush_seconds)
-    return [number for number in range(1, num + 1) if blob_of(update(number)).digest in stage.blobs.blobs]
+def kept(broker: BrokerHarness, num: int) -> list[int]:
+    """Return the versions whose updates are in the store."""
+    broker.advance(broker.settings.flush_seconds)
+    return [number for number in range(1, num + 1) if blob_of(update(number)).digest in broker.blobs.blobs]
 
 
 def update(number: int) -> bytes:
@@ -80,8 +80,8 @@ def parameters(number: int) -> bytes:
 # -------------------------------------------------------------------------------------------------------- checkpoints
 
 
-def test_a_checkpoint_is_what_a_new_outer_begins_with(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_a_new_outer_starts_from_the_checkpoint(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 3)
     before = outer.ask(List(fragment=0))
@@ -89,7 +89,7 @@ def test_a_checkpoint_is_what_a_new_outer_begins_with(
     assert before.checkpoint is not None
     assert (before.checkpoint.version, before.head.version) == (0, 3)
     assert isinstance(checkpoint(outer, 2), Done)
-    assert stage.events()[-1] == "version.checkpointed"
+    assert broker.events()[-1] == "version.checkpointed"
     after = outer.ask(List(fragment=0))
     assert isinstance(after, Listing)
     assert after.checkpoint is not None
@@ -102,26 +102,26 @@ def test_a_checkpoint_is_what_a_new_outer_begins_with(
 
 
 def test_a_repeated_checkpoint_changes_nothing(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
     assert isinstance(checkpoint(outer, 1), Done)
-    said = len(stage.logs)
+    num_logs = len(broker.logs)
     assert isinstance(checkpoint(outer, 1), Done)
     assert isinstance(checkpoint(outer, 1, state=b"the same values in other bytes"), Done)
-    assert len(stage.logs) == said
-    info = stage.index.version(0, 1)
+    assert len(broker.logs) == num_logs
+    info = broker.index.version(0, 1)
     assert info is not None
     assert info.parameters == blob_of(parameters(1))
 
 
 def test_a_checkpoint_of_an_old_epoch_is_fenced(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
-    second = stage.member("outer", "outer-2")
+    second = broker.client("outer", "outer-2")
     second.join()
-    stage.advance(stage.settings.outer_lease_seconds)
+    broker.advance(broker.settings.outer_lease_seconds)
     second.ask(Lease(fragments=(0, 1)))
     answer = checkpoint(outer, 1)
     assert isinstance(answer, Fenced)
@@ -129,7 +129,7 @@ def test_a_checkpoint_of_an_old_epoch_is_fenced(
     assert isinstance(checkpoint(second, 1, epoch=2), Done)
 
 
-def test_a_checkpoint_of_what_is_not_there_is_refused(
+def test_a_checkpoint_of_a_missing_version_or_blob_is_refused(
     outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 1)
@@ -148,7 +148,7 @@ def test_a_checkpoint_of_what_is_not_there_is_refused(
     assert unleased.code == "broken-rule"
 
 
-def test_a_checkpoint_of_a_version_that_was_let_go_is_refused(
+def test_a_checkpoint_of_a_pruned_version_is_refused(
     outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 5)
@@ -159,16 +159,16 @@ def test_a_checkpoint_of_a_version_that_was_let_go_is_refused(
 
 
 def test_a_checkpoint_survives_a_restart(
-    stage: BrokerHarness, outer: FakeClient, worker: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+    broker: BrokerHarness, outer: FakeClient, worker: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
     checkpoint(outer, 1)
-    stage.restart()
+    broker.restart()
     worker.join()
-    assert way(worker, None) == (1, 1)
+    assert update_chain(worker, None) == (1, 1)
 
 
-def test_commits_wait_for_a_checkpoint_before_nobody_could_join_any_more(
+def test_a_commit_needs_a_checkpoint_when_the_update_chain_is_full(
     outer: FakeClient,
     advance: Advance,
     offered: Make,
@@ -189,8 +189,8 @@ def test_commits_wait_for_a_checkpoint_before_nobody_could_join_any_more(
 # ---------------------------------------------------------------------------------------------------------- retention
 
 
-def test_everything_is_kept_until_a_checkpoint_covers_it_and_so_many_versions_more(
-    stage: BrokerHarness,
+def test_versions_are_kept_until_an_old_enough_checkpoint_covers_them(
+    broker: BrokerHarness,
     worker: FakeClient,
     outer: FakeClient,
     advance: Advance,
@@ -198,36 +198,36 @@ def test_everything_is_kept_until_a_checkpoint_covers_it_and_so_many_versions_mo
     payload: Payload,
 ) -> None:
     advance(0, 5)
-    assert kept(stage, 5) == [1, 2, 3, 4, 5], "no checkpoint but version 0"
+    assert kept(broker, 5) == [1, 2, 3, 4, 5], "no checkpoint but version 0"
     checkpoint(outer, 4)
-    assert kept(stage, 5) == [1, 2, 3, 4, 5], "version 4 is not versions_kept = 3 old"
+    assert kept(broker, 5) == [1, 2, 3, 4, 5], "version 4 is not versions_kept = 3 old"
     advance(5, 7)
-    assert kept(stage, 7) == [4, 5, 6, 7]
-    consumed = [number for number in range(7) if blob_of(payload(worker, number)).digest in stage.blobs.blobs]
+    assert kept(broker, 7) == [4, 5, 6, 7]
+    consumed = [number for number in range(7) if blob_of(payload(worker, number)).digest in broker.blobs.blobs]
     assert consumed == [3, 4, 5, 6], "the contributions in them, too"
     advance(7, 9)
-    assert kept(stage, 9) == [4, 5, 6, 7, 8, 9], "there is no later checkpoint"
+    assert kept(broker, 9) == [4, 5, 6, 7, 8, 9], "there is no later checkpoint"
     checkpoint(outer, 6)
-    assert kept(stage, 9) == [6, 7, 8, 9]
-    assert blob_of(parameters(4)).digest not in stage.blobs.blobs
-    assert blob_of(parameters(6)).digest in stage.blobs.blobs
+    assert kept(broker, 9) == [6, 7, 8, 9]
+    assert blob_of(parameters(4)).digest not in broker.blobs.blobs
+    assert blob_of(parameters(6)).digest in broker.blobs.blobs
 
 
-def test_a_start_with_fewer_versions_to_keep_lets_go_of_the_others_without_a_new_one(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_a_lower_retention_limit_prunes_at_the_start(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
-    state = stage.router.state
+    state = broker.router.state
     few, state.settings = state.settings, state.settings.model_copy(update={"versions_kept": 100})
     advance(0, 7)
     checkpoint(outer, 4)
-    assert kept(stage, 7) == [1, 2, 3, 4, 5, 6, 7]
+    assert kept(broker, 7) == [1, 2, 3, 4, 5, 6, 7]
     state.settings = few
-    with stage.index.transaction():
-        stage.router.prune()
-    assert kept(stage, 7) == [4, 5, 6, 7]
+    with broker.index.transaction():
+        broker.router.prune()
+    assert kept(broker, 7) == [4, 5, 6, 7]
 
 
-def test_version_0_keeps_its_parameters_and_every_version_its_row(
+def test_pruning_keeps_version_0_and_all_metadata(
     outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 6)
@@ -240,33 +240,33 @@ def test_version_0_keeps_its_parameters_and_every_version_its_row(
     assert [info.parameters is not None for info in answer.versions] == [True, False, False, True] + [False] * 3
 
 
-def test_what_only_a_damaged_checkpoint_covers_is_kept(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_a_damaged_checkpoint_allows_no_pruning(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 4)
     checkpoint(outer, 2)
-    stage.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
+    broker.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
     assert isinstance(outer.fetch(blob_of(parameters(2))), Error)
     advance(4, 6)
-    assert kept(stage, 6) == [1, 2, 3, 4, 5, 6]
+    assert kept(broker, 6) == [1, 2, 3, 4, 5, 6]
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
     assert listing.checkpoint is not None
     assert listing.checkpoint.version == 0
     assert isinstance(checkpoint(outer, 2, state=b"made again"), Done)
-    assert kept(stage, 6) == [2, 3, 4, 5, 6]
-    assert blob_of(parameters(2)).digest not in stage.blobs.blobs
+    assert kept(broker, 6) == [2, 3, 4, 5, 6]
+    assert blob_of(parameters(2)).digest not in broker.blobs.blobs
 
 
-def test_the_origin_stands_in_for_no_damaged_checkpoint_once_what_follows_it_was_let_go(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_version_0_does_not_replace_a_damaged_checkpoint_after_pruning(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
-    """An outer that began there would miss a payload that nobody has damaged, and blame that."""
+    """An outer that started from version 0 would report a pruned payload as damaged."""
     advance(0, 4)
     checkpoint(outer, 2)
     advance(4, 6)
-    assert kept(stage, 6) == [2, 3, 4, 5, 6]
-    stage.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
+    assert kept(broker, 6) == [2, 3, 4, 5, 6]
+    broker.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
     assert isinstance(outer.fetch(blob_of(parameters(2))), Error)
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
@@ -274,44 +274,42 @@ def test_the_origin_stands_in_for_no_damaged_checkpoint_once_what_follows_it_was
     assert listing.checkpoint.version == 2
 
 
-def test_blobs_are_given_up_only_by_an_instruction_after_their_last_reference(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance
+def test_an_unreferenced_blob_is_deleted_after_a_delay(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance
 ) -> None:
     outer.send(Upload(blob=blob_of(b"spare")), b"spare")
     advance(0, 1)
-    stage.advance(stage.settings.flush_seconds)
-    assert blob_of(b"spare").digest in stage.blobs.blobs, "a message may still refer to it"
-    stage.advance(stage.settings.unused_blob_seconds)
-    assert blob_of(b"spare").digest not in stage.blobs.blobs
-    assert blob_of(update(1)).digest in stage.blobs.blobs
+    broker.advance(broker.settings.flush_seconds)
+    assert blob_of(b"spare").digest in broker.blobs.blobs, "a message may still refer to it"
+    broker.advance(broker.settings.unused_blob_seconds)
+    assert blob_of(b"spare").digest not in broker.blobs.blobs
+    assert blob_of(update(1)).digest in broker.blobs.blobs
 
 
 @pytest.mark.parametrize("jump", [86_400.0, -86_400.0])
-def test_a_clock_that_somebody_sets_gives_up_no_blob_that_a_commit_is_about_to_name(
-    stage: BrokerHarness, outer: FakeClient, jump: float
-) -> None:
+def test_a_clock_jump_does_not_expire_a_fresh_blob(broker: BrokerHarness, outer: FakeClient, jump: float) -> None:
     outer.send(Upload(blob=blob_of(b"spare")), b"spare")
-    stage.unix_at_zero += jump
-    stage.advance(stage.settings.flush_seconds)
-    stage.advance(stage.settings.unused_blob_seconds - 1 - stage.settings.flush_seconds)
-    assert blob_of(b"spare").digest in stage.blobs.blobs
+    broker.unix_at_zero += jump
+    broker.advance(broker.settings.flush_seconds)
+    broker.advance(broker.settings.unused_blob_seconds - 1 - broker.settings.flush_seconds)
+    assert blob_of(b"spare").digest in broker.blobs.blobs
     outer.join()
     assert isinstance(outer.ask(Upload(blob=blob_of(b"spare"))), Stored)
-    stage.advance(stage.settings.unused_blob_seconds - 1)
-    assert blob_of(b"spare").digest in stage.blobs.blobs, "whoever asked again is about to name it"
-    stage.advance(stage.settings.unused_blob_seconds)
-    assert blob_of(b"spare").digest not in stage.blobs.blobs
+    broker.advance(broker.settings.unused_blob_seconds - 1)
+    assert blob_of(b"spare").digest in broker.blobs.blobs, "a repeated upload renews the delay"
+    broker.advance(broker.settings.unused_blob_seconds)
+    assert blob_of(b"spare").digest not in broker.blobs.blobs
 
 
-def test_a_blob_that_is_here_is_not_sent_twice(outer: FakeClient) -> None:
+def test_a_stored_blob_is_not_sent_twice(outer: FakeClient) -> None:
     assert isinstance(outer.send(Upload(blob=blob_of(b"once")), b"once"), Stored)
     assert isinstance(outer.ask(Upload(blob=blob_of(b"once"))), Stored)
 
 
-# ---------------------------------------------------------------------------------------------------- ways to the head
+# ------------------------------------------------------------------------------------------------------- update chains
 
 
-def test_updates_lead_to_the_head_while_they_are_fewer_bytes(worker: FakeClient, advance: Advance) -> None:
+def test_updates_are_sent_while_smaller_than_a_snapshot(worker: FakeClient, advance: Advance) -> None:
     advance(0, 3)
     reply = worker.ask(AskVersion(fragment=0, base_version=1))
     assert isinstance(reply, VersionReply)
@@ -320,15 +318,15 @@ def test_updates_lead_to_the_head_while_they_are_fewer_bytes(worker: FakeClient,
     assert worker.fetch(reply.updates[1]) == update(3)
 
 
-def test_a_joiner_begins_at_the_newest_checkpoint_and_follows_the_updates_from_there(
+def test_a_joiner_starts_from_the_newest_checkpoint(
     worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
-    assert way(worker, None) == (0, 2)
+    assert update_chain(worker, None) == (0, 2)
     for version in (1, 2):
         checkpoint(outer, version)
     advance(2, 5)
-    assert way(worker, None) == (2, 3)
+    assert update_chain(worker, None) == (2, 3)
     checkpoint(outer, 5)
     reply = worker.ask(AskVersion(fragment=0))
     assert isinstance(reply, VersionReply)
@@ -336,27 +334,27 @@ def test_a_joiner_begins_at_the_newest_checkpoint_and_follows_the_updates_from_t
     assert (reply.snapshot.version, reply.snapshot.parameters, reply.updates) == (5, blob_of(parameters(5)), ())
 
 
-def test_whoever_is_behind_what_is_kept_begins_at_a_checkpoint(
+def test_a_learner_behind_retention_gets_a_checkpoint(
     worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 7)
     checkpoint(outer, 3, state=b"large parameters " * 50)
-    assert way(worker, 1) == (3, 4)
-    assert way(worker, 2) == (2, 5)
+    assert update_chain(worker, 1) == (3, 4)
+    assert update_chain(worker, 2) == (2, 5)
 
 
-def test_a_chain_that_is_more_bytes_than_the_parameters_gives_way_to_them(
+def test_a_snapshot_replaces_a_larger_update_chain(
     worker: FakeClient, outer: FakeClient, offered: Make, commit_of: MakeCommit, checkpoint: MakeCheckpoint
 ) -> None:
     data = b"an update as large as the parameters" * 100
     outer.send(Upload(blob=blob_of(data)), data)
     assert isinstance(outer.ask(commit_of([offered(0)], update=data)), Committed)
-    assert way(worker, 0) == (0, 1)
+    assert update_chain(worker, 0) == (0, 1)
     checkpoint(outer, 1)
-    assert way(worker, 0) == (1, 0)
+    assert update_chain(worker, 0) == (1, 0)
 
 
-def test_whoever_has_the_head_gets_only_the_row(worker: FakeClient, offered: Make) -> None:
+def test_a_learner_at_the_head_gets_only_its_row(worker: FakeClient, offered: Make) -> None:
     contribution = offered(0)
     reply = worker.ask(AskVersion(fragment=0, base_version=0))
     assert isinstance(reply, VersionReply)
@@ -365,63 +363,63 @@ def test_whoever_has_the_head_gets_only_the_row(worker: FakeClient, offered: Mak
     assert reply.row.id == contribution.id
 
 
-def test_a_base_that_the_store_never_had_is_refused(worker: FakeClient) -> None:
+def test_an_unknown_base_version_is_refused(worker: FakeClient) -> None:
     answer = worker.ask(AskVersion(fragment=0, base_version=7))
     assert isinstance(answer, Error)
     assert "replaced by an older one" in answer.text
 
 
-def test_a_damaged_update_is_gone_around_and_mended_by_sending_it_again(
-    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_a_damaged_update_is_bypassed_and_repaired_by_an_upload(
+    broker: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 2)
     checkpoint(outer, 2)
     damaged = blob_of(update(2))
-    stage.blobs.blobs[damaged.digest] = b"rotten!!!"
+    broker.blobs.blobs[damaged.digest] = b"rotten!!!"
     assert isinstance(worker.fetch(damaged), Error)
-    assert way(worker, 1) == (2, 0)
+    assert update_chain(worker, 1) == (2, 0)
     assert isinstance(outer.send(Upload(blob=damaged), update(2)), Stored)
-    assert way(worker, 1) == (1, 1)
+    assert update_chain(worker, 1) == (1, 1)
     assert worker.fetch(damaged) == update(2)
 
 
-def test_a_damaged_checkpoint_is_gone_around_by_an_older_one(
-    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
+def test_a_damaged_checkpoint_falls_back_to_an_older_one(
+    broker: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance, checkpoint: MakeCheckpoint
 ) -> None:
     advance(0, 3)
     checkpoint(outer, 2)
-    stage.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
+    broker.blobs.blobs[blob_of(parameters(2)).digest] = b"rotten"
     assert isinstance(worker.fetch(blob_of(parameters(2))), Error)
-    assert way(worker, None) == (0, 3)
+    assert update_chain(worker, None) == (0, 3)
     assert not is_cut_off(outer)
 
 
-def test_with_no_undamaged_way_the_asker_is_told_so_and_the_outer_too(
-    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance
+def test_a_broken_update_chain_is_reported_to_learner_and_outer(
+    broker: BrokerHarness, worker: FakeClient, outer: FakeClient, advance: Advance
 ) -> None:
     advance(0, 2)
-    stage.blobs.blobs[blob_of(update(2)).digest] = b"rotten"
+    broker.blobs.blobs[blob_of(update(2)).digest] = b"rotten"
     assert not is_cut_off(outer)
     assert isinstance(worker.fetch(blob_of(update(2))), Error)
     assert is_cut_off(outer)
     answer = worker.ask(AskVersion(fragment=0))
     assert isinstance(answer, Error)
     assert "no intact update chain" in answer.text
-    assert way(worker, 2) == (2, 0)
+    assert update_chain(worker, 2) == (2, 0)
 
 
 # ------------------------------------------------------------------------------------------------------------- buffers
 
 
-def test_a_fragment_of_buffers_is_merged_like_the_others_and_takes_part_in_no_mean(
-    empty_stage: BrokerHarness, record: RunRecord, contribute: Make, payload: Payload, commit_of: MakeCommit
+def test_a_buffer_fragment_is_merged_but_excluded_from_the_token_mean(
+    empty_broker: BrokerHarness, record: RunRecord, contribute: Make, payload: Payload, commit_of: MakeCommit
 ) -> None:
     specs = [*Manifest.from_text(record.manifest).tensors, TensorSpec("c", (2,), "float32", "buffer_average")]
     manifest = Manifest.build(specs, {}, 2)
     changes = {"manifest_digest": manifest.digest, "manifest": manifest.to_text()}
-    worker, outer = empty_stage.member("worker", "us-1"), empty_stage.member("outer", "outer-1")
-    for member in (worker, outer):
-        member.join()
+    worker, outer = empty_broker.client("worker", "us-1"), empty_broker.client("outer", "outer-1")
+    for client in (worker, outer):
+        client.join()
     worker.send(Upload(blob=blob_of(b"zero")), b"zero")
     first = VersionInfo(fragment=0, version=0, parameters_digest="0" * 64, parameters=blob_of(b"zero"))
     infos = tuple(first.model_copy(update={"fragment": fragment}) for fragment in range(3))
@@ -437,7 +435,7 @@ def test_a_fragment_of_buffers_is_merged_like_the_others_and_takes_part_in_no_me
         worker.send(Offer(contribution=contribution), payload(worker, 0))
         commit = commit_of([contribution], fragment=fragment, commit_id=f"{fragment:016x}")
         assert isinstance(outer.ask(commit), Committed)
-    status = empty_stage.member("operator", "me").ask(AskStatus())
+    status = empty_broker.client("operator", "me").ask(AskStatus())
     assert isinstance(status, Status)
     assert [info.version for info in status.fragments] == [1, 0, 1]
     assert (status.totals.tokens_merged, status.progress) == (50.0, 0.05), "the mean over fragments 0 and 1"

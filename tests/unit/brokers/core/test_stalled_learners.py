@@ -11,21 +11,21 @@ STEPPED = HUNG.changed(steps=6)
 IDLE = Progress(is_draining=True, unmerged=((0, 0), (0, 0)))
 
 
-def beat(stage, worker, report, seconds):
+def send_heartbeats(broker, worker, report, seconds):
     """Repeat one report for this long."""
     for _ in range(int(seconds) // 5 + 1):
         worker.ask(report)
-        stage.advance(5.0)
+        broker.advance(5.0)
 
 
-def joined(stage, role="worker"):
-    member = stage.member(role, "peer", "c1" * 8)
-    member.join()
-    return member
+def joined(broker, role="worker"):
+    client = broker.client(role, "peer", "c1" * 8)
+    client.join()
+    return client
 
 
-def quorum(stage):
-    return able_learners(joined(stage, "outer").ask(List(fragment=0)).learners, ())
+def quorum(broker):
+    return able_learners(joined(broker, "outer").ask(List(fragment=0)).learners, ())
 
 
 def alerts(worker):
@@ -37,58 +37,58 @@ def alerts(worker):
     [(HUNG, 10), (HUNG.changed(step_seconds=30.0), 300), (Progress(), FIRST_STEP_SECONDS_MAX)],
     ids=["short steps", "long steps", "first step"],
 )
-def test_a_hung_learner_leaves_the_quorum_until_it_steps(stage, worker, report, limit):
-    beat(stage, worker, report, limit)
-    assert (quorum(stage), alerts(worker)) == ({"us-1"}, [])
-    beat(stage, worker, report, 5)
-    assert (quorum(stage), alerts(worker)) == (set(), [("learner.stalled", "us-1")])
-    beat(stage, worker, STEPPED, 0)
-    assert (quorum(stage), alerts(worker)) == ({"us-1"}, [])
-    assert [stage.events().count(name) for name in ("learner.stalled", "learner.resumed")] == [1, 1]
+def test_a_hung_learner_leaves_the_quorum_until_it_steps(broker, worker, report, limit):
+    send_heartbeats(broker, worker, report, limit)
+    assert (quorum(broker), alerts(worker)) == ({"us-1"}, [])
+    send_heartbeats(broker, worker, report, 5)
+    assert (quorum(broker), alerts(worker)) == (set(), [("learner.stalled", "us-1")])
+    send_heartbeats(broker, worker, STEPPED, 0)
+    assert (quorum(broker), alerts(worker)) == ({"us-1"}, [])
+    assert [broker.events().count(name) for name in ("learner.stalled", "learner.resumed")] == [1, 1]
 
 
-def test_a_flushing_learner_may_idle(stage, worker):
-    beat(stage, worker, HUNG.changed(is_draining=True), 100)
-    beat(stage, worker, HUNG, 0)
-    assert "learner.stalled" not in stage.events()
+def test_a_flushing_learner_may_idle(broker, worker):
+    send_heartbeats(broker, worker, HUNG.changed(is_draining=True), 100)
+    send_heartbeats(broker, worker, HUNG, 0)
+    assert "learner.stalled" not in broker.events()
 
 
-def test_a_network_outage_is_no_stall(stage, worker):
+def test_a_network_outage_is_no_stall(broker, worker):
     worker.ask(HUNG)
-    stage.advance(30.0)
-    beat(stage, worker, HUNG, 0)
-    assert "learner.stalled" not in stage.events()
+    broker.advance(30.0)
+    send_heartbeats(broker, worker, HUNG, 0)
+    assert "learner.stalled" not in broker.events()
 
 
-def test_a_deterministic_learner_may_wait_for_a_version(stage, worker, record):
+def test_a_deterministic_learner_may_wait_for_a_version(broker, worker, record):
     sync = record.sync.model_copy(update={"is_deterministic": True})
-    stage.router.state._record = record.model_copy(update={"sync": sync})
-    beat(stage, worker, HUNG, 100)
-    assert quorum(stage) == {"us-1"}
+    broker.router.state._record = record.model_copy(update={"sync": sync})
+    send_heartbeats(broker, worker, HUNG, 100)
+    assert quorum(broker) == {"us-1"}
 
 
-def test_the_alert_ends_when_the_learner_leaves(stage, worker):
-    beat(stage, worker, HUNG, 15)
+def test_the_alert_ends_when_the_learner_leaves(broker, worker):
+    send_heartbeats(broker, worker, HUNG, 15)
     worker.ask(Leave())
-    stage.advance(1.0)
+    broker.advance(1.0)
     assert not alerts(worker)
-    assert "learner.resumed" not in stage.events()
+    assert "learner.resumed" not in broker.events()
 
 
-def test_peers_do_not_count_on_its_unmerged_tokens(stage, worker):
-    beat(stage, worker, HUNG, 15)
-    peer = joined(stage)
+def test_peers_do_not_count_on_its_unmerged_tokens(broker, worker):
+    send_heartbeats(broker, worker, HUNG, 15)
+    peer = joined(broker)
     workload = peer.ask(IDLE).workload
     assert (workload.tokens_peers, workload.num_training) == (0, 0)
     worker.ask(STEPPED)
     assert peer.ask(IDLE).workload.tokens_peers == 100
 
 
-def test_it_keeps_its_shards_until_a_peer_has_read_all_others(stage, worker):
+def test_it_keeps_its_shards_until_a_peer_has_read_all_others(broker, worker):
     ask = Shards(num_wanted=1, num_shards=2)
     assert worker.ask(ask).shards == {0: 0}
-    beat(stage, worker, HUNG, 15)
-    peer = joined(stage)
+    send_heartbeats(broker, worker, HUNG, 15)
+    peer = joined(broker)
     assert peer.ask(ask).shards == {1: 0}
     peer.ask(IDLE)
     assert peer.ask(ask.changed(returned={1: 9})).shards == {0: 0}
@@ -96,7 +96,7 @@ def test_it_keeps_its_shards_until_a_peer_has_read_all_others(stage, worker):
     assert worker.ask(STEPPED).has_lost_shards
 
 
-def test_a_newcomer_gets_its_shards_if_none_is_free(stage, worker):
-    worker.ask(Shards(num_wanted=stage.settings.num_shards))
-    beat(stage, worker, HUNG, 15)
-    assert joined(stage).ask(Shards(num_wanted=1)).shards == {0: 0}
+def test_a_newcomer_gets_its_shards_if_none_is_free(broker, worker):
+    worker.ask(Shards(num_wanted=broker.settings.num_shards))
+    send_heartbeats(broker, worker, HUNG, 15)
+    assert joined(broker).ask(Shards(num_wanted=1)).shards == {0: 0}

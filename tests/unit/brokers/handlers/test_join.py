@@ -39,31 +39,31 @@ from support.broker_harness import BrokerHarness, FakeClient, blob_of
 Initialise = Callable[[FakeClient], Initialised]
 
 
-def test_the_first_worker_is_welcomed_without_a_record(empty_stage: BrokerHarness) -> None:
-    answer = empty_stage.member("worker", "us-1").join()
+def test_the_first_worker_is_welcomed_without_a_record(empty_broker: BrokerHarness) -> None:
+    answer = empty_broker.client("worker", "us-1").join()
     assert isinstance(answer, Welcome)
     assert answer.run_record is None
     assert (answer.heads, answer.rows) == ((), ())
-    assert answer.limits == empty_stage.settings.limits
+    assert answer.limits == empty_broker.settings.limits
 
 
-def test_later_ones_receive_the_record_and_the_heads(stage: BrokerHarness, record: RunRecord) -> None:
-    answer = stage.member("worker", "us-1").join()
+def test_later_workers_receive_the_record_and_the_heads(broker: BrokerHarness, record: RunRecord) -> None:
+    answer = broker.client("worker", "us-1").join()
     assert isinstance(answer, Welcome)
     assert answer.run_record == record
     assert [(head.fragment, head.version) for head in answer.heads] == [(0, 0), (1, 0)]
 
 
-def test_an_operator_may_start_the_run_and_is_no_learner_for_that(
-    empty_stage: BrokerHarness, initialise: Initialise
+def test_an_operator_can_create_the_run_without_becoming_a_learner(
+    empty_broker: BrokerHarness, initialise: Initialise
 ) -> None:
-    operator = empty_stage.member("operator", "init-1")
+    operator = empty_broker.client("operator", "init-1")
     operator.join()
     assert initialise(operator).is_mine
     status = operator.ask(AskStatus())
     assert isinstance(status, Status)
     assert (status.run, status.learners) == ("trial", ())
-    late = empty_stage.member("worker", "us-1")
+    late = empty_broker.client("worker", "us-1")
     late.join()
     assert not initialise(late).is_mine
 
@@ -79,22 +79,24 @@ def test_an_operator_may_start_the_run_and_is_no_learner_for_that(
         ({"stated": {"sync.colour": "red"}}, "settings", "no setting sync.colour"),
     ],
 )
-def test_who_differs_is_told_what_differs_and_changes_nothing(
-    stage: BrokerHarness, worker: FakeClient, fields: dict[str, object], code: str, word: str
+def test_a_mismatched_hello_is_refused_with_the_reason(
+    broker: BrokerHarness, worker: FakeClient, fields: dict[str, object], code: str, word: str
 ) -> None:
-    answer = stage.member("worker", "us-1", "a9" * 8).join(**fields)
+    answer = broker.client("worker", "us-1", "a9" * 8).join(**fields)
     assert isinstance(answer, Error)
     assert answer.code == code
     assert word in answer.text
-    assert stage.events()[-1] == "client.refused"
+    assert broker.events()[-1] == "client.refused"
     assert isinstance(worker.ask(AskHeads()), Heads), "the incarnation before it is still current"
 
 
-def test_a_wider_range_of_protocols_settles_on_a_common_one(stage: BrokerHarness) -> None:
-    answer = stage.member("worker", "us-1").join(protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR + 1, 5))
+def test_the_newest_common_protocol_is_chosen(broker: BrokerHarness) -> None:
+    answer = broker.client("worker", "us-1").join(
+        protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR + 1, 5)
+    )
     assert isinstance(answer, Welcome)
     assert answer.protocol == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-    older = stage.member("worker", "us-2").join(protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR, 0))
+    older = broker.client("worker", "us-2").join(protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR, 0))
     assert isinstance(older, Welcome)
     assert older.protocol == (PROTOCOL_MAJOR, 0)
 
@@ -106,23 +108,21 @@ def test_a_repeated_hello_keeps_the_session(worker: FakeClient) -> None:
     assert answer.new_session == session
 
 
-def test_who_says_hello_again_and_again_is_logged_once_until_it_has_left(empty_stage: BrokerHarness) -> None:
-    outer = empty_stage.member("outer", "outer-1")
+def test_a_repeated_hello_is_logged_once(empty_broker: BrokerHarness) -> None:
+    outer = empty_broker.client("outer", "outer-1")
     for _ in range(3):
         outer.join()
-        empty_stage.advance(5.0)
-    assert empty_stage.events().count("client.joined") == 1
+        empty_broker.advance(5.0)
+    assert empty_broker.events().count("client.joined") == 1
     outer.ask(Leave())
     outer.join()
-    assert empty_stage.events().count("client.joined") == 2
-    empty_stage.member("outer", "outer-1", "b2" * 8).join()
-    assert empty_stage.events().count("client.joined") == 3, "another incarnation is somebody else"
+    assert empty_broker.events().count("client.joined") == 2
+    empty_broker.client("outer", "outer-1", "b2" * 8).join()
+    assert empty_broker.events().count("client.joined") == 3, "a new incarnation is logged"
 
 
-def test_a_session_that_a_restarted_broker_forgot_is_asked_to_say_hello(
-    stage: BrokerHarness, worker: FakeClient
-) -> None:
-    stage.restart()
+def test_a_session_is_unknown_after_a_broker_restart(broker: BrokerHarness, worker: FakeClient) -> None:
+    broker.restart()
     answer = worker.ask(AskHeads())
     assert isinstance(answer, Error)
     assert answer.code == "unknown-session"
@@ -130,38 +130,38 @@ def test_a_session_that_a_restarted_broker_forgot_is_asked_to_say_hello(
     assert isinstance(worker.ask(AskHeads()), Heads)
 
 
-def test_an_idle_session_is_forgotten(stage: BrokerHarness, worker: FakeClient) -> None:
-    stage.advance(stage.settings.session_idle_seconds + 1)
+def test_an_idle_session_expires(broker: BrokerHarness, worker: FakeClient) -> None:
+    broker.advance(broker.settings.session_idle_seconds + 1)
     assert isinstance(worker.ask(AskHeads()), Error)
 
 
-def test_too_many_sessions_are_put_off(empty_stage: BrokerHarness) -> None:
-    empty_stage.router.state.sessions.num_max = 1
-    assert isinstance(empty_stage.member("worker", "us-1").join(), Welcome)
-    assert isinstance(empty_stage.member("worker", "us-2").join(), RetryAfter)
+def test_too_many_sessions_are_deferred(empty_broker: BrokerHarness) -> None:
+    empty_broker.router.state.sessions.num_max = 1
+    assert isinstance(empty_broker.client("worker", "us-1").join(), Welcome)
+    assert isinstance(empty_broker.client("worker", "us-2").join(), RetryAfter)
 
 
-def test_a_client_that_is_fenced_at_hello_ends(stage: BrokerHarness, worker: FakeClient) -> None:
-    stage.member("worker", worker.id, "a2" * 8).join()
+def test_a_client_fenced_at_hello_stops(broker: BrokerHarness, worker: FakeClient) -> None:
+    broker.client("worker", worker.id, "a2" * 8).join()
     client = Client(Hello(role="worker", id=worker.id, incarnation=worker.incarnation))
-    [said] = client.start(0.0)
-    answer = worker.ask(said.message)  # type: ignore[union-attr]
+    [sent] = client.start(0.0)
+    answer = worker.ask(sent.message)  # type: ignore[union-attr]
     assert isinstance(answer, Fenced)
-    [news] = client.handle(answer, 0.1)
-    assert isinstance(news, Refused)
-    assert news.code == "fenced"
+    [events] = client.handle(answer, 0.1)
+    assert isinstance(events, Refused)
+    assert events.code == "fenced"
 
 
-def test_operators_may_share_a_name(stage: BrokerHarness) -> None:
-    first, second = stage.member("operator", "me", "01" * 8), stage.member("operator", "me", "02" * 8)
+def test_operators_may_share_a_name(broker: BrokerHarness) -> None:
+    first, second = broker.client("operator", "me", "01" * 8), broker.client("operator", "me", "02" * 8)
     first.join()
     second.join()
     assert isinstance(first.ask(AskHeads()), Heads)
     assert isinstance(first.ask(AskVersion(fragment=0)), VersionReply)
 
 
-def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(stage: BrokerHarness) -> None:
-    worker, outer = stage.member("worker", "one", "01" * 8), stage.member("outer", "one", "02" * 8)
+def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(broker: BrokerHarness) -> None:
+    worker, outer = broker.client("worker", "one", "01" * 8), broker.client("outer", "one", "02" * 8)
     worker.join()
     outer.join()
     assert isinstance(worker.ask(Progress()), Alive)
@@ -170,10 +170,10 @@ def test_a_worker_and_an_outer_of_one_name_do_not_fence_each_other(stage: Broker
 # ---------------------------------------------------------------------------------------------------------------- INIT
 
 
-def test_the_first_init_makes_the_run_and_later_ones_learn_that_it_exists(
-    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init, record: RunRecord
+def test_only_the_first_init_creates_the_run(
+    empty_broker: BrokerHarness, initialise: Initialise, first_init: Init, record: RunRecord
 ) -> None:
-    first, second = empty_stage.member("worker", "us-1"), empty_stage.member("worker", "us-2")
+    first, second = empty_broker.client("worker", "us-1"), empty_broker.client("worker", "us-2")
     first.join()
     second.join()
     assert initialise(first).is_mine
@@ -184,16 +184,16 @@ def test_the_first_init_makes_the_run_and_later_ones_learn_that_it_exists(
     welcome = second.join()
     assert isinstance(welcome, Welcome)
     assert welcome.run_record == record
-    assert [hint.kind for hint in empty_stage.hints] == ["initialised"]
+    assert [one.kind for one in empty_broker.notifications] == ["initialised"]
 
 
-def test_a_repeated_init_is_still_its_writers(
-    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init
+def test_a_repeated_init_recognises_its_sender(
+    empty_broker: BrokerHarness, initialise: Initialise, first_init: Init
 ) -> None:
-    first = empty_stage.member("worker", "us-1")
+    first = empty_broker.client("worker", "us-1")
     first.join()
     initialise(first)
-    empty_stage.restart()
+    empty_broker.restart()
     first.join()
     answer = first.ask(first_init)
     assert isinstance(answer, Initialised)
@@ -221,22 +221,22 @@ def broken_inits(init: Init) -> dict[str, Init]:
     }
 
 
-def test_an_init_that_is_not_whole_makes_no_run(
-    empty_stage: BrokerHarness, initialise: Initialise, first_init: Init
+def test_an_incomplete_init_creates_no_run(
+    empty_broker: BrokerHarness, initialise: Initialise, first_init: Init
 ) -> None:
-    worker = empty_stage.member("worker", "us-1")
+    worker = empty_broker.client("worker", "us-1")
     worker.join()
     for name in ("parameters of fragment 0" * 40, "parameters of fragment 1" * 40):
         assert isinstance(worker.send(Upload(blob=blob_of(name.encode())), name.encode()), Stored)
     for what, init in broken_inits(first_init).items():
         answer = worker.ask(init)
         assert isinstance(answer, Error), what
-        assert empty_stage.index.heads() == [], what
+        assert empty_broker.index.heads() == [], what
     assert initialise(worker).is_mine
 
 
-def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: BrokerHarness) -> None:
-    worker = empty_stage.member("worker", "us-1")
+def test_versions_cannot_be_read_before_init(empty_broker: BrokerHarness) -> None:
+    worker = empty_broker.client("worker", "us-1")
     worker.join()
     answer = worker.ask(AskVersion(fragment=0))
     assert isinstance(answer, Error)
@@ -244,7 +244,7 @@ def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: BrokerHar
     assert isinstance(worker.ask(AskHeads()), Heads)
 
 
-# ------------------------------------------------------------------------------------------------- who may say what
+# ---------------------------------------------------------------------------------------------- message permissions
 
 
 @pytest.mark.parametrize(
@@ -257,45 +257,45 @@ def test_before_init_there_is_nothing_to_offer_or_to_read(empty_stage: BrokerHar
         ("worker", Hello, Channel.BULK),
     ],
 )
-def test_what_a_role_may_not_say_is_refused_by_name(
-    stage: BrokerHarness, first_init: Init, role: str, message: type[Message], channel: Channel
+def test_a_message_forbidden_to_a_role_is_refused_by_name(
+    broker: BrokerHarness, first_init: Init, role: str, message: type[Message], channel: Channel
 ) -> None:
-    member = stage.member(role, "some-1")  # type: ignore[arg-type]
-    welcome = member.join()
+    client = broker.client(role, "some-1")  # type: ignore[arg-type]
+    welcome = client.join()
     assert isinstance(welcome, Welcome)
     messages: dict[type[Message], Message] = {
         Welcome: welcome,
         Init: first_init,
         Upload: Upload(blob=blob_of(b"x")),
         AskHeads: AskHeads(),
-        Hello: Hello(role="worker", id="x", incarnation="ab" * 8, session=member.session),
+        Hello: Hello(role="worker", id="x", incarnation="ab" * 8, session=client.session),
     }
-    [answer] = member.say(messages[message], channel=channel)
+    [answer] = client.deliver(messages[message], channel=channel)
     assert isinstance(answer.message, Error)
     assert answer.message.code == "bad-message"
     assert message.__name__ in answer.message.text
-    assert stage.events()[-1] == "message.refused"
+    assert broker.events()[-1] == "message.refused"
 
 
-def test_a_learner_that_left_is_not_revived_by_a_late_message(stage: BrokerHarness, worker: FakeClient) -> None:
+def test_a_learner_that_left_is_not_revived_by_a_late_message(broker: BrokerHarness, worker: FakeClient) -> None:
     assert isinstance(worker.ask(Leave()), Done)
     assert isinstance(worker.ask(Progress(tokens=5)), Alive)
     assert isinstance(worker.ask(Leave()), Done)
-    [info] = [info for info in stage.router.state.membership.infos() if info.learner == worker.id]
+    [info] = [info for info in broker.router.state.membership.infos() if info.learner == worker.id]
     assert not info.is_live
-    assert stage.events().count("client.left") == 1
+    assert broker.events().count("client.left") == 1
 
 
-def test_a_client_may_have_so_many_uploads_and_not_more(empty_stage: BrokerHarness) -> None:
-    worker = empty_stage.member("worker", "us-1")
+def test_uploads_per_client_are_bounded(empty_broker: BrokerHarness) -> None:
+    worker = empty_broker.client("worker", "us-1")
     worker.join()
-    most = empty_stage.settings.uploads_per_client_max
+    most = empty_broker.settings.uploads_per_client_max
     answers = [worker.ask(Upload(blob=blob_of(str(number).encode()))) for number in range(most + 1)]
     assert [type(answer) for answer in answers] == [Grant] * most + [RetryAfter]
 
 
-def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: BrokerHarness) -> None:
-    answer = stage.member("worker", "us-1").join(stated={"sync.merge_rule": "x" * 4000})
+def test_a_refusal_of_a_very_long_setting_still_fits_its_message(broker: BrokerHarness) -> None:
+    answer = broker.client("worker", "us-1").join(stated={"sync.merge_rule": "x" * 4000})
     assert isinstance(answer, Error)
     assert answer.code == "settings"
 
@@ -309,13 +309,13 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(stage: BrokerHa
         ("bounded-influence", {"outer", "worker", "relay", "evaluator", "operator"}),
     ],
 )
-def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_stage, first_init, initialise, feature, roles, role):
-    founder = empty_stage.member("worker", "founder")
-    founder.join()
+def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_broker, first_init, initialise, feature, roles, role):
+    creator = empty_broker.client("worker", "founder")
+    creator.join()
     object.__setattr__(first_init.run_record, "features", (feature,))
-    initialise(founder)
+    initialise(creator)
     for fields in ({}, {"protocol_max": (3, 1)}):  # a 3.0 client, and a newer one behind a 3.0 relay
-        answer = empty_stage.member(role, "old").join(**fields)
+        answer = empty_broker.client(role, "old").join(**fields)
         if role in roles:
             assert answer.code == "protocol"
             assert feature in answer.text
@@ -323,4 +323,4 @@ def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_stage, first_i
             assert isinstance(answer, Welcome)
     [sent] = Client(Hello(role=role, id="new", incarnation="ab" * 8)).start(0.0)
     assert sent.message.protocol_max == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-    assert empty_stage.member(role, "new").join(features=sent.message.features).run_record.features == (feature,)
+    assert empty_broker.client(role, "new").join(features=sent.message.features).run_record.features == (feature,)

@@ -36,7 +36,7 @@ MakeCommit = Callable[..., Commit]
 
 
 def test_a_commit_makes_the_next_version_and_settles_its_rows(
-    stage: BrokerHarness, worker: FakeClient, outer: FakeClient, offered: Make, merge: Merge
+    broker: BrokerHarness, worker: FakeClient, outer: FakeClient, offered: Make, merge: Merge
 ) -> None:
     contribution = offered(0)
     answer = merge(outer, [contribution])
@@ -47,19 +47,19 @@ def test_a_commit_makes_the_next_version_and_settles_its_rows(
     assert reply.head.tokens_total == 100
     assert reply.row is not None
     assert (reply.row.id, reply.row.state, reply.row.settled_in) == (contribution.id, "merged", 1)
-    assert [hint.kind for hint in stage.hints[-2:]] == ["contribution", "version"]
-    assert stage.events()[-1] == "round.committed"
+    assert [one.kind for one in broker.notifications[-2:]] == ["contribution", "version"]
+    assert broker.events()[-1] == "round.committed"
 
 
-def test_a_commit_repeated_after_a_lost_answer_is_told_that_it_holds(
-    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
+def test_a_repeated_commit_is_acknowledged(
+    broker: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     outer.send(Upload(blob=blob_of(b"update")), b"update")
     commit = commit_of([offered(0)])
     assert isinstance(outer.ask(commit), Committed)
-    newer = stage.member("outer", "outer-2")
+    newer = broker.client("outer", "outer-2")
     newer.join()
-    stage.advance(stage.settings.outer_lease_seconds)
+    broker.advance(broker.settings.outer_lease_seconds)
     newer.ask(Lease(fragments=(0,)))
     again = outer.ask(commit)
     assert isinstance(again, Committed)
@@ -76,7 +76,7 @@ def test_a_commit_on_an_old_head_is_stale(
 
 
 def test_a_commit_that_consumes_a_settled_row_is_stale(
-    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
+    broker: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     contribution = offered(0)
     rejection = Rejection(id=contribution.id, reason="not finite")
@@ -87,9 +87,7 @@ def test_a_commit_that_consumes_a_settled_row_is_stale(
     assert "rejected" in answer.reason
 
 
-def test_a_commit_whose_recipe_names_other_bytes_is_stale(
-    outer: FakeClient, offered: Make, commit_of: MakeCommit
-) -> None:
+def test_a_commit_with_a_wrong_input_digest_is_stale(outer: FakeClient, offered: Make, commit_of: MakeCommit) -> None:
     contribution = offered(0)
     other = contribution.model_copy(update={"blob": blob_of(b"other bytes")})
     outer.send(Upload(blob=blob_of(b"update")), b"update")
@@ -110,12 +108,12 @@ def test_a_commit_that_consumes_a_replaced_row_is_stale(
 
 
 def test_a_commit_of_an_old_epoch_is_fenced(
-    stage: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
+    broker: BrokerHarness, outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     contribution = offered(0)
-    second = stage.member("outer", "outer-2")
+    second = broker.client("outer", "outer-2")
     second.join()
-    stage.advance(stage.settings.outer_lease_seconds)
+    broker.advance(broker.settings.outer_lease_seconds)
     assert second.ask(Lease(fragments=(0, 1))) == Leased(request=2, epochs={0: 2, 1: 2}, lease_seconds=3.0)
     for message in (commit_of([contribution]), Settle(fragment=0, epoch=1, rejections=())):
         answer = outer.ask(message)
@@ -124,17 +122,17 @@ def test_a_commit_of_an_old_epoch_is_fenced(
 
 
 def test_a_commit_without_a_lease_is_refused(
-    stage: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload, commit_of: MakeCommit
+    broker: BrokerHarness, worker: FakeClient, contribute: Make, payload: Payload, commit_of: MakeCommit
 ) -> None:
     contribution = contribute(worker, 0)
     worker.send(Offer(contribution=contribution), payload(worker, 0))
-    outer = stage.member("outer", "outer-1")
+    outer = broker.client("outer", "outer-1")
     outer.join()
     for message in (commit_of([contribution], epoch=0), Settle(fragment=0, epoch=0, rejections=())):
         answer = outer.ask(message)
         assert isinstance(answer, Error)
         assert answer.code == "broken-rule"
-    assert stage.index.head(0).version == 0  # type: ignore[union-attr]
+    assert broker.index.head(0).version == 0  # type: ignore[union-attr]
 
 
 def test_a_commit_whose_blobs_are_not_stored_is_refused(
@@ -145,7 +143,7 @@ def test_a_commit_whose_blobs_are_not_stored_is_refused(
     assert answer.code == "not-found"
 
 
-def test_a_commit_of_nothing_or_of_one_learner_twice_is_refused(
+def test_a_commit_with_no_or_duplicate_inputs_is_refused(
     outer: FakeClient, offered: Make, commit_of: MakeCommit
 ) -> None:
     contribution = offered(0)
@@ -155,22 +153,22 @@ def test_a_commit_of_nothing_or_of_one_learner_twice_is_refused(
         assert answer.code == "broken-rule"
 
 
-def test_a_repeated_settle_changes_nothing(stage: BrokerHarness, outer: FakeClient, offered: Make) -> None:
+def test_a_repeated_settle_changes_nothing(broker: BrokerHarness, outer: FakeClient, offered: Make) -> None:
     settle = Settle(fragment=0, epoch=1, rejections=(Rejection(id=offered(0).id, reason="too large"),))
     assert isinstance(outer.ask(settle), Settled)
     assert isinstance(outer.ask(settle), Settled)
-    assert stage.index.counter(ledger.REJECTED_COUNTER) == 1
-    assert [hint.kind for hint in stage.hints].count("settled") == 1
+    assert broker.index.counter(ledger.REJECTED_COUNTER) == 1
+    assert [one.kind for one in broker.notifications].count("settled") == 1
 
 
-def test_a_listing_has_everything_pending_in_sorted_order(
-    stage: BrokerHarness, outer: FakeClient, worker: FakeClient, contribute: Make, payload: Payload
+def test_a_listing_has_all_pending_contributions_in_order(
+    broker: BrokerHarness, outer: FakeClient, worker: FakeClient, contribute: Make, payload: Payload
 ) -> None:
     names = ("eu-2", "eu-1", "us-9")
     for name in names:
-        member = stage.member("worker", name)
-        member.join()
-        member.send(Offer(contribution=contribute(member, 0)), payload(member, 0))
+        client = broker.client("worker", name)
+        client.join()
+        client.send(Offer(contribution=contribute(client, 0)), payload(client, 0))
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
     assert listing.head.version == 0
@@ -178,8 +176,8 @@ def test_a_listing_has_everything_pending_in_sorted_order(
     assert {info.learner for info in listing.learners if info.is_live} == {*names, "us-1", "founder"}
 
 
-def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_comes_later(
-    stage: BrokerHarness,
+def test_a_truncated_listing_has_the_oldest_bases_first(
+    broker: BrokerHarness,
     outer: FakeClient,
     offered: Make,
     contribute: Make,
@@ -189,9 +187,9 @@ def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_come
 ) -> None:
     merge(outer, [offered(0)])
     for name, base in (("eu-1", 1), ("eu-2", 0), ("us-9", 0)):
-        member = stage.member("worker", name)
-        member.join()
-        member.send(Offer(contribution=contribute(member, 0, base=base)), payload(member, 0))
+        client = broker.client("worker", name)
+        client.join()
+        client.send(Offer(contribution=contribute(client, 0, base=base)), payload(client, 0))
     monkeypatch.setattr(ledger, "LISTING_BYTES_MAX", 2 * ledger.CONTRIBUTION_BYTES_MAX)
     listing = outer.ask(List(fragment=0))
     assert isinstance(listing, Listing)
@@ -202,42 +200,42 @@ def test_a_listing_that_would_be_too_long_has_the_oldest_bases_and_the_rest_come
     assert [one.id.learner for one in after.pending] == ["eu-1"]
 
 
-def test_a_lease_is_renewed_with_its_epoch_and_withheld_from_others(stage: BrokerHarness, outer: FakeClient) -> None:
-    other = stage.member("outer", "outer-2")
+def test_a_lease_is_renewed_with_its_epoch_and_withheld_from_others(broker: BrokerHarness, outer: FakeClient) -> None:
+    other = broker.client("outer", "outer-2")
     other.join()
     for _ in range(5):
-        stage.advance(2.0)
+        broker.advance(2.0)
         mine, theirs = outer.ask(Lease(fragments=(0, 1))), other.ask(Lease(fragments=(0, 1)))
         assert isinstance(mine, Leased)
         assert isinstance(theirs, Leased)
         assert (mine.epochs, theirs.epochs) == ({0: 1, 1: 1}, {})
 
 
-def test_a_lease_held_before_a_restart_continues_for_one_lease_time(stage: BrokerHarness, outer: FakeClient) -> None:
-    stage.advance(100.0)
-    stage.restart()
-    other = stage.member("outer", "outer-2")
+def test_a_lease_held_before_a_restart_continues_for_one_lease_time(broker: BrokerHarness, outer: FakeClient) -> None:
+    broker.advance(100.0)
+    broker.restart()
+    other = broker.client("outer", "outer-2")
     other.join()
     assert other.ask(Lease(fragments=(0,))).epochs == {}  # type: ignore[attr-defined]
-    stage.advance(stage.settings.outer_lease_seconds)
+    broker.advance(broker.settings.outer_lease_seconds)
     assert other.ask(Lease(fragments=(0,))).epochs == {0: 2}  # type: ignore[attr-defined]
 
 
-def test_a_restarted_outer_is_another_holder(stage: BrokerHarness, outer: FakeClient) -> None:
-    again = stage.member("outer", "outer-1", "b2" * 8)
+def test_a_restarted_outer_is_another_holder(broker: BrokerHarness, outer: FakeClient) -> None:
+    again = broker.client("outer", "outer-1", "b2" * 8)
     again.join()
     assert isinstance(outer.ask(Lease(fragments=(0,))), Fenced)
-    stage.advance(stage.settings.outer_lease_seconds)
+    broker.advance(broker.settings.outer_lease_seconds)
     assert again.ask(Lease(fragments=(0,))).epochs == {0: 2}  # type: ignore[attr-defined]
 
 
-def test_an_outer_that_leaves_frees_its_fragments_at_once(stage: BrokerHarness, outer: FakeClient) -> None:
+def test_an_outer_that_leaves_frees_its_fragments_at_once(broker: BrokerHarness, outer: FakeClient) -> None:
     outer.ask(Leave())
-    stage.restart()
-    other = stage.member("outer", "outer-2")
+    broker.restart()
+    other = broker.client("outer", "outer-2")
     other.join()
     assert other.ask(Lease(fragments=(0, 1))).epochs == {0: 2, 1: 2}  # type: ignore[attr-defined]
 
 
-def test_fragments_that_the_run_does_not_have_are_not_leased(outer: FakeClient) -> None:
+def test_unknown_fragments_are_not_leased(outer: FakeClient) -> None:
     assert outer.ask(Lease(fragments=(1, 2, 4000))).epochs == {1: 1}  # type: ignore[attr-defined]

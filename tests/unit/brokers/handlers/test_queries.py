@@ -39,80 +39,80 @@ def big(outer: FakeClient) -> bytes:
 
 
 def test_a_blob_comes_in_chunks_with_credit(worker: FakeClient, big: bytes) -> None:
-    first = worker.say(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
+    first = worker.deliver(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
     assert [send.message for send in first] == [Chunk(transfer=9, offset=0), Chunk(transfer=9, offset=4096)]
-    [third] = worker.say(Credit(transfer=9, offset=4096), channel=Channel.BULK)
+    [third] = worker.deliver(Credit(transfer=9, offset=4096), channel=Channel.BULK)
     assert third.message == Chunk(transfer=9, offset=8192)
     assert worker.fetch(blob_of(big)) == big
 
 
-def test_credit_that_repeats_or_runs_ahead_brings_nothing(worker: FakeClient, big: bytes) -> None:
-    worker.say(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
+def test_repeated_or_premature_credit_is_ignored(worker: FakeClient, big: bytes) -> None:
+    worker.deliver(Fetch(transfer=9, digest=blob_of(big).digest), channel=Channel.BULK)
     for offset in (0, 8193, 10**9):
-        assert worker.say(Credit(transfer=9, offset=offset), channel=Channel.BULK) == []
+        assert worker.deliver(Credit(transfer=9, offset=offset), channel=Channel.BULK) == []
 
 
-def test_a_fetch_resumes_and_one_number_is_one_transfer(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
+def test_a_repeated_fetch_resumes_the_transfer(broker: BrokerHarness, worker: FakeClient, big: bytes) -> None:
     digest = blob_of(big).digest
-    worker.say(Fetch(transfer=9, digest=digest), channel=Channel.BULK)
-    resumed = worker.say(Fetch(transfer=9, digest=digest, offset=20_480), channel=Channel.BULK)
+    worker.deliver(Fetch(transfer=9, digest=digest), channel=Channel.BULK)
+    resumed = worker.deliver(Fetch(transfer=9, digest=digest, offset=20_480), channel=Channel.BULK)
     assert [send.message for send in resumed] == [Chunk(transfer=9, offset=20_480), Chunk(transfer=9, offset=24_576)]
     assert b"".join(bytes(send.payload or b"") for send in resumed) == big[20_480:]
-    assert stage.hear(ChunkRead(1, 0, b"stale")) == [], "reads for the first one are nobody's"
+    assert broker.handle(ChunkRead(1, 0, b"stale")) == [], "reads of the replaced fetch are dropped"
 
 
-def test_what_is_not_there_is_said(worker: FakeClient, big: bytes) -> None:
+def test_a_missing_blob_or_bad_offset_is_an_error(worker: FakeClient, big: bytes) -> None:
     answer = worker.fetch(blob_of(b"unknown"))
     assert isinstance(answer, Error)
     assert answer.code == "not-found"
-    [beyond] = worker.say(Fetch(transfer=3, digest=blob_of(big).digest, offset=len(big) + 1), channel=Channel.BULK)
+    [beyond] = worker.deliver(Fetch(transfer=3, digest=blob_of(big).digest, offset=len(big) + 1), channel=Channel.BULK)
     assert isinstance(beyond.message, Error)
 
 
-def test_a_corrupt_blob_is_reported_and_nothing_else_is_touched(
-    stage: BrokerHarness, worker: FakeClient, big: bytes
+def test_a_corrupt_blob_is_reported_and_nothing_is_deleted(
+    broker: BrokerHarness, worker: FakeClient, big: bytes
 ) -> None:
-    before = dict(stage.blobs.blobs)
+    before = dict(broker.blobs.blobs)
     digest = blob_of(big).digest
-    stage.blobs.blobs[digest] = b"\x01" + big[1:]
+    broker.blobs.blobs[digest] = b"\x01" + big[1:]
     answer = worker.fetch(blob_of(big))
     assert isinstance(answer, Error)
     assert answer.code == "damaged"
-    assert stage.events()[-1] == "blob.corrupt"
-    assert stage.blobs.blobs.keys() == before.keys()
-    assert stage.hear(ReadFailed(1, "damaged", "again")) == []
+    assert broker.events()[-1] == "blob.corrupt"
+    assert broker.blobs.blobs.keys() == before.keys()
+    assert broker.handle(ReadFailed(1, "damaged", "again")) == []
 
 
-def test_a_fetch_that_begins_anew_has_the_blob_checked(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
-    """Whoever begins anew found that the bytes do not have their digest."""
-    stage.is_disk_slow = True
+def test_a_restarted_fetch_verifies_the_blob(broker: BrokerHarness, worker: FakeClient, big: bytes) -> None:
+    """A client restarts a fetch when the bytes did not match their digest."""
+    broker.is_disk_slow = True
     fetch = Fetch(transfer=9, digest=blob_of(big).digest)
-    worker.say(fetch, channel=Channel.BULK)
-    assert [order.is_suspect for order in stage.waiting] == [False, False]
-    worker.say(fetch, channel=Channel.BULK)
-    assert [order.is_suspect for order in stage.waiting[2:]] == [True, False]
-    worker.say(fetch.model_copy(update={"offset": 4096}), channel=Channel.BULK)
-    assert [order.is_suspect for order in stage.waiting[4:]] == [False, False]
+    worker.deliver(fetch, channel=Channel.BULK)
+    assert [instruction.is_suspect for instruction in broker.waiting] == [False, False]
+    worker.deliver(fetch, channel=Channel.BULK)
+    assert [instruction.is_suspect for instruction in broker.waiting[2:]] == [True, False]
+    worker.deliver(fetch.model_copy(update={"offset": 4096}), channel=Channel.BULK)
+    assert [instruction.is_suspect for instruction in broker.waiting[4:]] == [False, False]
 
 
-def test_fetches_of_one_client_are_bounded(stage: BrokerHarness, worker: FakeClient, big: bytes) -> None:
-    most = stage.settings.downloads_per_client_max
+def test_fetches_of_one_client_are_bounded(broker: BrokerHarness, worker: FakeClient, big: bytes) -> None:
+    most = broker.settings.downloads_per_client_max
     fetches = [Fetch(transfer=number, digest=blob_of(big).digest) for number in range(1, most + 2)]
-    answers = [worker.say(fetch, channel=Channel.BULK) for fetch in fetches]
+    answers = [worker.deliver(fetch, channel=Channel.BULK) for fetch in fetches]
     assert isinstance(answers[-1][0].message, RetryAfter)
-    stage.advance(stage.settings.upload_idle_seconds + 1)
+    broker.advance(broker.settings.upload_idle_seconds + 1)
     worker.join()
     assert worker.fetch(blob_of(big)) == big
 
 
-def test_status_needs_no_session_and_no_run(empty_stage: BrokerHarness) -> None:
-    answer = empty_stage.member("operator", "me").ask(AskStatus())
+def test_status_needs_no_session_and_no_run(empty_broker: BrokerHarness) -> None:
+    answer = empty_broker.client("operator", "me").ask(AskStatus())
     assert isinstance(answer, Status)
     assert (answer.run, answer.progress, answer.fragments) == ("", 0.0, ())
 
 
-def test_status_tells_what_the_run_has_done(
-    stage: BrokerHarness,
+def test_status_reports_the_run_totals(
+    broker: BrokerHarness,
     worker: FakeClient,
     outer: FakeClient,
     contribute: Callable[..., Contribution],
@@ -130,8 +130,8 @@ def test_status_tells_what_the_run_has_done(
     assert reply.snapshot is not None
     assert reply.snapshot.parameters is not None
     snapshot = worker.fetch(reply.snapshot.parameters)
-    stage.advance(stage.settings.flush_seconds)
-    status = stage.member("operator", "me").ask(AskStatus())
+    broker.advance(broker.settings.flush_seconds)
+    status = broker.client("operator", "me").ask(AskStatus())
     assert isinstance(status, Status)
     totals = status.totals
     assert (status.run, status.num_parameters) == ("trial", 7)
@@ -148,13 +148,13 @@ def test_status_tells_what_the_run_has_done(
     assert status.num_pending == {}
 
 
-def test_reports_are_kept_in_order_and_read_from_where_one_was(stage: BrokerHarness) -> None:
-    evaluator = stage.member("evaluator", "eval")
+def test_reports_are_read_in_order_from_an_offset(broker: BrokerHarness) -> None:
+    evaluator = broker.client("evaluator", "eval")
     evaluator.join()
     for value in (5.5, 4.5, 3.5):
         assert isinstance(evaluator.ask(Report(name="val_loss", value=value, versions={0: 1}, tokens=7.0)), Done)
-    assert [hint.kind for hint in stage.hints[-3:]] == ["report"] * 3
-    status = stage.member("operator", "me").ask(AskStatus(reports_after=1))
+    assert [one.kind for one in broker.notifications[-3:]] == ["report"] * 3
+    status = broker.client("operator", "me").ask(AskStatus(reports_after=1))
     assert isinstance(status, Status)
     assert [(report.seq, report.value, report.reporter) for report in status.reports] == [
         (2, 4.5, "eval"),
@@ -162,41 +162,39 @@ def test_reports_are_kept_in_order_and_read_from_where_one_was(stage: BrokerHarn
     ]
 
 
-def test_of_more_reports_than_fit_the_oldest_or_the_newest_are_told(
-    stage: BrokerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    evaluator, operator = stage.member("evaluator", "eval"), stage.member("operator", "me")
+def test_too_many_reports_give_the_oldest_or_the_newest(broker: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    evaluator, operator = broker.client("evaluator", "eval"), broker.client("operator", "me")
     evaluator.join()
     for value in range(7):
         evaluator.ask(Report(name="val_loss", value=value, versions={0: 1}, tokens=7.0))
 
-    def told(**ask: Any) -> list[int]:
+    def report_numbers(**ask: Any) -> list[int]:
         status = operator.ask(AskStatus(**ask))
         assert isinstance(status, Status)
         return [report.seq for report in status.reports]
 
     monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_MAX", 3)
-    assert told() == [1, 2, 3]
-    assert told(wants_newest=True) == [5, 6, 7]
-    assert told(reports_after=6, wants_newest=True) == [7]
-    assert told(reports_after=7, wants_newest=True) == []
+    assert report_numbers() == [1, 2, 3]
+    assert report_numbers(wants_newest=True) == [5, 6, 7]
+    assert report_numbers(reports_after=6, wants_newest=True) == [7]
+    assert report_numbers(reports_after=7, wants_newest=True) == []
     monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_BYTES_MAX", 1)
-    assert told() == [1]
-    assert told(wants_newest=True) == [7]
+    assert report_numbers() == [1]
+    assert report_numbers(wants_newest=True) == [7]
 
 
-def test_silence_is_filled_with_beats_and_every_hint_has_the_next_number(stage: BrokerHarness) -> None:
+def test_keepalives_fill_silence_and_notifications_are_numbered(broker: BrokerHarness) -> None:
     for _ in range(40):
-        stage.advance(0.25)
-    assert [hint.kind for hint in stage.hints[-5:]] == ["beat"] * 5
-    assert [hint.seq for hint in stage.hints] == list(range(1, len(stage.hints) + 1))
-    assert len({hint.broker_incarnation for hint in stage.hints}) == 1
+        broker.advance(0.25)
+    assert [one.kind for one in broker.notifications[-5:]] == ["beat"] * 5
+    assert [one.seq for one in broker.notifications] == list(range(1, len(broker.notifications) + 1))
+    assert len({one.broker_incarnation for one in broker.notifications}) == 1
 
 
-def test_garbage_is_answered_and_named_in_the_log(stage: BrokerHarness) -> None:
-    stage.hear(GarbageArrived(Channel.BULK, b"somebody", "a header of 3 bytes is no msgpack"))
-    answer = stage.sent[-1]
+def test_garbage_is_refused_and_logged(broker: BrokerHarness) -> None:
+    broker.handle(GarbageArrived(Channel.BULK, b"somebody", "a header of 3 bytes is no msgpack"))
+    answer = broker.sent[-1]
     assert (answer.channel, answer.connection) == (Channel.BULK, b"somebody")
     assert isinstance(answer.message, Error)
     assert answer.message.code == "bad-message"
-    assert stage.logs[-1].event == "message.refused"
+    assert broker.logs[-1].event == "message.refused"

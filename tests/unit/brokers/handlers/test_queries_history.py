@@ -43,8 +43,8 @@ def test_a_reply_does_not_grow_with_the_participants_of_a_round(
         assert (head.recipe.fraction, head.recipe.ingredients) == (0.5, ())
 
 
-def test_a_long_history_comes_in_parts_that_fit_a_header(
-    stage: BrokerHarness, outer: FakeClient, advance: Advance, monkeypatch: pytest.MonkeyPatch
+def test_a_long_history_is_paged(
+    broker: BrokerHarness, outer: FakeClient, advance: Advance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advance(0, 6)
     whole = outer.ask(AskHistory(fragment=0, first=1))
@@ -62,10 +62,10 @@ def test_a_long_history_comes_in_parts_that_fit_a_header(
     monkeypatch.setattr(queries, "HISTORY_BYTES_MAX", 1)
     one = outer.ask(AskHistory(fragment=0, first=3))
     assert isinstance(one, History)
-    assert [info.version for info in one.versions] == [3], "never none, or the asker would ask for ever"
+    assert [info.version for info in one.versions] == [3], "an empty page would make the client loop forever"
 
 
-def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() -> None:
+def test_the_largest_merge_record_fits_a_history_page() -> None:
     ingredients = tuple(
         MergeInput(
             id=ContributionId(f"{number:0>{NAME_LENGTH_MAX}}", 4095, "ab" * 8, COUNT_MAX),
@@ -79,7 +79,7 @@ def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() ->
         )
         for number in range(LEARNERS_MAX)
     )
-    habits = tuple(
+    learner_stats = tuple(
         LearnerStats(
             learner=one.id.learner,
             version=COUNT_MAX,
@@ -92,12 +92,12 @@ def test_the_longest_recipe_fits_a_header_with_room_for_a_part_of_a_history() ->
         )
         for one in ingredients
     )
-    conduct = ScreeningStats(habits=habits, usual_tokens=1 / 3, seen_unix=1 / 3)
-    recipe = MergeRecord(
-        ingredients=ingredients, fraction=1.0, merge_rule="rda", settings_digest="5e" * 32, conduct=conduct
+    screening = ScreeningStats(habits=learner_stats, usual_tokens=1 / 3, seen_unix=1 / 3)
+    merge_record = MergeRecord(
+        ingredients=ingredients, fraction=1.0, merge_rule="rda", settings_digest="5e" * 32, conduct=screening
     )
     longest = len(
-        pack(History(versions=(VersionInfo(fragment=0, version=1, parameters_digest="5e" * 32, recipe=recipe),)))
+        pack(History(versions=(VersionInfo(fragment=0, version=1, parameters_digest="5e" * 32, recipe=merge_record),)))
     )
     assert longest + queries.HISTORY_BYTES_MAX < HEADER_BYTES_MAX
     assert retention.UPDATES_MAX <= 4096, "as many as a VERSION reply may have"

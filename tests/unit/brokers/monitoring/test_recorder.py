@@ -28,11 +28,11 @@ from support.broker_harness import blob_of
 
 
 class Run:
-    """Lets time pass with heartbeats, and follows the broker as a viewer does."""
+    """Advances time with heartbeats, and follows the broker as a viewer does."""
 
-    def __init__(self, stage, worker, outer):
-        self.stage, self.outer, self.steps = stage, outer, 0
-        self.peer = stage.member("worker", "founder")
+    def __init__(self, broker, worker, outer):
+        self.broker, self.outer, self.steps = broker, outer, 0
+        self.peer = broker.client("worker", "founder")
         self.peer.join()
         self.losses = {"founder": 1.0, "us-1": 3.0}
         self.workers = [self.peer, worker]
@@ -47,12 +47,12 @@ class Run:
             if self.outer:
                 self.outer.ask(Lease(fragments=(0, 1)))
             for _ in range(4):
-                self.stage.advance(0.25)
+                self.broker.advance(0.25)
         return self.view()
 
     def view(self, builder=None):
         builder = builder or self.builder
-        while not builder.take(status := unpack(pack(self.stage.member("operator", "x").ask(builder.request())))):
+        while not builder.take(status := unpack(pack(self.broker.client("operator", "x").ask(builder.request())))):
             pass
         return builder.build(status)
 
@@ -61,8 +61,8 @@ class Run:
 
 
 @pytest.fixture
-def run(stage, worker, outer):
-    return Run(stage, worker, outer)
+def run(broker, worker, outer):
+    return Run(broker, worker, outer)
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def events(view):
     return [one.event for one in view.events]
 
 
-def test_reports_become_figures_and_curves(run):
+def test_reports_become_metrics_and_curves(run):
     view = run.go(6)
     assert view.health.summary == "Training on 2 learners in 2 regions."
     assert [(one.device, one.loss, one.metrics) for one in view.learners] == [
@@ -99,11 +99,11 @@ def test_reports_become_figures_and_curves(run):
     assert again.status.telemetry.samples == again.status.telemetry.events == ()
 
 
-def test_rates_and_time_left_ignore_the_time_without_a_broker(run, stage, merge, payload, worker):
+def test_rates_and_time_left_ignore_the_time_without_a_broker(run, broker, merge, payload, worker):
     for base in range(8):
         if base == 6:
-            stage.now += 86_400
-            stage.restart()
+            broker.now += 86_400
+            broker.restart()
             for client in (*run.workers, run.outer):
                 client.join()
         merge(base)
@@ -121,25 +121,25 @@ def test_rates_and_time_left_ignore_the_time_without_a_broker(run, stage, merge,
     assert findings(run.view()) == ["finished"]
 
 
-def test_a_dead_worker_is_silent_after_two_heartbeats_and_later_gone(run, stage):
+def test_a_dead_worker_is_silent_after_two_heartbeats_and_later_gone(run, broker):
     run.go(3)
     run.workers.pop()
     assert findings(run.go(1)) == ["healthy"]
-    stage.advance(0.25)
+    broker.advance(0.25)
     view = run.view()
     assert (run.state(), findings(view), view.tokens_per_second) == ("silent", ["warning", "learner.silent"], 10)
     assert view.status.learners[-1].is_live, "the lease is not affected"
     assert events(run.go(10))[-2:] == ["learner.silent", "learner.expired"]
     assert (run.state(), run.view().train_loss) == ("silent", 1)
-    stage.now += 900
+    broker.now += 900
     assert (findings(run.go(1)), run.state()) == (["warning", "rounds.overdue"], "gone")  # this run merges nothing
 
 
-def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, stage):
+def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, broker):
     run.go(1, step_seconds=60)
     run.go(30, steps=0, step_seconds=60)
-    stage.advance(5)
-    stage.member("worker", "loading").join()
+    broker.advance(5)
+    broker.client("worker", "loading").join()
     run.workers.pop().ask(Leave())
     view = run.go(5)
     assert [one.state for one in view.learners] == ["training", "starting", "left"]
@@ -155,8 +155,8 @@ def test_a_congested_link_raises_one_alarm(run, worker):
     assert [one for one in events(run.view()) if one.startswith("learner.")] == ["learner.silent", "learner.returned"]
 
 
-def test_each_fault_has_a_finding_with_a_remedy(run, stage, offered):
-    relay = stage.member("relay", "relay-1")
+def test_each_fault_has_a_finding_with_a_remedy(run, broker, offered):
+    relay = broker.client("relay", "relay-1")
     relay.join()
     relay.ask(RelayBeat())
     run.losses["us-1"] = None
@@ -171,33 +171,33 @@ def test_each_fault_has_a_finding_with_a_remedy(run, stage, offered):
     assert all(one.remedy for one in view.health.findings)
 
 
-def test_a_new_run_waits_for_its_outer_for_a_minute(stage, worker):
-    run = Run(stage, worker, outer=None)
+def test_a_new_run_waits_for_its_outer_for_a_minute(broker, worker):
+    run = Run(broker, worker, outer=None)
     assert findings(run.go(5)) == ["waiting"]
     assert findings(run.go(60)) == ["critical", "outer.missing"]
 
 
-def test_everything_survives_a_crash_and_is_readable_without_a_broker(run, stage, merge):
+def test_everything_survives_a_crash_and_is_readable_without_a_broker(run, broker, merge):
     merge(0)
     run.go(4)
     run.workers.pop().ask(Leave())
     before = run.go(2)
-    stored = view_of_index(stage.index, "folder")
+    stored = view_of_index(broker.index, "folder")
     assert (stored.history, stored.events, stored.totals) == (before.history, before.events, before.totals)
     assert stored.health.verdict == "stopped"
-    stage.restart()
-    stage.advance(0.25)
+    broker.restart()
+    broker.advance(0.25)
     after = run.view(ViewBuilder("here"))
     assert (after.history, after.events[:-1]) == (before.history, before.events)
     assert (after.events[-1].event, after.events[-1].seq) == ("broker.started", before.events[-1].seq + 1)
     assert (after.learners[-1].state, after.learners[-1].loss) == ("left", 3)
 
 
-def test_a_damaged_row_costs_only_itself(run, stage):
+def test_a_damaged_row_affects_no_others(run, broker):
     run.go(6)
-    with stage.index.transaction():
-        stage.index.put_telemetry([("sample", 1, b"\xc1"), ("event", 1, b"\x01"), ("learners", 0, b"")])
-    stage.restart()
+    with broker.index.transaction():
+        broker.index.put_telemetry([("sample", 1, b"\xc1"), ("event", 1, b"\x01"), ("learners", 0, b"")])
+    broker.restart()
     assert len(run.view(ViewBuilder("here")).history.train_loss) == 2
 
 
@@ -210,13 +210,13 @@ def test_an_idle_run_adds_no_samples(run):
     assert run.go(10).history is idle
 
 
-def test_a_flood_of_one_event_is_bounded_and_keeps_the_others(run, stage):
+def test_a_flood_of_one_event_is_bounded_and_keeps_the_others(run, broker):
     before = events(run.go(1))
     for _ in range(timeline.EVENTS_MAX + 50):
-        stage.member("worker", "stray").join(run="another")
+        broker.client("worker", "stray").join(run="another")
     view = run.go(1)
     assert (events(view)[: len(before)], len(view.events)) == (before, timeline.EVENTS_MAX)
-    assert view_of_index(stage.index, "folder").events == view.events
+    assert view_of_index(broker.index, "folder").events == view.events
 
 
 @pytest.fixture
@@ -236,12 +236,12 @@ def test_old_samples_are_averaged_evenly(short_history):
         assert Sample(**one.model_dump()).metrics["loss"] == pytest.approx(one.seq - (one.weight - 1) / 2)
 
 
-def test_the_store_and_a_viewer_downsample_alike(run, stage, short_history):
+def test_the_store_and_a_viewer_downsample_alike(run, broker, short_history):
     for loss in range(40):
         run.losses["us-1"] = loss
         view = run.go(2)
-    assert sum(kind == "sample" for kind, _, _ in stage.index.telemetry()) == 20
-    assert view_of_index(stage.index, "folder").history == view.history
+    assert sum(kind == "sample" for kind, _, _ in broker.index.telemetry()) == 20
+    assert view_of_index(broker.index, "folder").history == view.history
 
 
 def test_a_reply_without_telemetry_still_gives_a_view(run):
@@ -257,19 +257,19 @@ def test_a_run_that_never_merges_is_not_healthy(run):
     assert findings(run.view()) == ["warning", "rounds.overdue"]
 
 
-def test_a_second_flush_at_the_same_instant_adds_no_sample(run, stage):
+def test_a_second_flush_at_the_same_instant_adds_no_sample(run, broker):
     run.go(3)
-    stage.router.flush()
-    samples = read_telemetry(stage.index).samples
-    stage.router.flush()
-    assert read_telemetry(stage.index).samples == samples != []
+    broker.router.flush()
+    samples = read_telemetry(broker.index).samples
+    broker.router.flush()
+    assert read_telemetry(broker.index).samples == samples != []
 
 
-def test_samples_follow_a_raised_budget(run, stage, merge, record):
+def test_samples_follow_a_raised_budget(run, broker, merge, record):
     merge(0)
     run.go(2)
-    before = read_telemetry(stage.index).samples[-1].progress
-    stage.index.put_value(RUN_RECORD, record.with_budget(Budget(tokens=2000)).model_dump_json().encode())
-    stage.router.state.recorder.observe([log("info", "run.changed")], stage.unix)
+    before = read_telemetry(broker.index).samples[-1].progress
+    broker.index.put_value(RUN_RECORD, record.with_budget(Budget(tokens=2000)).model_dump_json().encode())
+    broker.router.state.recorder.observe([log("info", "run.changed")], broker.unix)
     run.go(2)
-    assert (before, read_telemetry(stage.index).samples[-1].progress) == (0.1, 0.05)
+    assert (before, read_telemetry(broker.index).samples[-1].progress) == (0.1, 0.05)

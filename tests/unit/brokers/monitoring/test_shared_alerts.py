@@ -60,10 +60,10 @@ def test_a_broker_that_waits_for_its_own_old_lease_is_not_a_second_standby():
 
 
 @pytest.mark.parametrize(("has_worked", "seconds"), [(True, 60), (False, 300)])
-def test_a_broker_without_s3_steps_down_if_there_is_a_standby(empty_stage, has_worked, seconds):
+def test_a_broker_without_s3_steps_down_if_there_is_a_standby(empty_broker, has_worked, seconds):
     remote = Mock(condition=BucketCondition("ExpiredToken.", has_worked=has_worked), take_survey=lambda: None)
     alone, paired = (
-        StoreWatch(Mock(remote=remote), empty_stage.router.state, Mock(return_value=Standbys(num, num)))
+        StoreWatch(Mock(remote=remote), empty_broker.router.state, Mock(return_value=Standbys(num, num)))
         for num in (0, 1)
     )
     alone.poll(seconds, 0)

@@ -55,14 +55,14 @@ STEP_SECONDS = 0.5
 
 @dataclass
 class RelayDisk:
-    """What a relay keeps, in memory; `restart` of the world leaves it as it is."""
+    """A relay's disk, in memory. It survives `RelayHarness.restart`."""
 
     blobs: MemoryBlobs = field(default_factory=MemoryBlobs)
     offers: dict[ContributionId, Offer] = field(default_factory=dict)
     keys: RelayAlive | None = None
 
-    def perform(self, order: Any) -> Any:
-        match order:
+    def perform(self, instruction: Any) -> Any:
+        match instruction:
             case SaveOffer(offer):
                 kept = unpack(pack(offer))
                 assert isinstance(kept, Offer)
@@ -76,7 +76,7 @@ class RelayDisk:
                     return BlobMapped(blob, self.blobs.read(blob, 0, blob.size_bytes))
                 except (MissingBlobError, PayloadError) as error:
                     return BlobUnmappable(blob, str(error))
-        return perform(self.blobs, order)
+        return perform(self.blobs, instruction)
 
     def find(self) -> StoredState:
         self.blobs.sweep(set(self.blobs.blobs))
@@ -85,56 +85,56 @@ class RelayDisk:
 
 
 @dataclass
-class Speaker:
-    """A client of the relay, with everything it was told."""
+class RelayClient:
+    """A client of the relay, with every event that it received."""
 
-    world: World
+    harness: RelayHarness
     client: Client
     connection: bytes
     key: str = ""
-    """The public key that it proves to the relay; empty = there are none."""
-    news: list[Any] = field(default_factory=list)
+    """The public key that it authenticates with, or empty if there are no keys."""
+    received: list[Any] = field(default_factory=list)
     is_gone: bool = False
 
-    def do(self, instructions: list[protocol.Instruction]) -> None:
+    def execute(self, instructions: list[protocol.Instruction]) -> None:
         for instruction in instructions:
             if isinstance(instruction, protocol.Send):
-                self.world.hear_client(self, instruction)
+                self.harness.receive_from_client(self, instruction)
             else:
-                self.news.append(instruction)
+                self.received.append(instruction)
 
-    def join(self) -> Speaker:
-        self.do(self.client.start(self.world.now))
-        self.world.settle()
+    def join(self) -> RelayClient:
+        self.execute(self.client.start(self.harness.now))
+        self.harness.settle()
         return self
 
     def ask(self, message: Message, payload: bytes | None = None) -> None:
-        self.do(self.client.ask(message, self.world.now, payload))
-        self.world.settle()
+        self.execute(self.client.ask(message, self.harness.now, payload))
+        self.harness.settle()
 
     def fetch(self, blob: BlobRef) -> None:
-        self.do(self.client.fetch(blob, self.world.now, bytes_max=1 << 30))
-        self.world.settle()
+        self.execute(self.client.fetch(blob, self.harness.now, bytes_max=1 << 30))
+        self.harness.settle()
 
     def answers(self, kind: type[Message] = Message) -> list[Message]:
-        found = [one.reply for one in self.news if isinstance(one, Answered)]
+        found = [one.reply for one in self.received if isinstance(one, Answered)]
         return [reply for reply in found if isinstance(reply, kind)]
 
     def fetched(self) -> list[bytes]:
-        return [bytes(one.data) for one in self.news if isinstance(one, Fetched)]
+        return [bytes(one.data) for one in self.received if isinstance(one, Fetched)]
 
-    def told(self, kind: type) -> list[Any]:
+    def events_of(self, kind: type) -> list[Any]:
         assert kind in (Welcomed, Answered, Fetched, FetchFailed, Notified, Refused)
-        return [one for one in self.news if isinstance(one, kind)]
+        return [one for one in self.received if isinstance(one, kind)]
 
     def die(self) -> None:
-        """Nothing more is heard of it."""
+        """Stop sending and receiving."""
         self.is_gone = True
 
 
 @dataclass
-class World:
-    """What passes between them goes through one queue, in order."""
+class RelayHarness:
+    """A home broker, a relay and clients, whose messages pass through one ordered queue."""
 
     home: BrokerHarness
     settings: RelayingSettings
@@ -146,18 +146,18 @@ class World:
     ends: list[End] = field(default_factory=list)
     num_rechecks: int = 0
     sent: list[Send] = field(default_factory=list)
-    """Everything that the relay said to its region."""
-    passed_up: list[Message] = field(default_factory=list)
-    """Everything that the relay said to the home broker and that came through."""
+    """All messages from the relay to its clients."""
+    sent_upstream: list[Message] = field(default_factory=list)
+    """All messages from the relay that reached the home broker."""
     payload_bytes: Counter[str] = field(default_factory=Counter)
-    """Of chunks on the link: up and down."""
+    """Chunk bytes on the link, up and down."""
     relay_key: str = ""
     _todo: deque[Callable[[], None]] = field(default_factory=deque)
-    _speakers: list[Speaker] = field(default_factory=list)
+    _relay_clients: list[RelayClient] = field(default_factory=list)
     _waiting: list[Any] = field(default_factory=list)
     _num_starts: int = 0
     _num_sent: int = 0
-    _num_hints: int = 0
+    _num_notifications: int = 0
 
     def __post_init__(self) -> None:
         self.start()
@@ -169,22 +169,22 @@ class World:
     # ------------------------------------------------------------------------------------------------------- the relay
 
     def start(self) -> None:
-        """A relay starts on the disk as it is."""
+        """Start a relay on the current disk."""
         self._num_starts += 1
         incarnation = f"{self._num_starts:08x}" * 4
         kept = self.disk.find()
         self.relay = Relay(self.name, self.settings, incarnation, self.now, has_keys=bool(self.relay_key), kept=kept)
-        self._num_sent, self._num_hints = len(self.home.sent), len(self.home.hints)
+        self._num_sent, self._num_notifications = len(self.home.sent), len(self.home.notifications)
         self._perform(self.relay.start())
         self.settle()
 
     def restart(self) -> None:
-        """The relay is killed, and starts again."""
+        """Kill the relay and start it again."""
         self._todo.clear()
         self._waiting.clear()
         self.start()
 
-    def hear(self, event: Any) -> None:
+    def handle(self, event: Any) -> None:
         self._perform(self.relay.handle(event, self.now))
 
     def _perform(self, instructions: list[Instruction]) -> None:
@@ -195,12 +195,12 @@ class World:
         match instruction:
             case Send():
                 self.sent.append(instruction)
-                self._todo.append(lambda: self._tell(instruction))
+                self._todo.append(lambda: self._deliver(instruction))
             case SendUp():
-                self._todo.append(lambda: self._carry_up(instruction))
-            case Publish(hint):
-                for speaker in self._speakers:
-                    self._todo.append(lambda one=speaker: one.do(one.client.handle(hint, self.now)))
+                self._todo.append(lambda: self._send_upstream(instruction))
+            case Publish(notification):
+                for relay_client in self._relay_clients:
+                    self._todo.append(lambda one=relay_client: one.execute(one.client.handle(notification, self.now)))
             case Log():
                 self.logs.append(instruction)
             case End():
@@ -214,76 +214,76 @@ class World:
             case _:
                 self._todo.append(lambda: self._work(instruction))
 
-    def _work(self, order: Any) -> None:
-        event = self.disk.perform(order)
+    def _work(self, instruction: Any) -> None:
+        event = self.disk.perform(instruction)
         if event is not None:
-            self.hear(event)
+            self.handle(event)
 
     def work(self) -> None:
-        """A slow disk does what waits for it."""
+        """Run the queued operations of a slow disk."""
         waiting, self._waiting = self._waiting, []
-        for order in waiting:
-            self._work(order)
+        for instruction in waiting:
+            self._work(instruction)
         self.settle()
 
     # ------------------------------------------------------------------------------------------------------- both sides
 
-    def hear_client(self, speaker: Speaker, send: protocol.Send) -> None:
+    def receive_from_client(self, relay_client: RelayClient, send: protocol.Send) -> None:
         message = unpack(pack(send.message))
-        arrival = MessageArrived(send.channel, speaker.connection, message, send.payload, speaker.key)
-        self._todo.append(lambda: None if speaker.is_gone else self.hear(arrival))
+        arrival = MessageArrived(send.channel, relay_client.connection, message, send.payload, relay_client.key)
+        self._todo.append(lambda: None if relay_client.is_gone else self.handle(arrival))
 
-    def _tell(self, send: Send) -> None:
-        for speaker in self._speakers:
-            if speaker.connection == send.connection and not speaker.is_gone:
+    def _deliver(self, send: Send) -> None:
+        for relay_client in self._relay_clients:
+            if relay_client.connection == send.connection and not relay_client.is_gone:
                 message = unpack(pack(send.message))
-                speaker.do(speaker.client.handle(message, self.now, send.payload))
+                relay_client.execute(relay_client.client.handle(message, self.now, send.payload))
 
-    def _carry_up(self, order: SendUp) -> None:
+    def _send_upstream(self, instruction: SendUp) -> None:
         if not self.is_link_up:
             return
-        self.passed_up.append(order.message)
-        if isinstance(order.message, Chunk):
-            self.payload_bytes["up"] += len(order.payload or b"")
-        connection = f"{self.name}.{self._num_starts}.{order.link}".encode()
-        message = unpack(pack(order.message))
-        self.home.hear(MessageArrived(order.channel, connection, message, order.payload, self.relay_key))
-        self.take_from_home()
+        self.sent_upstream.append(instruction.message)
+        if isinstance(instruction.message, Chunk):
+            self.payload_bytes["up"] += len(instruction.payload or b"")
+        connection = f"{self.name}.{self._num_starts}.{instruction.link}".encode()
+        message = unpack(pack(instruction.message))
+        self.home.handle(MessageArrived(instruction.channel, connection, message, instruction.payload, self.relay_key))
+        self.receive_from_home()
 
-    def take_from_home(self) -> None:
-        """Brings the relay what the home broker has said since the last time."""
-        sent, hints = self.home.sent[self._num_sent :], self.home.hints[self._num_hints :]
-        self._num_sent, self._num_hints = len(self.home.sent), len(self.home.hints)
+    def receive_from_home(self) -> None:
+        """Deliver the home broker's new messages to the relay."""
+        sent, notifications = self.home.sent[self._num_sent :], self.home.notifications[self._num_notifications :]
+        self._num_sent, self._num_notifications = len(self.home.sent), len(self.home.notifications)
         for send in sent:
             name, _, link = send.connection.decode().rpartition(".")
             if name == f"{self.name}.{self._num_starts}" and self.is_link_up:
                 if isinstance(send.message, Chunk):
                     self.payload_bytes["down"] += len(send.payload or b"")
-                said = UpstreamMessage(int(link), send.channel, unpack(pack(send.message)), send.payload)
-                self._todo.append(lambda one=said: self.hear(one))
-        for hint in hints if self.is_link_up else ():
-            self._todo.append(lambda one=hint: self.hear(UpstreamMessage(0, Channel.EVENTS, one)))
+                arrival = UpstreamMessage(int(link), send.channel, unpack(pack(send.message)), send.payload)
+                self._todo.append(lambda one=arrival: self.handle(one))
+        for notification in notifications if self.is_link_up else ():
+            self._todo.append(lambda one=notification: self.handle(UpstreamMessage(0, Channel.EVENTS, one)))
 
     def settle(self) -> None:
-        """Everything that was said is heard."""
+        """Deliver all queued messages."""
         while self._todo:
             self._todo.popleft()()
 
     def advance(self, seconds: float) -> None:
-        """Time passes for everybody, in steps."""
+        """Advance all clocks, in steps."""
         end = self.now + seconds
         while self.now < end:
             self.home.advance(min(STEP_SECONDS, end - self.now))
-            self.take_from_home()
-            self.hear(Tick(self.disk.blobs.free_bytes()))
-            for speaker in self._speakers:
-                if not speaker.is_gone:
-                    speaker.do(speaker.client.tick(self.now))
+            self.receive_from_home()
+            self.handle(Tick(self.disk.blobs.free_bytes()))
+            for relay_client in self._relay_clients:
+                if not relay_client.is_gone:
+                    relay_client.execute(relay_client.client.tick(self.now))
             self.settle()
 
-    # ----------------------------------------------------------------------------------------------------------- people
+    # ---------------------------------------------------------------------------------------------------------- clients
 
-    def speaker(
+    def new_client(
         self,
         name: str = "us-1",
         role: Role = "worker",
@@ -291,59 +291,61 @@ class World:
         *,
         key: str = "",
         prove: Callable[[Message, str], Message] | None = None,
-    ) -> Speaker:
-        """A client of the relay that has not said anything yet."""
+    ) -> RelayClient:
+        """Create a client of the relay that has not joined yet."""
         client = Client(Hello(role=role, id=name, incarnation=incarnation, region="us"), prove)
-        self._speakers.append(Speaker(self, client, f"{name}/{incarnation}/{len(self._speakers)}".encode(), key))
-        return self._speakers[-1]
+        self._relay_clients.append(
+            RelayClient(self, client, f"{name}/{incarnation}/{len(self._relay_clients)}".encode(), key)
+        )
+        return self._relay_clients[-1]
 
-    def join_all(self, num: int) -> list[Speaker]:
-        """So many workers, each of which has one contribution to make."""
-        return [self.speaker(f"us-{number}").join() for number in range(num)]
+    def join_all(self, num: int) -> list[RelayClient]:
+        """Join `num` workers."""
+        return [self.new_client(f"us-{number}").join() for number in range(num)]
 
     def events(self) -> list[str]:
         return [one.event for one in self.logs]
 
-    def said(self, event: str) -> list[dict[str, Any]]:
+    def logged(self, event: str) -> list[dict[str, Any]]:
         return [dict(one.fields) for one in self.logs if one.event == event]
 
 
 @pytest.fixture
-def relaying() -> dict[str, Any]:
-    """Settings of the relay; a test may change them before it asks for a world."""
+def relay_settings() -> dict[str, Any]:
+    """Relay settings. A test may change them before it creates a harness."""
     return {"chunk_bytes": 4096, "credit_chunks": 2, "region": "us"}
 
 
 @pytest.fixture
-def make_world(stage: BrokerHarness, relaying: dict[str, Any]) -> Callable[..., World]:
-    """Makes a relay in front of a home broker whose run is at version 0, with other settings than usual."""
+def make_harness(broker: BrokerHarness, relay_settings: dict[str, Any]) -> Callable[..., RelayHarness]:
+    """Return a function that creates a relay with other settings, for a run at version 0."""
 
-    def make(**fields: Any) -> World:
-        return World(stage, RelayingSettings(**(relaying | fields)))
+    def make(**fields: Any) -> RelayHarness:
+        return RelayHarness(broker, RelayingSettings(**(relay_settings | fields)))
 
     return make
 
 
 @pytest.fixture
-def make_on() -> Callable[..., World]:
-    """Makes a relay in front of any home broker."""
-    return World
+def make_harness_for() -> Callable[..., RelayHarness]:
+    """Return a function that creates a relay for any home broker."""
+    return RelayHarness
 
 
 @pytest.fixture
-def world(make_world: Callable[..., World]) -> World:
-    return make_world()
+def harness(make_harness: Callable[..., RelayHarness]) -> RelayHarness:
+    return make_harness()
 
 
 @pytest.fixture
-def new_world(empty_stage: BrokerHarness, relaying: dict[str, Any]) -> World:
-    """The same where nobody has made the run yet."""
-    return World(empty_stage, RelayingSettings(**relaying))
+def empty_harness(empty_broker: BrokerHarness, relay_settings: dict[str, Any]) -> RelayHarness:
+    """A relay whose home broker has no run yet."""
+    return RelayHarness(empty_broker, RelayingSettings(**relay_settings))
 
 
 @pytest.fixture
 def offer_of() -> Callable[..., tuple[Offer, bytes]]:
-    """Makes an OFFER of a learner, and its payload."""
+    """Return a function that builds a learner's OFFER and its payload."""
 
     def make(name: str = "us-1", number: int = 0, *, size: int = 10_000, incarnation: str = "a1" * 8) -> Any:
         data = (f"delta {number} of {name} {incarnation} ".encode() * size)[:size]
@@ -362,12 +364,12 @@ def offer_of() -> Callable[..., tuple[Offer, bytes]]:
 
 
 @pytest.fixture
-def begin(first_init: Init) -> Callable[[Speaker, tuple[bytes, ...]], None]:
-    """Has a speaker make the run."""
+def create_run(first_init: Init) -> Callable[[RelayClient, tuple[bytes, ...]], None]:
+    """Return a function that makes a client create the run."""
 
-    def run(speaker: Speaker, parameters: tuple[bytes, ...]) -> None:
+    def run(relay_client: RelayClient, parameters: tuple[bytes, ...]) -> None:
         for data in parameters:
-            speaker.ask(Upload(blob=blob_of(data)), data)
-        speaker.ask(first_init)
+            relay_client.ask(Upload(blob=blob_of(data)), data)
+        relay_client.ask(first_init)
 
     return run

@@ -17,7 +17,7 @@ from support.broker_harness import BrokerHarness
 
 ROLES: dict[str, KeyRole] = {"us-1": "worker", "us-2": "worker", "admin": "operator", "relay-us": "relay"}
 KEYS = {name: f"{number}" * 40 for number, name in enumerate(ROLES)}
-BEAT_SECONDS = 2.0
+HEARTBEAT_SECONDS = 2.0
 LONG_SECONDS = 30.0
 
 
@@ -25,126 +25,130 @@ def allow(*names: str) -> AllowList:
     return AllowList(keys=tuple(AllowedKey(name=name, role=ROLES[name], public=KEYS[name]) for name in names))
 
 
-def tag(public: str, words: bytes) -> str:
-    """As good as the real one where nobody forges."""
-    return digest_of(public.encode() + words)
+def tag(public: str, signed_bytes: bytes) -> str:
+    """Compute a stand-in for the real tag, which is enough for tests without forgery."""
+    return digest_of(public.encode() + signed_bytes)
 
 
-def verify(proof: Proof, words: bytes) -> bool:
-    return tag(proof.public, words) in proof.tags
+def verify(proof: Proof, signed_bytes: bytes) -> bool:
+    return tag(proof.public, signed_bytes) in proof.tags
 
 
 def prover(name: str) -> Callable[[Message, str], Message]:
     def prove(message: Message, store: str) -> Message:
         assert isinstance(message, Hello | Offer)
-        words = hello_words(message) if isinstance(message, Hello) else offer_words(message, store)
-        return message.changed(proof=Proof(public=KEYS[name], tags=(tag(KEYS[name], words),)))
+        signed_bytes = hello_words(message) if isinstance(message, Hello) else offer_words(message, store)
+        return message.changed(proof=Proof(public=KEYS[name], tags=(tag(KEYS[name], signed_bytes),)))
 
     return prove
 
 
 @pytest.fixture
 def keyed(
-    settings: Any, relaying: dict[str, Any], make_keyed: Callable[[BrokerHarness], Any], first_init: Init, begin: Any
+    settings: Any,
+    relay_settings: dict[str, Any],
+    make_keyed: Callable[[BrokerHarness], Any],
+    first_init: Init,
+    create_run: Any,
 ) -> Any:
-    """A relay with a key before a home broker with keys, whose run a worker of the relay has begun."""
+    """A relay and a home broker with keys. A worker has created the run through the relay."""
     home = BrokerHarness(settings, allowed=allow(*ROLES), verify=verify)
-    world = make_keyed(home)
-    world.advance(BEAT_SECONDS)
-    founder = come(world, "us-1")
-    begin(founder, (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40))
-    return world
+    harness = make_keyed(home)
+    harness.advance(HEARTBEAT_SECONDS)
+    creator = join_as(harness, "us-1")
+    create_run(creator, (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40))
+    return harness
 
 
 @pytest.fixture
-def make_keyed(make_on: Callable[..., Any], relaying: dict[str, Any]) -> Callable[[BrokerHarness], Any]:
-    return lambda home: make_on(home, RelayingSettings(**relaying), relay_key=KEYS["relay-us"])
+def make_keyed(make_harness_for: Callable[..., Any], relay_settings: dict[str, Any]) -> Callable[[BrokerHarness], Any]:
+    return lambda home: make_harness_for(home, RelayingSettings(**relay_settings), relay_key=KEYS["relay-us"])
 
 
-def come(world: Any, name: str, *, signs_with: str = "", incarnation: str = "a1" * 8) -> Any:
-    speaker = world.speaker(
+def join_as(harness: Any, name: str, *, signs_with: str = "", incarnation: str = "a1" * 8) -> Any:
+    relay_client = harness.new_client(
         name,
         ROLES[name] if ROLES[name] == "worker" else "operator",
         incarnation,
         key=KEYS[name],
         prove=prover(signs_with or name),
     )
-    return speaker.join()
+    return relay_client.join()
 
 
-def test_who_is_in_the_home_brokers_list_is_let_in(keyed: Any) -> None:
-    worker = come(keyed, "us-2")
-    assert worker.told(Welcomed)
+def test_a_listed_key_is_admitted(keyed: Any) -> None:
+    worker = join_as(keyed, "us-2")
+    assert worker.events_of(Welcomed)
     assert keyed.home.router.state.sessions.find("worker", "us-2", "a1" * 8).key_name == "us-2"
     assert keyed.disk.keys is not None
 
 
-def test_before_the_home_broker_has_said_whom_to_let_in_nobody_is_and_nobody_is_turned_away(
-    settings: Any, make_on: Callable[..., Any], relaying: dict[str, Any]
+def test_joins_wait_until_the_allow_list_arrives(
+    settings: Any, make_harness_for: Callable[..., Any], relay_settings: dict[str, Any]
 ) -> None:
-    world = make_on(
+    harness = make_harness_for(
         BrokerHarness(settings, allowed=allow(*ROLES), verify=verify),
-        RelayingSettings(**relaying),
+        RelayingSettings(**relay_settings),
         relay_key=KEYS["relay-us"],
         is_link_up=False,
     )
-    early, stranger = come(world, "us-1"), world.speaker("us-9", key="9" * 40).join()
-    world.advance(LONG_SECONDS)
-    assert early.news == stranger.news == []
-    assert not any(isinstance(message, Hello) and message.role == "worker" for message in world.passed_up)
-    world.is_link_up = True
-    world.advance(LONG_SECONDS)
-    assert early.told(Welcomed)
-    assert [refused.code for refused in stranger.told(Refused)] == ["denied"]
+    early, unlisted = join_as(harness, "us-1"), harness.new_client("us-9", key="9" * 40).join()
+    harness.advance(LONG_SECONDS)
+    assert early.received == unlisted.received == []
+    assert not any(isinstance(message, Hello) and message.role == "worker" for message in harness.sent_upstream)
+    harness.is_link_up = True
+    harness.advance(LONG_SECONDS)
+    assert early.events_of(Welcomed)
+    assert [refused.code for refused in unlisted.events_of(Refused)] == ["denied"]
 
 
-def test_a_relay_that_starts_while_its_link_is_cut_lets_in_whom_it_knew(keyed: Any) -> None:
+def test_a_relay_that_starts_offline_uses_the_stored_allow_list(keyed: Any) -> None:
     keyed.is_link_up = False
     keyed.restart()
-    worker = come(keyed, "us-2")
-    assert worker.told(Refused) == []
+    worker = join_as(keyed, "us-2")
+    assert worker.events_of(Refused) == []
     keyed.is_link_up = True
     keyed.advance(LONG_SECONDS)
-    assert worker.told(Welcomed)
+    assert worker.events_of(Welcomed)
 
 
-def test_a_stranger_is_told_so_and_nothing_of_it_passes(keyed: Any) -> None:
-    before = len(keyed.passed_up)
-    stranger = keyed.speaker("us-9", key="9" * 40).join()
-    assert [refused.code for refused in stranger.told(Refused)] == ["denied"]
-    assert not any(isinstance(message, Hello) for message in keyed.passed_up[before:])
+def test_an_unlisted_key_is_denied_at_the_relay(keyed: Any) -> None:
+    before = len(keyed.sent_upstream)
+    unlisted = keyed.new_client("us-9", key="9" * 40).join()
+    assert [refused.code for refused in unlisted.events_of(Refused)] == ["denied"]
+    assert not any(isinstance(message, Hello) for message in keyed.sent_upstream[before:])
 
 
-def test_a_key_that_is_taken_off_the_list_is_cut_within_a_beat(keyed: Any) -> None:
-    worker = come(keyed, "us-2")
-    keyed.home.admit(allow("us-1", "admin", "relay-us"))
-    keyed.advance(BEAT_SECONDS)
-    assert [refused.code for refused in worker.told(Refused)] == ["denied"]
-    assert [fields["id"] for fields in keyed.said("client.revoked")] == ["us-2"]
+def test_a_revocation_applies_within_one_heartbeat(keyed: Any) -> None:
+    worker = join_as(keyed, "us-2")
+    keyed.home.set_allow_list(allow("us-1", "admin", "relay-us"))
+    keyed.advance(HEARTBEAT_SECONDS)
+    assert [refused.code for refused in worker.events_of(Refused)] == ["denied"]
+    assert [fields["id"] for fields in keyed.logged("client.revoked")] == ["us-2"]
     assert keyed.num_rechecks == 1
     assert keyed.relay.state.sessions.find("worker", "us-2", "a1" * 8) is None
 
 
-def test_a_list_that_has_not_changed_is_not_sent_again(keyed: Any) -> None:
+def test_an_unchanged_list_is_not_sent_again(keyed: Any) -> None:
     keyed.advance(LONG_SECONDS)
-    beats = [message for message in keyed.passed_up if isinstance(message, RelayBeat)]
+    beats = [message for message in keyed.sent_upstream if isinstance(message, RelayBeat)]
     assert [beat.keys_digest for beat in beats[1:]] == [keyed.home.allowed.digest] * (len(beats) - 1)
-    assert len(keyed.said("keys.changed")) == 1
+    assert len(keyed.logged("keys.changed")) == 1
 
 
-def test_an_offer_with_its_makers_proof_is_accepted_and_one_with_anothers_is_not(keyed: Any, offer_of: Any) -> None:
-    honest = come(keyed, "us-2")
+def test_an_offer_needs_its_own_learners_proof(keyed: Any, offer_of: Any) -> None:
+    honest = join_as(keyed, "us-2")
     honest.ask(*offer_of("us-2"))
     assert honest.answers(Accepted)
-    thief = keyed.speaker("us-1", key=KEYS["us-1"], prove=prover("us-1")).join()
-    thief.client.prove = prover("us-2")
-    thief.ask(*offer_of("us-1"))
-    [error] = thief.answers(Error)
+    impostor = keyed.new_client("us-1", key=KEYS["us-1"], prove=prover("us-1")).join()
+    impostor.client.prove = prover("us-2")
+    impostor.ask(*offer_of("us-1"))
+    [error] = impostor.answers(Error)
     assert error.code == "broken-rule"
 
 
-def test_the_proof_is_kept_over_a_crash(keyed: Any, offer_of: Any) -> None:
-    worker = come(keyed, "us-2")
+def test_the_proof_survives_a_crash(keyed: Any, offer_of: Any) -> None:
+    worker = join_as(keyed, "us-2")
     keyed.is_link_up = False
     worker.ask(*offer_of("us-2"))
     worker.die()
@@ -154,7 +158,7 @@ def test_the_proof_is_kept_over_a_crash(keyed: Any, offer_of: Any) -> None:
     assert [row.id.learner for row in keyed.home.index.rows_of("us-2")] == ["us-2"]
 
 
-def test_an_operator_asks_through_the_relay_in_a_session_of_its_own(keyed: Any) -> None:
-    admin = come(keyed, "admin")
+def test_an_operator_can_query_through_the_relay(keyed: Any) -> None:
+    admin = join_as(keyed, "admin")
     admin.ask(AskHeads())
     assert admin.answers()

@@ -15,7 +15,7 @@ def arrival(request: int, connection: bytes = b"a", message: Message | None = No
     return MessageArrived(Channel.CONTROL, connection, asked)
 
 
-def test_a_question_that_is_repeated_keeps_its_number_and_any_answer_will_do() -> None:
+def test_a_repeated_request_keeps_its_number() -> None:
     waiting = RequestProxy()
     first = waiting.forward(arrival(7), "", 0.0)
     again = waiting.forward(arrival(7), "", 1.0)
@@ -28,14 +28,14 @@ def test_a_question_that_is_repeated_keeps_its_number_and_any_answer_will_do() -
     assert waiting.answered(first.request) is None
 
 
-def test_the_same_number_of_two_connections_is_two_questions() -> None:
+def test_equal_numbers_of_two_connections_are_distinct_requests() -> None:
     waiting = RequestProxy()
     numbers = {waiting.forward(arrival(7, connection), "", 0.0).request for connection in (b"a", b"b")}
     assert len(numbers) == 2
     assert min(numbers) >= PROXIED_REQUESTS_FROM
 
 
-def test_what_is_asked_again_is_not_forgotten_and_what_is_not_is() -> None:
+def test_only_unrepeated_requests_expire() -> None:
     waiting = RequestProxy()
     waiting.forward(arrival(1), "", 0.0)
     waiting.forward(arrival(2), "", 0.0)
@@ -46,7 +46,7 @@ def test_what_is_asked_again_is_not_forgotten_and_what_is_not_is() -> None:
     assert len(waiting) == 0
 
 
-def test_a_key_that_asks_too_much_is_put_off_and_hinders_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxied_requests_per_key_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy, "PROXIED_PER_KEY_MAX", 3)
     waiting = RequestProxy()
     taken = [waiting.forward(arrival(number), "us-1", 0.0) for number in range(5)]
@@ -57,7 +57,7 @@ def test_a_key_that_asks_too_much_is_put_off_and_hinders_no_other(monkeypatch: p
     assert waiting.forward(arrival(5), "us-1", 0.0) is not None
 
 
-def test_long_questions_have_a_limit_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxied_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy, "PROXIED_BYTES_MAX", 10_000)
     waiting = RequestProxy()
     hello = Hello(role="worker", id="us-1", incarnation="ab" * 8, stated={"key": "x" * 1900})

@@ -36,7 +36,7 @@ def folder(tmp_path: Path) -> Iterator[RelayFolder]:
 
 @pytest.fixture
 def reopened(folder: RelayFolder) -> Iterator[Callable[[], RelayFolder]]:
-    """The next process's view of the folder."""
+    """Return a function that reopens the folder, as the next process would."""
     opened = [folder]
 
     def reopen() -> RelayFolder:
@@ -54,7 +54,7 @@ def put(folder: RelayFolder, data: bytes, transfer: int = 1) -> None:
     folder.perform(FinishUpload(transfer, blob))
 
 
-def test_an_offer_that_was_kept_is_found_by_the_next_process(reopened: Any, folder: Any, offer_of: Any) -> None:
+def test_a_saved_offer_survives_a_restart(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, data = offer_of()
     put(folder, data)
     assert folder.perform(SaveOffer(offer)) == OfferSaved(offer.contribution.id)
@@ -63,7 +63,7 @@ def test_an_offer_that_was_kept_is_found_by_the_next_process(reopened: Any, fold
     assert kept.blobs == (offer.contribution.blob,)
 
 
-def test_an_offer_that_was_dropped_is_not(reopened: Any, folder: Any, offer_of: Any) -> None:
+def test_a_dropped_offer_stays_dropped(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, data = offer_of()
     put(folder, data)
     folder.perform(SaveOffer(offer))
@@ -71,7 +71,7 @@ def test_an_offer_that_was_dropped_is_not(reopened: Any, folder: Any, offer_of: 
     assert reopened().find().offers == ()
 
 
-def test_offers_are_found_in_the_order_in_which_they_came(reopened: Any, folder: Any, offer_of: Any) -> None:
+def test_offers_are_loaded_in_arrival_order(reopened: Any, folder: Any, offer_of: Any) -> None:
     offers = [offer_of(name)[0] for name in ("us-3", "us-1", "us-2")]
     for offer in offers:
         folder.perform(SaveOffer(offer))
@@ -97,7 +97,7 @@ def test_a_damaged_offer_is_deleted_and_named(reopened: Any, folder: Any, offer_
     assert not path.exists()
 
 
-def test_an_offer_under_anothers_name_is_not_believed(reopened: Any, folder: Any, offer_of: Any) -> None:
+def test_an_offer_with_a_wrong_file_name_is_ignored(reopened: Any, folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
     folder.perform(SaveOffer(offer))
     [path] = (folder.folder / OFFERS_NAME).iterdir()
@@ -105,7 +105,7 @@ def test_an_offer_under_anothers_name_is_not_believed(reopened: Any, folder: Any
     assert reopened().find().offers == ()
 
 
-def test_what_was_half_written_is_deleted_at_the_start_and_nothing_else(reopened: Any, folder: Any) -> None:
+def test_only_partial_files_are_deleted_at_the_start(reopened: Any, folder: Any) -> None:
     (folder.folder / OFFERS_NAME / "us-1.0.aa.1.offer.tmp").write_bytes(b"half")
     (folder.folder / BLOBS_NAME / "17.tmp").write_bytes(b"half")
     (folder.folder / BLOBS_NAME / "notes.txt").write_text("mine")
@@ -125,7 +125,7 @@ def test_a_blob_is_mapped_without_a_copy_and_a_damaged_one_is_not(reopened: Any,
     assert isinstance(reopened().perform(MapBlob(blob_of(b"nowhere"))), BlobUnmappable)
 
 
-def test_a_blob_that_is_deleted_may_still_be_sent(folder: Any) -> None:
+def test_a_mapped_blob_survives_deletion(folder: Any) -> None:
     data = bytes(range(256)) * 100
     put(folder, data)
     mapped = folder.perform(MapBlob(blob_of(data)))
@@ -133,7 +133,7 @@ def test_a_blob_that_is_deleted_may_still_be_sent(folder: Any) -> None:
     assert bytes(mapped.payload) == data
 
 
-def test_the_allow_list_is_found_by_the_next_process(reopened: Any, folder: Any) -> None:
+def test_the_allow_list_survives_a_restart(reopened: Any, folder: Any) -> None:
     alive = RelayAlive(keys_digest="5e" * 32, keys=(KeyInfo(name="us-1", role="worker", public="0" * 40),))
     folder.keep_keys(alive)
     assert reopened().find().keys == alive
@@ -148,7 +148,7 @@ def test_two_relays_never_share_a_folder(folder: Any) -> None:
         RelayFolder.open(folder.folder)
 
 
-def test_a_home_brokers_store_is_not_taken_over_and_neither_is_anything_else(tmp_path: Path) -> None:
+def test_a_relay_refuses_a_store_or_another_nonempty_folder(tmp_path: Path) -> None:
     Store.open(tmp_path / "home").close()
     with pytest.raises(UsageError, match="home broker"):
         RelayFolder.open(tmp_path / "home")
@@ -175,14 +175,14 @@ class FailingFiles(DiskFiles):
         raise OSError(self._number, "failed")
 
 
-def test_a_full_disk_keeps_no_offer_and_says_so(folder: Any, offer_of: Any) -> None:
+def test_a_full_disk_fails_the_save_and_leaves_no_file(folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
     folder.files = FailingFiles(errno.ENOSPC)
     assert isinstance(folder.perform(SaveOffer(offer)), OfferSaveFailed)
     assert list((folder.folder / OFFERS_NAME).iterdir()) == []
 
 
-def test_a_disk_that_fails_ends_the_process(folder: Any, offer_of: Any) -> None:
+def test_a_disk_error_is_fatal(folder: Any, offer_of: Any) -> None:
     offer, _ = offer_of()
     folder.files = FailingFiles(errno.EIO)
     with pytest.raises(StoreError, match="could not make an offer durable"):

@@ -44,7 +44,7 @@ def prune(store, data):
 
 
 def work(run, *added, pruned=(), **options):
-    """Be the active broker for a while."""
+    """Run as the active broker: sweep, add and prune blobs."""
     store = run.open(**options)
     store.sweep()
     for data in added:
@@ -161,7 +161,7 @@ def test_adopting_needs_the_brokers_stopped(run):
 
 
 def test_a_clone_of_an_interrupted_copy_cannot_delete_the_finished_one(
-    run, postgres, s3, empty_stage, stage, monkeypatch
+    run, postgres, s3, empty_broker, broker, monkeypatch
 ):
     target = IndexUrl.parse(postgres.url()), BlobsUrl.parse(s3.url())
     with monkeypatch.context() as patch:
@@ -300,9 +300,9 @@ def test_a_server_with_an_empty_bucket_gets_no_claim(run, s3):
     assert list(bucket.listing()) == [upload]
 
 
-def test_an_expired_store_with_an_orphan_is_not_taken_for_a_stale_one(run, s3, stage, monkeypatch):
-    first = stage.index.version(0, 0).parameters.digest
-    stage.store.close()
+def test_an_expired_store_with_an_orphan_is_not_taken_for_a_stale_one(run, s3, broker, monkeypatch):
+    first = broker.index.version(0, 0).parameters.digest
+    broker.store.close()
     s3.client(run.blobs).delete([key for key in s3.keys(run.blobs) if first in key or "/claims/" in key])
     run.shared.claims().bucket.put_bytes(f"{'0' * 64}.1.{'0' * 16}", b"")
     run.shared.prepare()
@@ -324,18 +324,20 @@ def test_a_deletion_does_not_outlive_the_server_that_committed_it(cluster, s3):
 
 
 @pytest.fixture
-def empty_stage(run, settings):
+def empty_broker(run, settings):
     store = run.open()
-    stage = BrokerHarness(settings, index=store.index, blobs=store.blobs)
-    stage.store = store
-    return stage
+    broker = BrokerHarness(settings, index=store.index, blobs=store.blobs)
+    broker.store = store
+    return broker
 
 
-def test_a_run_outlives_the_expiry_of_its_oldest_objects(run, cluster, s3, stage, outer, advance, checkpoint, postgres):
+def test_a_run_outlives_the_expiry_of_its_oldest_objects(
+    run, cluster, s3, broker, outer, advance, checkpoint, postgres
+):
     advance(0, 2)
     checkpoint(outer, 2)
-    first = stage.index.version(0, 0).parameters.digest
-    stage.store.close()
+    first = broker.index.version(0, 0).parameters.digest
+    broker.store.close()
     assert check_bucket(run.place).verdict == "holds"
     s3.client(run.blobs).delete([key for key in s3.keys(run.blobs) if first in key or not BLOB_OBJECT.search(key)])
     finding = check_bucket(run.place)
@@ -348,13 +350,13 @@ def test_a_run_outlives_the_expiry_of_its_oldest_objects(run, cluster, s3, stage
     assert "isles-store" not in check_bucket(run.place).text
 
 
-def test_a_rollback_to_a_state_that_was_pruned_is_refused(run, postgres, s3, stage, outer, advance, checkpoint):
+def test_a_rollback_to_a_state_that_was_pruned_is_refused(run, postgres, s3, broker, outer, advance, checkpoint):
     advance(0, 2)
     dump = Dump(postgres, run.place)
     advance(2, 6)
     checkpoint(outer, 3)
-    stage.advance(2.5)
-    stage.store.close()
+    broker.advance(2.5)
+    broker.store.close()
     before = contents(s3, run)
     with pytest.raises(StoreError, match=r"Cannot roll back.*Nothing was changed"):
         adopt_store(IndexUrl.parse(dump.restore()), may_roll_back=True)

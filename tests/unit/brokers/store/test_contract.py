@@ -54,7 +54,7 @@ def index(store):
 
 
 @pytest.fixture
-def empty_stage(store, settings):
+def empty_broker(store, settings):
     return BrokerHarness(settings, index=store.index, blobs=store.blobs)
 
 
@@ -80,7 +80,7 @@ def test_a_partial_blob_is_no_blob(blobs: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("sent", [DATA[:-1], DATA[:-1] + b"x", DATA + b"x", b""])
-def test_other_bytes_than_announced_are_refused_and_forgotten(blobs: BlobStore, sent: bytes) -> None:
+def test_a_digest_mismatch_is_refused_and_discarded(blobs: BlobStore, sent: bytes) -> None:
     if sent:
         blobs.write(1, 0, sent)
     with pytest.raises(PayloadError, match="Send it again"):
@@ -205,9 +205,9 @@ def test_a_snapshot_neither_blocks_nor_sees_later_writes(backend):
 def test_a_run_gives_the_same_replies_and_tables_as_in_memory(
     backend, settings, initialise, contribute, payload, merge, checkpoint
 ):
-    def run(stage):
-        workers = [stage.member("worker", name, f"{ord(name):016x}") for name in "abc"]
-        outer, operator = stage.member("outer", "outer"), stage.member("operator", "operator")
+    def run(broker):
+        workers = [broker.client("worker", name, f"{ord(name):016x}") for name in "abc"]
+        outer, operator = broker.client("outer", "outer"), broker.client("operator", "operator")
         for version in range(6):
             for client in (*workers, outer, operator):
                 client.join()
@@ -226,10 +226,10 @@ def test_a_run_gives_the_same_replies_and_tables_as_in_memory(
             operator.ask(Report(name="loss", value=1 / 3))
             for query in (AskStatus(), AskVersion(fragment=0), AskHistory(fragment=0, first=0, num_max=9)):
                 operator.ask(query)
-            stage.advance(ARCHIVE_SECONDS + 1 if version == 4 else 2.5)
+            broker.advance(ARCHIVE_SECONDS + 1 if version == 4 else 2.5)
             if version % 2:
-                stage.restart()
-        return [send.message for send in stage.sent]
+                broker.restart()
+        return [send.message for send in broker.sent]
 
     def dump(index):
         return {table: sorted(row for rows in index.scan(table) for row in rows) for table in tables()}
@@ -241,13 +241,13 @@ def test_a_run_gives_the_same_replies_and_tables_as_in_memory(
         assert dump(snapshot.index) == dump(model.index)
 
 
-def test_round_trips_do_not_grow_with_the_learners(stage, outer, contribute, merge, monkeypatch):
+def test_round_trips_do_not_grow_with_the_learners(broker, outer, contribute, merge, monkeypatch):
     calls, costs = [], {}
     # SQLite has no round trips, so count the statements that PostgreSQL would get.
     owner, names = (
-        (stage.index, ("_read", "_write"))
-        if isinstance(stage.index, SqliteIndex)
-        else (stage.index._connection, ("run",))
+        (broker.index, ("_read", "_write"))
+        if isinstance(broker.index, SqliteIndex)
+        else (broker.index._connection, ("run",))
     )
     for name in names:
         original = getattr(owner, name)
@@ -262,7 +262,7 @@ def test_round_trips_do_not_grow_with_the_learners(stage, outer, contribute, mer
     for version, num_learners in enumerate((2, 2, 64)):  # the first round fills caches
         made = []
         for number in range(num_learners):
-            worker, data = stage.member("worker", f"w-{number}", f"{number:016x}"), f"{version} {number}".encode()
+            worker, data = broker.client("worker", f"w-{number}", f"{number:016x}"), f"{version} {number}".encode()
             worker.join()
             made.append(contribute(worker, version, base=version, tokens=1, data=data))  # the run must not finish
             worker.send(Offer(contribution=made[-1]), data)
@@ -273,9 +273,9 @@ def test_round_trips_do_not_grow_with_the_learners(stage, outer, contribute, mer
         with counted("upload and commit"):
             assert isinstance(merge(outer, made, base=version), Committed)
         with counted("flush"):
-            stage.advance(stage.settings.flush_seconds)
+            broker.advance(broker.settings.flush_seconds)
         with counted("status"):
             assert isinstance(outer.ask(AskStatus()), Status)
         with counted("restart"):
-            stage.restart()
+            broker.restart()
     assert all(0 < many <= few <= 30 for _, few, many in costs.values()), costs

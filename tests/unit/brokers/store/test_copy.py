@@ -19,7 +19,7 @@ from support.broker_harness import BrokerHarness, blob_of
 
 
 @pytest.fixture
-def empty_stage(backend, settings):
+def empty_broker(backend, settings):
     store = backend.open()
     return BrokerHarness(settings, index=store.index, blobs=store.blobs)
 
@@ -39,10 +39,10 @@ def contents(place):
         return rows, [store.blobs.read(blob, 0, blob.size_bytes) for blob in store.index.blobs()]
 
 
-def test_a_copy_equals_its_source_and_is_never_overwritten(backend, target, stage, advance, offered):
+def test_a_copy_equals_its_source_and_is_never_overwritten(backend, target, broker, advance, offered):
     advance(0, 2)
-    stage.index.put_value(ALLOW_LIST, b"keys")
-    stage.index.put_telemetry([("test", number, b"x") for number in range(300)])
+    broker.index.put_value(ALLOW_LIST, b"keys")
+    broker.index.put_telemetry([("test", number, b"x") for number in range(300)])
     before = contents(backend.place)
     assert copy_store(backend.place, *target).num_rounds == 2
     assert contents(backend.place) == before
@@ -52,13 +52,15 @@ def test_a_copy_equals_its_source_and_is_never_overwritten(backend, target, stag
     assert contents(target[0]) == before
 
 
-def test_a_copy_follows_a_run_that_prunes_its_snapshot(backend, target, stage, outer, advance, checkpoint, monkeypatch):
+def test_a_copy_follows_a_run_that_prunes_its_snapshot(
+    backend, target, broker, outer, advance, checkpoint, monkeypatch
+):
     def prune_first(*arguments):
         monkeypatch.setattr(store_copy, "_copy_blobs", copy_blobs)
         advance(2, 6)
         checkpoint(outer, 3)
-        stage.advance(2.5)
-        stage.blobs.close()  # waits for the deletions
+        broker.advance(2.5)
+        broker.blobs.close()  # waits for the deletions
         return copy_blobs(*arguments)
 
     advance(0, 2)
@@ -69,7 +71,7 @@ def test_a_copy_follows_a_run_that_prunes_its_snapshot(backend, target, stage, o
 
 
 @pytest.mark.parametrize("step", [(store_copy, "_copy_index"), (SqlIndex, "delete_value")], ids=["blobs", "index"])
-def test_an_interrupted_copy_opens_nowhere_and_can_be_repeated(backend, target, stage, step, monkeypatch):
+def test_an_interrupted_copy_opens_nowhere_and_can_be_repeated(backend, target, broker, step, monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
@@ -84,35 +86,35 @@ def test_an_interrupted_copy_opens_nowhere_and_can_be_repeated(backend, target, 
     assert contents(target[0]) == contents(backend.place)
 
 
-def test_a_lost_blob_is_left_out_if_nothing_refers_to_it(backend, target, stage):
-    stage.index.put_blob(blob_of(b"lost"), 1.0)
+def test_a_lost_blob_is_left_out_if_nothing_refers_to_it(backend, target, broker):
+    broker.index.put_blob(blob_of(b"lost"), 1.0)
     copied = copy_store(backend.place, *target)
     assert (copied.num_blobs, len(contents(target[0])[1]), copied.lost) == (2, 2, set())
 
 
 @pytest.mark.parametrize("what", ["checkpoint", "input"])
 def test_a_lost_blob_fails_the_copy_only_while_a_resume_needs_it(
-    backend, target, stage, outer, advance, checkpoint, what
+    backend, target, broker, outer, advance, checkpoint, what
 ):
     advance(0, 2)
-    first, second = stage.index.versions(0, 0, 2, 1 << 20)
+    first, second = broker.index.versions(0, 0, 2, 1 << 20)
     lost = first.parameters.digest if what == "checkpoint" else second.recipe.ingredients[0].digest
     if isinstance(backend.place, IndexUrl):
-        stage.blobs._bucket.delete(stage.index.objects[lost])
+        broker.blobs._bucket.delete(broker.index.objects[lost])
     else:
-        stage.blobs.delete(lost)
+        broker.blobs.delete(lost)
     with pytest.raises(StoreError, match=f"{lost[:12]}.*cannot resume"):
         copy_store(backend.place, *target)
     checkpoint(outer, 1)
     assert copy_store(backend.place, *target).lost == {lost}
     with read_store(target[0]) as copy:
-        assert copy.index.digests() == stage.index.digests()
+        assert copy.index.digests() == broker.index.digests()
         for blob in copy.index.blobs():
             with pytest.raises(MissingBlobError) if blob.digest == lost else nullcontext():
                 copy.blobs.read(blob, 0, blob.size_bytes)
 
 
-def test_a_folder_with_other_files_is_left_alone(backend, stage, tmp_path):
+def test_a_folder_with_other_files_is_left_alone(backend, broker, tmp_path):
     (tmp_path / "mine" / "blobs").mkdir(parents=True)
     with pytest.raises(UsageError, match="is not empty"):
         copy_store(backend.place, tmp_path / "mine")
@@ -120,7 +122,7 @@ def test_a_folder_with_other_files_is_left_alone(backend, stage, tmp_path):
 
 
 @pytest.mark.long
-def test_a_copy_that_cannot_reach_its_bucket_leaves_no_usable_schema(backend, stage, postgres, s3, monkeypatch):
+def test_a_copy_that_cannot_reach_its_bucket_leaves_no_usable_schema(backend, broker, postgres, s3, monkeypatch):
     target = IndexUrl.parse(postgres.url()), BlobsUrl.parse(s3.url())
     with monkeypatch.context() as patch:
         patch.setattr("isles.brokers.store.shared.SharedStore.prepare", Mock(side_effect=StoreError("no bucket")))

@@ -138,7 +138,7 @@ def test_refused_deletes_and_expired_credentials_are_separate_alerts(run, start,
     assert not [key for key in s3.keys(run.blobs) if blob_of(b"pruned").digest in key]
 
 
-def test_a_broker_without_the_right_to_delete_says_so_at_its_start(start, proxy):
+def test_missing_delete_permission_raises_an_alert_at_the_start(start, proxy):
     proxy.is_denying = True
     alerts(start(), "store.deletes_refused")
 

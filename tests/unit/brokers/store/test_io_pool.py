@@ -29,7 +29,7 @@ from support.broker_harness import blob_of
 DATA = bytes(range(256)) * 64
 
 
-def test_disk_threads_do_what_is_ordered_in_order(tmp_path: Path) -> None:
+def test_disk_threads_keep_the_order_of_operations(tmp_path: Path) -> None:
     woken: queue.SimpleQueue[None] = queue.SimpleQueue()
     disk = DiskThreads(FolderBlobs(tmp_path), 2, lambda: woken.put(None))
     blob = blob_of(DATA)
@@ -57,9 +57,7 @@ def test_disk_threads_do_what_is_ordered_in_order(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_cannot_be_trusted_is_raised_in_the_thread_that_answers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_fsync_is_raised_in_the_main_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     woken: queue.SimpleQueue[None] = queue.SimpleQueue()
     disk = DiskThreads(FolderBlobs(tmp_path), 1, lambda: woken.put(None))
     disk.start()
@@ -78,7 +76,7 @@ def test_a_disk_that_cannot_be_trusted_is_raised_in_the_thread_that_answers(
 
 
 @pytest.mark.parametrize("error", [MemoryError(), ValueError("I/O operation on closed file")])
-def test_whatever_ends_disk_work_is_raised_in_the_thread_that_answers(error: Exception) -> None:
+def test_any_disk_thread_error_is_raised_in_the_main_thread(error: Exception) -> None:
     class Failing(MemoryBlobs):
         def write(self, *_: object, **__: object) -> None:
             raise error
@@ -93,7 +91,7 @@ def test_whatever_ends_disk_work_is_raised_in_the_thread_that_answers(error: Exc
     disk.close()
 
 
-def test_a_folder_that_somebody_removed_is_an_error_that_names_it(tmp_path: Path) -> None:
+def test_a_removed_folder_is_named_in_the_error(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path / "blobs")
     assert blobs.free_bytes() > 0
     (tmp_path / "blobs").rmdir()
@@ -101,7 +99,7 @@ def test_a_folder_that_somebody_removed_is_an_error_that_names_it(tmp_path: Path
         blobs.free_bytes()
 
 
-def test_what_the_disk_refuses_becomes_an_event() -> None:
+def test_a_failed_operation_becomes_an_event() -> None:
     disk = InlineDisk(MemoryBlobs(), lambda: None)
     disk.start()
     blob = blob_of(DATA)

@@ -44,7 +44,7 @@ def put(blobs: BlobStore, data: bytes, transfer: int = 1) -> None:
 # --------------------------------------------------------------------------------------------------------------- blobs
 
 
-def test_a_sweep_leaves_what_is_known(blobs: BlobStore) -> None:
+def test_a_sweep_keeps_known_blobs(blobs: BlobStore) -> None:
     put(blobs, DATA)
     put(blobs, b"unknown", transfer=2)
     blobs.write(3, 0, b"half")
@@ -76,7 +76,7 @@ def test_damage_after_the_first_check_is_found_too(tmp_path: Path) -> None:
         blobs.read(blob_of(DATA), 0, 10)
 
 
-def test_damage_that_changes_no_time_is_found_once_somebody_doubts(tmp_path: Path) -> None:
+def test_damage_with_an_unchanged_mtime_is_found_by_a_suspect_read(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
     put(blobs, DATA)
     path = tmp_path / blob_of(DATA).digest
@@ -89,7 +89,7 @@ def test_damage_that_changes_no_time_is_found_once_somebody_doubts(tmp_path: Pat
     assert found.code == "damaged"
 
 
-def test_a_sweep_of_a_folder_that_was_named_by_mistake_deletes_nothing_of_its_owner(tmp_path: Path) -> None:
+def test_a_sweep_spares_unrelated_files(tmp_path: Path) -> None:
     for name in ("photo.jpg", "1.tmp.txt", "a" * 63):
         (tmp_path / name).write_text("precious")
     (tmp_path / "7.tmp").write_text("a partial blob of a crashed process")
@@ -97,7 +97,7 @@ def test_a_sweep_of_a_folder_that_was_named_by_mistake_deletes_nothing_of_its_ow
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(("photo.jpg", "1.tmp.txt", "a" * 63))
 
 
-def test_a_blob_that_was_cut_short_is_damaged(tmp_path: Path) -> None:
+def test_a_truncated_blob_is_damaged(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
     put(blobs, DATA)
     os.truncate(tmp_path / blob_of(DATA).digest, 100)
@@ -105,9 +105,7 @@ def test_a_blob_that_was_cut_short_is_damaged(tmp_path: Path) -> None:
         blobs.read(blob_of(DATA), 90, 20)
 
 
-def test_a_full_disk_gives_the_upload_up_and_later_chunks_of_it_with_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_full_disk_fails_the_upload_and_its_later_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     blobs = FolderBlobs(tmp_path)
 
     class FullFile:
@@ -125,7 +123,7 @@ def test_a_full_disk_gives_the_upload_up_and_later_chunks_of_it_with_it(
     put(blobs, DATA)
 
 
-def test_a_disk_that_refuses_a_write_ends_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_error_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
@@ -135,9 +133,7 @@ def test_a_disk_that_refuses_a_write_ends_the_process(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_a_failed_fsync_of_file_or_folder_ends_the_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, which: int
-) -> None:
+def test_a_failed_fsync_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, which: int) -> None:
     blobs = FolderBlobs(tmp_path)
     blobs.write(1, 0, DATA)
     calls: list[int] = []
@@ -152,7 +148,7 @@ def test_a_failed_fsync_of_file_or_folder_ends_the_process(
         blobs.finish(1, blob_of(DATA))
 
 
-def test_the_file_is_synced_before_its_name_exists_and_the_folder_after(
+def test_the_file_is_synced_before_the_rename_and_the_folder_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blobs = FolderBlobs(tmp_path)
@@ -175,7 +171,7 @@ def test_a_second_broker_on_one_store_is_refused(tmp_path: Path) -> None:
     Store.open(tmp_path / "store").close()
 
 
-def test_a_store_is_free_again_however_its_process_ended(tmp_path: Path) -> None:
+def test_a_killed_process_releases_the_lock(tmp_path: Path) -> None:
     program = (
         "import sys, os, signal; from pathlib import Path; from isles.brokers.store.store import Store\n"
         "store = Store.open(Path(sys.argv[1])); os.kill(os.getpid(), signal.SIGKILL)"
@@ -185,7 +181,7 @@ def test_a_store_is_free_again_however_its_process_ended(tmp_path: Path) -> None
     Store.open(tmp_path).close()
 
 
-def test_a_file_is_no_store(tmp_path: Path) -> None:
+def test_a_file_is_refused_as_a_store(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(UsageError, match=r"is a file or is below one\. Specify a folder"):
         Store.open(tmp_path / "file")
@@ -201,7 +197,7 @@ def test_a_store_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["photo.jpg", "address", "blobs/" + "0" * 64])
-def test_a_folder_that_was_named_by_mistake_is_not_taken_over(tmp_path: Path, name: str) -> None:
+def test_an_unrelated_folder_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("precious")
     with pytest.raises(UsageError, match="is not a store and is not empty"):
@@ -211,7 +207,7 @@ def test_a_folder_that_was_named_by_mistake_is_not_taken_over(tmp_path: Path, na
 
 @pytest.mark.parametrize("other", ["blobs/" + "0" * 64, "address"])
 def test_a_store_whose_index_was_emptied_keeps_its_blobs(tmp_path: Path, other: str) -> None:
-    """As a copy that ran out of room leaves it: to a new index all blobs would be strangers, and swept."""
+    """A copy that ran out of space leaves this. A new index would sweep all blobs as unknown."""
     Store.open(tmp_path).close()
     (tmp_path / other).write_text("precious")
     (tmp_path / "index.sqlite").write_bytes(b"")
@@ -220,7 +216,7 @@ def test_a_store_whose_index_was_emptied_keeps_its_blobs(tmp_path: Path, other: 
     assert (tmp_path / other).read_text() == "precious"
 
 
-def test_what_a_crash_left_before_there_was_an_index_is_an_empty_store(tmp_path: Path) -> None:
+def test_a_crash_before_the_index_exists_leaves_an_empty_store(tmp_path: Path) -> None:
     for folder in ("lost+found", "blobs"):
         (tmp_path / folder).mkdir()
     for file in ("lock", "index.sqlite", "index.sqlite-wal"):
@@ -230,7 +226,7 @@ def test_what_a_crash_left_before_there_was_an_index_is_an_empty_store(tmp_path:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A real file system of 2 MB; only root may make one."""
+    """A real file system of 2 MB. Mounting it needs root."""
     folder = tmp_path / "disk"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", str(folder)]
@@ -240,7 +236,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-def test_a_store_on_a_disk_that_fills_up_goes_on_where_it_was_once_there_is_room(small_disk: Path) -> None:
+def test_a_store_resumes_after_a_full_disk(small_disk: Path) -> None:
     store = Store.open(small_disk / "store")
     (ballast := small_disk / "ballast").write_bytes(bytes(1 << 20))
     num_written, fault = 0, None
@@ -256,7 +252,7 @@ def test_a_store_on_a_disk_that_fills_up_goes_on_where_it_was_once_there_is_room
     ballast.unlink()
     store = Store.open(small_disk / "store")
     found = [store.index.value(f"key {number}") for number in range(num_written + 1)]
-    assert found == [bytes(10_000)] * num_written + [None], "what was committed is there, and nothing else"
+    assert found == [bytes(10_000)] * num_written + [None], "exactly the committed values remain"
     store.close()
 
 
@@ -292,7 +288,7 @@ def test_the_index_syncs_every_commit_and_writes_ahead(tmp_path: Path) -> None:
     index.close()
 
 
-def test_what_was_committed_is_there_after_opening_again(tmp_path: Path) -> None:
+def test_commits_survive_reopening(tmp_path: Path) -> None:
     index = SqliteIndex(tmp_path / "index.sqlite")
     with index.transaction():
         index.put_lease(3, StoredLease("outer-1", "ab" * 8, 4))

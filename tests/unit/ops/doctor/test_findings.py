@@ -58,20 +58,20 @@ def seen(state: Any = "zeromq", mechanism: str = "NULL", address: str = "10.0.0.
 # --------------------------------------------------------------------------------------------------- names, ports, keys
 
 
-def test_a_name_is_shown_with_all_its_addresses_and_a_number_once() -> None:
+def test_a_host_name_shows_its_addresses_and_an_ip_is_not_repeated() -> None:
     assert judge_name("host", Resolved(("10.0.0.1", "10.0.0.2"))).text == "host is 10.0.0.1, 10.0.0.2"
     assert judge_name("[::1]", Resolved(("::1",))).text == "[::1]"
 
 
 @pytest.mark.parametrize("state", ["refused", "unanswered", "unreachable", "silent", "foreign"])
-def test_every_way_in_which_a_port_can_fail_has_its_own_advice(state: str) -> None:
+def test_every_port_failure_has_advice(state: str) -> None:
     findings = judge_ports(seen(state), has_key=False)
     assert [finding.verdict for finding in findings] == ["wrong"] * 3
     assert findings[0].advice
     assert {finding.advice for finding in findings[1:]} == {""}
 
 
-def test_a_name_of_which_only_some_addresses_answer_is_a_warning() -> None:
+def test_a_partly_reachable_host_is_a_warning() -> None:
     findings = judge_ports([*seen("refused", address="10.0.0.1"), *seen(address="10.0.0.2")], has_key=False)
     assert [finding.verdict for finding in findings[:3]] == ["warning"] * 3
     assert "10.0.0.1 is refused" in findings[0].text
@@ -81,18 +81,16 @@ def test_a_name_of_which_only_some_addresses_answer_is_a_warning() -> None:
     ("mechanism", "has_key", "verdict"),
     [("CURVE", True, "ok"), ("CURVE", False, "wrong"), ("NULL", False, "ok"), ("NULL", True, "wrong")],
 )
-def test_a_broker_that_asks_for_keys_and_a_process_that_has_one_belong_together(
-    mechanism: str, has_key: bool, verdict: str
-) -> None:
+def test_broker_and_client_must_agree_on_keys(mechanism: str, has_key: bool, verdict: str) -> None:
     assert judge_ports(seen(mechanism=mechanism), has_key=has_key)[-1].verdict == verdict
 
 
-def test_ports_that_ask_for_different_things_are_not_one_brokers() -> None:
+def test_mixed_mechanisms_are_reported() -> None:
     mixed = [*seen()[:1], *seen(mechanism="CURVE")[1:]]
     assert "do not belong to one broker" in judge_ports(mixed, has_key=True)[-1].text
 
 
-# ----------------------------------------------------------------------------------------------------- what is measured
+# --------------------------------------------------------------------------------------------------------- measurements
 
 
 @pytest.mark.parametrize(
@@ -104,7 +102,7 @@ def test_a_round_trip_is_judged_by_heartbeat_and_lease(seconds: float, verdict: 
     assert (one(found).advice != "") is (verdict != "ok")
 
 
-def test_a_round_trip_that_only_an_outer_would_suffer_from_says_so() -> None:
+def test_a_round_trip_too_slow_for_an_outer_is_a_warning() -> None:
     slow = judge_round_trip(measured(round_trips=[0.5]), Limits(outer_lease_seconds=1.2))
     assert one(slow).verdict == "warning"
     assert "outer" in one(slow).advice
@@ -114,7 +112,7 @@ def test_a_round_trip_that_only_an_outer_would_suffer_from_says_so() -> None:
     ("ahead", "round_trip", "verdict"),
     [(0.0, 0.1, "ok"), (2.0, 0.1, "ok"), (2.2, 0.1, "warning"), (-60.0, 0.1, "warning"), (3.0, 4.0, "ok")],
 )
-def test_clocks_are_compared_as_exactly_as_a_round_trip_permits(ahead: float, round_trip: float, verdict: str) -> None:
+def test_clock_skew_allows_for_the_round_trip(ahead: float, round_trip: float, verdict: str) -> None:
     assert one(judge_clock(measured(clock_ahead_seconds=ahead, round_trips=[round_trip]))).verdict == verdict
 
 
@@ -122,13 +120,13 @@ def test_clocks_are_compared_as_exactly_as_a_round_trip_permits(ahead: float, ro
     ("bytes_per_second", "verdict"),
     [(100 * MIB, "ok"), (MIB / 7, "ok"), (MIB / 8, "warning"), (MIB / 29, "warning"), (MIB / 31, "wrong")],
 )
-def test_a_chunk_has_to_get_through_before_a_connection_is_given_up(bytes_per_second: float, verdict: str) -> None:
+def test_a_chunk_must_arrive_within_the_timeout(bytes_per_second: float, verdict: str) -> None:
     found = judge_bandwidth(measured(bytes_moved=round(bytes_per_second * 10), seconds_moving=10.0), LIMITS)[0]
     assert found.verdict == verdict
     assert ("broker.chunk_bytes" in found.advice) is (verdict != "ok")
 
 
-def test_the_chunk_that_is_advised_gets_through() -> None:
+def test_the_advised_chunk_size_is_small_enough() -> None:
     slow = measured(bytes_moved=20_000, seconds_moving=1.0)
     advised = int(judge_bandwidth(slow, LIMITS)[0].advice.split("chunk_bytes to ")[1].split(",")[0])
     better = judge_bandwidth(slow, Limits(chunk_bytes=advised))[0]
@@ -142,17 +140,17 @@ def test_a_model_that_takes_minutes_to_download_is_a_warning() -> None:
     assert "relay" in findings[1].advice
 
 
-def test_little_that_was_moved_says_only_at_least_how_much_would_be() -> None:
+def test_a_small_transfer_gives_a_lower_bound() -> None:
     assert one(judge_bandwidth(measured(bytes_moved=1000, seconds_moving=0.001), LIMITS)).text.startswith("at least")
 
 
-def test_nothing_that_came_of_a_run_is_wrong_and_without_a_run_is_not() -> None:
+def test_a_failed_fetch_is_an_error_but_a_missing_run_is_not() -> None:
     assert one(judge_bandwidth(measured(fetch_fault="none came"), LIMITS)).verdict == "wrong"
     assert one(judge_bandwidth(measured(welcome=None), LIMITS)).verdict == "ok"
 
 
 @pytest.mark.parametrize(("theirs", "verdict"), [("1", "ok"), ("2", "warning"), ("", "warning")])
-def test_two_builds_that_differ_are_a_warning(theirs: str, verdict: str) -> None:
+def test_different_versions_are_a_warning(theirs: str, verdict: str) -> None:
     assert one(judge_versions(measured(status=status(version=theirs)), "1")).verdict == verdict
 
 
@@ -165,11 +163,11 @@ def test_two_builds_that_differ_are_a_warning(theirs: str, verdict: str) -> None
         (StoreInfo(stored_bytes=95, stored_bytes_max=100, disk_free_bytes=1000), "wrong"),
     ],
 )
-def test_a_store_at_its_limit_is_wrong(store: StoreInfo, verdict: str) -> None:
+def test_a_full_store_is_an_error(store: StoreInfo, verdict: str) -> None:
     assert one(judge_store(status(store=store))).verdict == verdict
 
 
-def test_this_machine_is_compared_with_what_a_worker_of_the_run_takes() -> None:
+def test_local_resources_are_compared_with_the_model_size() -> None:
     machine = LocalMachine("1", memory_free_bytes=10**9, disk_free_bytes=10**12)
     assert [finding.verdict for finding in judge_machine(machine, None)] == ["ok", "ok"]
     findings = judge_machine(machine, status(num_parameters=10**9))
@@ -177,7 +175,7 @@ def test_this_machine_is_compared_with_what_a_worker_of_the_run_takes() -> None:
     assert judge_machine(LocalMachine("1", None, None), None) == []
 
 
-def test_a_refusal_is_all_that_is_wrong_with_a_broker_that_answers() -> None:
+def test_a_refusal_is_the_only_error_reported() -> None:
     findings = judge_broker(
         measured(refusal="this key is revoked", round_trips=[0.1]), LocalMachine("1", None, None), 5.0
     )
@@ -185,7 +183,7 @@ def test_a_refusal_is_all_that_is_wrong_with_a_broker_that_answers() -> None:
     assert "this key is revoked" in findings[0].text
 
 
-def test_what_the_broker_warns_of_is_a_warning_here() -> None:
+def test_broker_alerts_become_warnings() -> None:
     warning = WarningInfo(name="round.alone", text="a round held only us-0", since_unix=1.0)
     troubled = measured(status=status(version="1", warnings=(warning,)), round_trips=[0.1], has_notification=True)
     findings = judge_broker(troubled, LocalMachine("1", None, None), 5.0)
@@ -193,15 +191,15 @@ def test_what_the_broker_warns_of_is_a_warning_here() -> None:
     assert findings[-1].verdict == "warning"
 
 
-def test_only_what_is_wrong_makes_a_broker_unwell() -> None:
+def test_warnings_do_not_make_a_broker_unhealthy() -> None:
     assert is_healthy([Finding("a", "ok", ""), Finding("b", "warning", "")])
     assert not is_healthy([Finding("a", "ok", ""), Finding("b", "wrong", "")])
 
 
-# ---------------------------------------------------------------------------------------------------------- small parts
+# -------------------------------------------------------------------------------------------------------------- helpers
 
 
-def test_the_meter_counts_payload_alone() -> None:
+def test_the_transport_counts_only_payload_bytes() -> None:
     broker = MemoryBroker()
     client = broker.connect()
     meter = CountingTransport(client)
@@ -211,7 +209,7 @@ def test_the_meter_counts_payload_alone() -> None:
     assert meter.num_bytes == 5
 
 
-def test_this_machine_tells_something_of_itself() -> None:
+def test_host_inspection_reports_version_and_disk() -> None:
     machine = inspect_host()
     assert machine.version
     assert machine.disk_free_bytes

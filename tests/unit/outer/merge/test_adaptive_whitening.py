@@ -19,7 +19,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice
 from isles.proto.run_record import SyncSettings
-from tests.support.kernels import KINDS, compiled, draw, recipe_of
+from tests.support.kernels import KINDS, compiled, draw, merge_record_of
 
 GOLDEN = "ec99a9289fc10160a05c15b26e89399ed6ec92e81babcbb5ac65cce4aa015171"
 """Stored versions depend on these bits. Never changed."""
@@ -28,14 +28,14 @@ MATRIX = [TensorSlice("w", 0, 400, (20, 20))]
 DELTA = (draw("gaussian", 400, 0).reshape(20, 20) / np.arange(1, 21, dtype=np.float32)).ravel()
 
 
-def recipe(count, rule=WHITENED, rate=0.6, momentum=0.7):
-    unequal = recipe_of(count, SYNC)
+def make_record(count, rule=WHITENED, rate=0.6, momentum=0.7):
+    unequal = merge_record_of(count, SYNC)
     inputs = tuple(one.changed(weight=1.0, clip=1.0) for one in unequal.ingredients)
     return unequal.changed(ingredients=inputs, fraction=1.0, merge_rule=rule, learning_rate=rate, momentum=momentum)
 
 
 def gradient_of(deltas, slices=MATRIX, buffer=None, **step):
-    record = recipe(len(deltas), **step)
+    record = make_record(len(deltas), **step)
     merge = start_merge(record, slices, SYNC)
     merge.add(*deltas)
     return outer_gradient(merge.result(), merge.agreements, FragmentState(deltas[0], buffer), record, slices)
@@ -51,7 +51,7 @@ def test_names_and_module_classes_do_not_matter(name, role, rule):
 
 @pytest.mark.parametrize("scale", [1e-25, 1.0, 1e25])
 @pytest.mark.parametrize(("correlation", "strength"), [(0.5, 1), (-0.1, 1), (-0.25, 0.5), (-0.4, 0), (-1, 0)])
-def test_the_strength_falls_where_the_learners_undo_what_whitening_adds(correlation, strength, scale):
+def test_whitening_weakens_when_momentum_opposes_it(correlation, strength, scale):
     white = DELTA.copy()
     whiten(white, MATRIX)
     basis, triangle = np.linalg.qr(np.stack([DELTA, white, draw("gaussian", 400, 1)], axis=1).astype(float))
@@ -62,13 +62,13 @@ def test_the_strength_falls_where_the_learners_undo_what_whitening_adds(correlat
     assert np.linalg.norm(found / scale - expected) < 1e-3 * np.linalg.norm(expected)
 
 
-def test_a_vector_gets_the_mean_even_if_a_learner_did_not_move_it():
+def test_a_vector_gets_the_plain_mean():
     deltas = list(np.diag([1, 1, 1, 0]).astype(np.float32))
     assert gradient_of(deltas, [TensorSlice("bias", 0, 4, (4,))]) == pytest.approx(np.mean(deltas, axis=0))
 
 
 @pytest.mark.parametrize(("rate", "momentum"), [(1.0, 0.05), (1.0, 0.5), (0.6, 0.7)])
-def test_before_whitening_rda_lengthens_the_mean_only_up_to_the_limit_of_stability(rate, momentum):
+def test_rda_scaling_is_capped_at_the_stability_limit(rate, momentum):
     deltas = list(np.eye(16, 400, dtype=np.float32))  # rda alone would lengthen their mean four times
     gain = rate * gradient_of(deltas, rule="rda", rate=rate, momentum=momentum)[0] * 16
     position_and_momentum = [[1 - gain * (1 + momentum), -gain * momentum**2], [1, momentum]]
@@ -76,21 +76,23 @@ def test_before_whitening_rda_lengthens_the_mean_only_up_to_the_limit_of_stabili
     assert gradient_of([DELTA] * 16, rule="rda", rate=rate, momentum=momentum) == pytest.approx(DELTA, rel=1e-5)
 
 
-def test_a_weight_that_is_masked_later_gets_no_more_steps():
+def test_a_weight_masked_later_stops_moving():
     mask = np.tril(np.ones((20, 20), np.float32)).ravel()
     assert np.array_equal(gradient_of([DELTA * mask], buffer=DELTA) != 0, mask == 1)
 
 
 def test_a_non_finite_delta_fails_the_step():
     with pytest.raises(NonFiniteError):
-        make_version(FragmentState(DELTA, DELTA), [np.append(DELTA[1:], np.float32("inf"))], recipe(1), SYNC, MATRIX)
+        make_version(
+            FragmentState(DELTA, DELTA), [np.append(DELTA[1:], np.float32("inf"))], make_record(1), SYNC, MATRIX
+        )
 
 
 @pytest.mark.parametrize("rule", ["rda", WHITENED])
 @pytest.mark.parametrize("kind", KINDS)
 def test_both_backends_have_the_same_bits_in_the_recorded_codec(kind, rule):
     slices = [TensorSlice("w", 0, 7000, (70, 100), "embedding"), TensorSlice("b", 7000, 7070, (70,))]
-    state, record = FragmentState(*(draw("gaussian", 7070, 9 + part) for part in range(3))), recipe(6, rule)
+    state, record = FragmentState(*(draw("gaussian", 7070, 9 + part) for part in range(3))), make_record(6, rule)
     payloads = [encode(CODECS[seed], draw(kind, 7070, seed)) for seed in range(6)]
     record = record.changed(codec="step0.7")
     expected = make_version(state, [decode(one, num_values=7070) for one in payloads], record, SYNC, slices)

@@ -9,7 +9,7 @@ from isles.outer.merge.rules import start_merge
 from isles.outer.optim.nesterov import FragmentState
 from isles.proto.codec import encode
 from isles.proto.run_record import SyncSettings
-from tests.support.kernels import KINDS, compiled, draw, merged, recipe_of, slices_of
+from tests.support.kernels import KINDS, compiled, draw, merge_record_of, merged, slices_of
 
 SLICES = slices_of(7, 2000, 1, 960)
 SIZE = SLICES[-1].stop
@@ -19,9 +19,9 @@ RULES = pytest.mark.parametrize("rule", ["mean", "rda"])
 
 def merge(deltas, rule, slices=SLICES):
     sync = SyncSettings(merge_rule=rule, bounded_influence=True)
-    recipe = recipe_of(len(deltas), sync)
-    equal = tuple(one.changed(weight=1.0, clip=1.0) for one in recipe.ingredients)
-    accumulator = start_merge(recipe.changed(ingredients=equal), slices, sync)
+    record = merge_record_of(len(deltas), sync)
+    equal = tuple(one.changed(weight=1.0, clip=1.0) for one in record.ingredients)
+    accumulator = start_merge(record.changed(ingredients=equal), slices, sync)
     accumulator.add(*(np.asarray(delta, np.float32) for delta in deltas))
     return accumulator.result()
 
@@ -35,7 +35,7 @@ def test_each_delta_counts_with_the_median_norm_of_its_tensor():
 @RULES
 @pytest.mark.parametrize("num_honest", [1, 2, 7])
 @pytest.mark.parametrize("span", SPANS)
-def test_no_tensor_moves_further_than_an_honest_delta_would_move_it(rule, num_honest, span):
+def test_no_tensor_moves_further_than_an_honest_delta(rule, num_honest, span):
     honest, hostile = [draw("gaussian", SIZE, seed) for seed in range(num_honest)], np.zeros(SIZE)
     hostile[span] = 1e6
     result = merge([*honest, hostile], rule)
@@ -45,7 +45,7 @@ def test_no_tensor_moves_further_than_an_honest_delta_would_move_it(rule, num_ho
 
 
 @RULES
-def test_a_tensor_that_the_majority_leaves_alone_does_not_move(rule):
+def test_a_tensor_unchanged_by_the_majority_does_not_move(rule):
     assert not merge([np.zeros(SIZE), np.zeros(SIZE), np.ones(SIZE)], rule).any()
 
 

@@ -14,30 +14,30 @@ from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecor
 from isles.proto.run_record import SyncSettings
 
 VARIANCE = 0.05
-"""What every learner measures; the buffer starts at 1."""
+"""The variance that every learner measures. The buffer starts at 1."""
 
 DECAY = 0.9
-"""Of the running average, per inner step, as BatchNorm has it."""
+"""Decay of the running average per inner step, as in BatchNorm."""
 
 NO_FRACTIONS = SyncSettings(has_fractional_steps=False)
 SLICES = (TensorSlice("norm.running_var", 0, 1, (1,), "buffer_average"),)
 
 
 class Fleet:
-    """Equal learners of one running variance, that rebase, and their outer."""
+    """Identical learners that share one running variance and rebase on each version, and their outer."""
 
     def __init__(self, size: int, make_contribution: Callable[..., Contribution], infos: Sequence[LearnerInfo]) -> None:
-        self.lives = np.ones(size)
+        self.values = np.ones(size)
         self.anchor = np.ones(1, np.float32)
         self.infos = infos
         self._make_contribution = make_contribution
         self._num_rounds = 0
 
     def train(self, num_steps: int) -> None:
-        self.lives = VARIANCE + (self.lives - VARIANCE) * DECAY**num_steps
+        self.values = VARIANCE + (self.values - VARIANCE) * DECAY**num_steps
 
-    def recipe(self, members: Sequence[int], *, base_version: int, head_version: int) -> MergeRecord:
-        """Of a round of these members."""
+    def merge_record(self, members: Sequence[int], *, base_version: int, head_version: int) -> MergeRecord:
+        """Build the merge record of a round of these learners."""
         return make_merge_record(
             [self._make_contribution(self.infos[member].learner, base_version=base_version) for member in members],
             self.infos,
@@ -51,13 +51,13 @@ class Fleet:
         )
 
     def merge(self, members: Sequence[int]) -> float:
-        """A round of these members, whose version everybody applies at once; returns the merged variance."""
-        recipe = self.recipe(members, base_version=self._num_rounds, head_version=self._num_rounds)
-        deltas = {member: np.array(self.anchor - self.lives[member], np.float32) for member in members}
-        made = make_version(FragmentState(self.anchor), list(deltas.values()), recipe, NO_FRACTIONS, SLICES)
+        """Merge a round of these learners, apply it to all at once, and return the merged variance."""
+        merge_record = self.merge_record(members, base_version=self._num_rounds, head_version=self._num_rounds)
+        deltas = {member: np.array(self.anchor - self.values[member], np.float32) for member in members}
+        made = make_version(FragmentState(self.anchor), list(deltas.values()), merge_record, NO_FRACTIONS, SLICES)
         increment = float((made.state.parameters - self.anchor)[0])
-        for member in range(self.lives.size):
-            self.lives[member] += increment + float(deltas.get(member, np.zeros(1))[0])
+        for member in range(self.values.size):
+            self.values[member] += increment + float(deltas.get(member, np.zeros(1))[0])
         self.anchor = made.state.parameters
         self._num_rounds += 1
         return float(self.anchor[0])
@@ -71,9 +71,7 @@ def make_fleet(
 
 
 @pytest.mark.parametrize("size", [1, 2, 4, 8])
-def test_rounds_of_one_learner_each_never_carry_a_variance_below_its_value(
-    make_fleet: Callable[[int], Fleet], size: int
-) -> None:
+def test_single_learner_rounds_do_not_overshoot_the_variance(make_fleet: Callable[[int], Fleet], size: int) -> None:
     fleet, found = make_fleet(size), []
     for turn in range(12 * size):
         fleet.train(48 // size)
@@ -82,26 +80,29 @@ def test_rounds_of_one_learner_each_never_carry_a_variance_below_its_value(
     assert found[-1] == pytest.approx(VARIANCE, abs=2e-3)
 
 
-def test_work_that_was_on_its_way_while_others_were_merged_carries_no_variance_below_zero(
+def test_stale_deltas_keep_the_variance_positive(
     make_fleet: Callable[[int], Fleet],
 ) -> None:
     fleet = make_fleet(2)
-    lives, bases, heads, sent = [1.0, 1.0], [0, 0], [1.0], [0.0, 0.0]
+    values, bases, heads, sent = [1.0, 1.0], [0, 0], [1.0], [0.0, 0.0]
     for turn in range(24):
-        member, newest = turn % 2, max(0, turn - 1)  # the last version has not arrived yet, the one with own work has
-        lives[member] += heads[newest] - heads[bases[member]] + sent[member]
-        lives[member] = VARIANCE + (lives[member] - VARIANCE) * DECAY**24
-        bases[member], sent[member] = newest, heads[newest] - lives[member]
-        recipe = fleet.recipe([member], base_version=newest, head_version=turn)
-        heads.append(heads[-1] - recipe.fraction * sent[member])
+        member, newest = (
+            turn % 2,
+            max(0, turn - 1),
+        )  # the newest version has not arrived yet, but the one with its own work has
+        values[member] += heads[newest] - heads[bases[member]] + sent[member]
+        values[member] = VARIANCE + (values[member] - VARIANCE) * DECAY**24
+        bases[member], sent[member] = newest, heads[newest] - values[member]
+        merge_record = fleet.merge_record([member], base_version=newest, head_version=turn)
+        heads.append(heads[-1] - merge_record.fraction * sent[member])
     assert min(heads) > 0
     assert heads[-1] == pytest.approx(VARIANCE, abs=2e-3)
 
 
-def test_a_full_round_is_the_mean_of_what_all_learners_have(make_fleet: Callable[[int], Fleet]) -> None:
+def test_a_full_round_gives_the_mean_of_all_learners(make_fleet: Callable[[int], Fleet]) -> None:
     fleet = make_fleet(4)
     fleet.train(48)
-    fleet.lives += np.array([0.0, 0.1, 0.2, 0.5])
-    expected = float(fleet.lives.mean())
+    fleet.values += np.array([0.0, 0.1, 0.2, 0.5])
+    expected = float(fleet.values.mean())
     assert fleet.merge(range(4)) == pytest.approx(expected)
-    assert fleet.lives == pytest.approx(np.full(4, expected))
+    assert fleet.values == pytest.approx(np.full(4, expected))

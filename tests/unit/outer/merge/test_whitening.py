@@ -18,7 +18,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
-from tests.support.kernels import KINDS, compiled, draw, recipe_of
+from tests.support.kernels import KINDS, compiled, draw, merge_record_of
 
 GOLDEN = "6bba941be86b8efa8b9086a0ad0868050a548a9628946ec81d8ebd1b880fb2a4"
 """Stored versions depend on these bits. Never changed."""
@@ -37,9 +37,9 @@ def low_rank(rows, columns, rank):
     return (signal + 0.01 * random.normal(size=signal.shape)).astype(np.float32)
 
 
-def recipe(count):
+def make_record(count):
     features = (FIXED_ORDER_SUMS, AUTO_OUTER_STEP)
-    return recipe_of(count, SYNC, features).changed(merge_rule=WHITENED, learning_rate=0.8, momentum=0.6)
+    return merge_record_of(count, SYNC, features).changed(merge_rule=WHITENED, learning_rate=0.8, momentum=0.6)
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
@@ -79,7 +79,7 @@ def test_masked_weights_never_move():
     mask, slices = np.tril(np.ones((20, 20), np.float32)).ravel(), [TensorSlice("w", 0, 400, (20, 20))]
     state = FragmentState(np.ones(400, np.float32))
     for seed in range(20):
-        state = make_version(state, [draw("gaussian", 400, seed) * mask], recipe(1), SYNC, slices).state
+        state = make_version(state, [draw("gaussian", 400, seed) * mask], make_record(1), SYNC, slices).state
     assert (state.parameters[mask == 0] == 1).all()
     assert np.array_equal(state.momentum != 0, mask == 1)
 
@@ -92,13 +92,15 @@ def test_a_zero_from_quantisation_is_filled_in():
 def test_a_non_finite_delta_fails_the_step():
     delta = np.array([1, 2, math.inf, 4], np.float32)
     with pytest.raises(NonFiniteError):
-        make_version(FragmentState(np.zeros(4, np.float32)), [delta], recipe(1), SYNC, [TensorSlice("w", 0, 4, (2, 2))])
+        make_version(
+            FragmentState(np.zeros(4, np.float32)), [delta], make_record(1), SYNC, [TensorSlice("w", 0, 4, (2, 2))]
+        )
 
 
 def test_the_step_uses_the_recorded_rate_and_momentum():
     values, sync = low_rank(6, 8, 2), SyncSettings(codec_down="fp32", merge_rule="mean", outer_momentum=0.0)
     state, slices = FragmentState(np.zeros(48, np.float32)), [TensorSlice("w", 0, 48, (6, 8))]
-    made = make_version(state, [values.ravel()], recipe(1).changed(fraction=1.0), sync, slices)
+    made = make_version(state, [values.ravel()], make_record(1).changed(fraction=1.0), sync, slices)
     assert made.state.parameters == pytest.approx(-0.8 * 1.6 * whitened(values).ravel(), abs=1e-3)
 
 
@@ -107,10 +109,10 @@ def test_both_backends_have_the_same_bits(kind):
     slices = [TensorSlice("w", 0, 7000, (70, 100)), TensorSlice("b", 7000, 7070, (70,))]
     state = FragmentState(*(draw("gaussian", 7070, part) for part in range(3)))
     payloads = [encode("step1.5", draw(kind, 7070, seed)) for seed in range(3)]
-    expected = make_version(state, [decode(one, num_values=7070) for one in payloads], recipe(3), SYNC, slices)
+    expected = make_version(state, [decode(one, num_values=7070) for one in payloads], make_record(3), SYNC, slices)
     with compiled():
         for backend in (NumpyBackend(slices, SYNC), open_backend(slices, SYNC)):
-            merge = backend.start_merge(recipe(3), SYNC)
+            merge = backend.start_merge(make_record(3), SYNC)
             merge.add(*payloads)
             made = merge.finish(state)
             assert (made.update, made.optimizer_digest) == (expected.update, expected.optimizer_digest)

@@ -20,7 +20,7 @@ def sync_of(schedule: OuterSchedule, warmup: float = 0.0, final: float = 0.1, ra
 
 
 def reference(schedule: str, warmup: float, final: float, rate: float, progress: float) -> float:
-    """The same in other words: interpolation between the corners, the cosine as a phase."""
+    """Compute the schedule independently, by interpolating between its corners."""
     if progress < warmup:
         return rate * (0.1 * (warmup - progress) + progress) / warmup
     if schedule == "constant":
@@ -37,7 +37,7 @@ def reference(schedule: str, warmup: float, final: float, rate: float, progress:
     rate=st.floats(1e-3, 10),
     progress=st.floats(0, 1),
 )
-def test_a_rate_is_what_the_reference_says(
+def test_the_rate_matches_the_reference(
     schedule: OuterSchedule, warmup: float, final: float, rate: float, progress: float
 ) -> None:
     found = outer_rate(sync_of(schedule, warmup, final, rate), progress)
@@ -51,7 +51,7 @@ def test_the_default_is_the_constant_rate_of_the_settings() -> None:
 
 
 @pytest.mark.parametrize("schedule", ["linear", "cosine"])
-def test_a_schedule_begins_at_the_rate_and_ends_at_its_final_share(schedule: OuterSchedule) -> None:
+def test_a_schedule_runs_from_the_full_rate_to_its_final_fraction(schedule: OuterSchedule) -> None:
     sync = sync_of(schedule, final=0.25)
     assert outer_rate(sync, 0.0) == pytest.approx(0.7)
     assert outer_rate(sync, 1.0) == pytest.approx(0.175)
@@ -68,7 +68,7 @@ def test_after_the_warm_up_a_rate_only_falls(schedule: OuterSchedule) -> None:
     assert rates == sorted(rates, reverse=True)
 
 
-def test_progress_is_that_of_the_fragments_own_head() -> None:
+def test_progress_is_per_fragment() -> None:
     head = VersionInfo(fragment=0, version=6, parameters_digest="0" * 64, tokens_total=400)
     assert fragment_progress(head, Budget(tokens=1000), num_fragments=4) == 0.4
     assert fragment_progress(head, Budget(rounds=48), num_fragments=4) == 0.5

@@ -38,8 +38,8 @@ SYNC = SyncSettings(quorum=1, grace_min_seconds=GRACE_SECONDS, grace_max_seconds
 _Kind = TypeVar("_Kind")
 
 
-class Bench:
-    """Rounds with a clock and a memory of what they ordered last."""
+class RoundHarness:
+    """A round state machine with a manual clock and its most recent instructions."""
 
     blobs = BLOBS
     list_seconds = LIST_SECONDS
@@ -50,46 +50,48 @@ class Bench:
         self.rounds = RoundStateMachine(
             0, sync, Budget(rounds=100), list_seconds=LIST_SECONDS, num_required=num_required
         )
-        self.ordered: list[events.Instruction] = []
+        self.instructions: list[events.Instruction] = []
         self.logged: list[Log] = []
         self.timer_at: float | None = None
         self.make_listing = make_listing
 
-    def tell(self, event: events.Event) -> list[events.Instruction]:
-        self.ordered = self.rounds.handle(event, self.clock.now())
-        self.logged += [order for order in self.ordered if isinstance(order, Log)]
-        for order in self.ordered:
-            if isinstance(order, SetTimer):
-                self.timer_at = order.at
-        return self.ordered
+    def handle(self, event: events.Event) -> list[events.Instruction]:
+        self.instructions = self.rounds.handle(event, self.clock.now())
+        self.logged += [instruction for instruction in self.instructions if isinstance(instruction, Log)]
+        for instruction in self.instructions:
+            if isinstance(instruction, SetTimer):
+                self.timer_at = instruction.at
+        return self.instructions
 
-    def look(self, pending: list[Contribution], learners: list[LearnerInfo], version: int = 0, **head: Any) -> None:
-        """The store answers a look at it."""
-        self.tell(Listed(self.make_listing(pending, learners, version, **head)))
+    def deliver_listing(
+        self, pending: list[Contribution], learners: list[LearnerInfo], version: int = 0, **head: Any
+    ) -> None:
+        """Deliver a listing."""
+        self.handle(Listed(self.make_listing(pending, learners, version, **head)))
 
-    def hint(self, pending: list[Contribution], learners: list[LearnerInfo], version: int = 0) -> None:
-        self.tell(Notified())
-        self.look(pending, learners, version)
+    def notify(self, pending: list[Contribution], learners: list[LearnerInfo], version: int = 0) -> None:
+        self.handle(Notified())
+        self.deliver_listing(pending, learners, version)
 
     def pass_screen(self, *contributions: Contribution) -> None:
         for contribution in contributions:
-            self.tell(PayloadScreened(contribution.id))
+            self.handle(PayloadScreened(contribution.id))
 
     def merge_all(self, rows: list[Contribution], learners: list[LearnerInfo], version: int = 0) -> Plan:
-        self.look(rows, learners, version)
+        self.deliver_listing(rows, learners, version)
         self.pass_screen(*rows)
         return self.one(Merge).plan
 
     def wait(self, seconds: float) -> list[events.Instruction]:
         self.clock.advance(seconds)
-        return self.tell(TimerFired())
+        return self.handle(TimerFired())
 
     def one(self, kind: type[_Kind]) -> _Kind:
-        [found] = [order for order in self.ordered if isinstance(order, kind)]
+        [found] = [instruction for instruction in self.instructions if isinstance(instruction, kind)]
         return found
 
     def has(self, kind: type[Any]) -> bool:
-        return any(isinstance(order, kind) for order in self.ordered)
+        return any(isinstance(instruction, kind) for instruction in self.instructions)
 
     @property
     def state(self) -> State:
@@ -99,23 +101,23 @@ class Bench:
         return [log.event for log in self.logged]
 
 
-MakeBench = Callable[..., Bench]
+MakeHarness = Callable[..., RoundHarness]
 
 
 @pytest.fixture
-def make_bench(make_listing: Callable[..., Listing]) -> MakeBench:
-    def make(*, has_lease: bool = True, num_required: int = 0, **settings: Any) -> Bench:
-        bench = Bench(SYNC.model_copy(update=settings), make_listing, num_required)
+def make_harness(make_listing: Callable[..., Listing]) -> MakeHarness:
+    def make(*, has_lease: bool = True, num_required: int = 0, **settings: Any) -> RoundHarness:
+        harness = RoundHarness(SYNC.model_copy(update=settings), make_listing, num_required)
         if has_lease:
-            bench.tell(LeaseGranted(1))
-        return bench
+            harness.handle(LeaseGranted(1))
+        return harness
 
     return make
 
 
 @pytest.fixture
-def bench(make_bench: MakeBench) -> Bench:
-    return make_bench()
+def harness(make_harness: MakeHarness) -> RoundHarness:
+    return make_harness()
 
 
 @pytest.fixture

@@ -16,12 +16,14 @@ SLOW_STEPS = {"step_seconds": 2, "costs": FAR}
 
 
 @pytest.fixture
-def start(make_bench):
+def start(make_harness):
     def make(tokens=10**9, sync=SYNC, features=tuple(FIXED_BY), **options):
-        bench = make_bench(has_lease=False)
-        bench.rounds = RoundStateMachine(0, sync, Budget(tokens=tokens), features=features, list_seconds=1e6, **options)
-        bench.tell(LeaseGranted(1))
-        return bench
+        harness = make_harness(has_lease=False)
+        harness.rounds = RoundStateMachine(
+            0, sync, Budget(tokens=tokens), features=features, list_seconds=1e6, **options
+        )
+        harness.handle(LeaseGranted(1))
+        return harness
 
     return make
 
@@ -32,20 +34,20 @@ def choose(start, make_learner, make_contribution):
         names, tokens = [f"l{number}" for number in range(count)], 100 * steps * count
         learners = [make_learner(name, steps=1, **dict(every)) for name in names]
         learners[-1] = learners[-1].changed(**dict(last))
-        bench, rows = start(tokens, **options), list(map(make_contribution, names))
-        bench.look(rows, learners, tokens_total=round(progress * tokens))
-        bench.pass_screen(*rows)
-        recipe = bench.one(Merge).plan.recipe
-        assert merge_record_error(recipe, bench.rounds.sync) is None
-        return recipe
+        harness, rows = start(tokens, **options), list(map(make_contribution, names))
+        harness.deliver_listing(rows, learners, tokens_total=round(progress * tokens))
+        harness.pass_screen(*rows)
+        record = harness.one(Merge).plan.recipe
+        assert merge_record_error(record, harness.rounds.sync) is None
+        return record
 
     return close_round
 
 
-def commit(bench, rows, learners, seconds=0.0):
-    bench.tell(Merged(bench.merge_all(rows, learners), bench.blobs))
-    bench.clock.advance(seconds)
-    bench.tell(Committed(fragment=0, version=1))
+def commit(harness, rows, learners, seconds=0.0):
+    harness.handle(Merged(harness.merge_all(rows, learners), harness.blobs))
+    harness.clock.advance(seconds)
+    harness.handle(Committed(fragment=0, version=1))
 
 
 @pytest.mark.parametrize(
@@ -70,8 +72,8 @@ def commit(bench, rows, learners, seconds=0.0):
     ],
 )
 def test_the_interval_follows_its_tightest_limit(choose, situation, expected):
-    recipe = choose(**situation)
-    assert (recipe.interval_steps, recipe.interval_limit) == expected
+    record = choose(**situation)
+    assert (record.interval_steps, record.interval_limit) == expected
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])
@@ -105,9 +107,7 @@ def link(mbit, bits=1.35, round_trip=0.0):
         (1000, 0, {"features": tuple(one for one in FIXED_BY if one != AUTO_CODEC)}, ""),
     ],
 )
-def test_the_codec_follows_the_run_and_the_link_whichever_was_measured(
-    choose, bits, mbit, round_trip, situation, codec
-):
+def test_the_codec_follows_the_run_and_the_link(choose, bits, mbit, round_trip, situation, codec):
     assert choose(**{"progress": 0.9} | link(mbit, bits, round_trip) | situation).codec == codec
 
 
@@ -119,8 +119,8 @@ def test_an_unmeasured_link_gets_the_fewest_bits(choose):
 def test_a_run_stays_within_a_hundredth_of_the_bytes_of_data_parallel(choose, steps):
     done = bits = 0
     while done < steps:
-        recipe = choose(steps=steps, progress=done / steps, **link(1000))
-        done, bits = done + recipe.interval_steps, bits + bits_of(recipe.codec)
+        record = choose(steps=steps, progress=done / steps, **link(1000))
+        done, bits = done + record.interval_steps, bits + bits_of(record.codec)
     assert 32 / 200 < bits / done < 32 / 100
 
 
@@ -130,10 +130,10 @@ def test_a_record_with_a_codec_that_the_run_cannot_choose_is_refused(choose):
 
 
 def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
-    bench = start()
-    commit(bench, rows, learners, seconds=2)
-    recipe = bench.merge_all(rows, learners, version=1).recipe
-    assert (recipe.interval_steps, recipe.interval_limit) == (160, "outer")
+    harness = start()
+    commit(harness, rows, learners, seconds=2)
+    record = harness.merge_all(rows, learners, version=1).recipe
+    assert (record.interval_steps, record.interval_limit) == (160, "outer")
 
 
 @pytest.mark.parametrize(
@@ -155,8 +155,8 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
     ],
 )
 def test_the_outer_step_follows_the_rounds_and_the_learners(choose, situation, expected):
-    recipe = choose(**situation)
-    assert (recipe.merge_rule, recipe.learning_rate, recipe.momentum) == expected
+    record = choose(**situation)
+    assert (record.merge_rule, record.learning_rate, record.momentum) == expected
 
 
 @pytest.mark.parametrize(
@@ -172,19 +172,19 @@ def test_the_outer_step_follows_the_rounds_and_the_learners(choose, situation, e
     ],
 )
 def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learners, version, last_rule, norms, rule):
-    bench, last = start(num_values=100), last_rule and choose().changed(merge_rule=last_rule)
-    bench.look(rows, learners, version, recipe=last)
+    harness, last = start(num_values=100), last_rule and choose().changed(merge_rule=last_rule)
+    harness.deliver_listing(rows, learners, version, recipe=last)
     for row, norm in zip(rows, norms, strict=True):
-        bench.tell(PayloadScreened(row.id, norm=norm))
-    recipe = bench.one(Merge).plan.recipe
-    assert (recipe.merge_rule, recipe.momentum) == (rule, 0.7)
-    assert merge_record_error(recipe, SYNC) is None
+        harness.handle(PayloadScreened(row.id, norm=norm))
+    record = harness.one(Merge).plan.recipe
+    assert (record.merge_rule, record.momentum) == (rule, 0.7)
+    assert merge_record_error(record, SYNC) is None
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
-    recipe = choose(features=(), every={"costs": FAR})
-    assert not {"momentum", "interval_steps", "interval_limit"} & recipe.model_dump(exclude_defaults=True).keys()
-    assert "uses rule 'whitened'" in merge_record_error(recipe.changed(merge_rule="whitened"), SYNC)
+    record = choose(features=(), every={"costs": FAR})
+    assert not {"momentum", "interval_steps", "interval_limit"} & record.model_dump(exclude_defaults=True).keys()
+    assert "uses rule 'whitened'" in merge_record_error(record.changed(merge_rule="whitened"), SYNC)
 
 
 @pytest.mark.parametrize(
@@ -197,30 +197,30 @@ def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
     ],
 )
 def test_a_round_waits_for_a_step_and_an_upload(start, rows, learners, fields, seconds):
-    bench = start()
-    bench.look(rows[:1], [one.changed(**fields) for one in learners])
-    bench.pass_screen(rows[0])
-    assert bench.timer_at - bench.clock.now() == pytest.approx(seconds)
-    bench.wait(0.99 * seconds)
-    assert not bench.has(Merge)
-    bench.wait(0.02 * seconds)
-    assert bench.has(Merge)
+    harness = start()
+    harness.deliver_listing(rows[:1], [one.changed(**fields) for one in learners])
+    harness.pass_screen(rows[0])
+    assert harness.timer_at - harness.clock.now() == pytest.approx(seconds)
+    harness.wait(0.99 * seconds)
+    assert not harness.has(Merge)
+    harness.wait(0.02 * seconds)
+    assert harness.has(Merge)
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_cap_spaces_out_partial_and_full_rounds(start, rows, learners, count):
-    bench, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
-    commit(bench, rows, learners)
-    bench.look(rows[:count], learners, version=1)
-    bench.pass_screen(*rows[:count])
-    assert not bench.has(Merge)
-    assert bench.timer_at - bench.clock.now() == pytest.approx(8)
-    bench.wait(8)
-    assert bench.has(Merge)
+    harness, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
+    commit(harness, rows, learners)
+    harness.deliver_listing(rows[:count], learners, version=1)
+    harness.pass_screen(*rows[:count])
+    assert not harness.has(Merge)
+    assert harness.timer_at - harness.clock.now() == pytest.approx(8)
+    harness.wait(8)
+    assert harness.has(Merge)
 
 
 def test_a_learner_that_leaves_does_not_wait_for_the_cap(start, rows, learners):
-    bench, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
-    commit(bench, rows, learners)
+    harness, learners = start(bandwidth_mbit=1.0), [one.changed(costs=SyncCosts(cycle_bytes=10**6)) for one in learners]
+    commit(harness, rows, learners)
     learners[0] = learners[0].changed(is_draining=True)
-    assert len(bench.merge_all(rows, learners, version=1).contributions) == 3
+    assert len(harness.merge_all(rows, learners, version=1).contributions) == 3

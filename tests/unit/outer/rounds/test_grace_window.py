@@ -13,7 +13,7 @@ from isles.proto.run_record import SyncSettings
 SYNC = SyncSettings(overlap_steps=3.0, grace_share=0.5, grace_min_seconds=0.01, grace_max_seconds=1.0)
 
 
-def test_the_window_is_a_share_of_the_slack() -> None:
+def test_the_window_is_a_fraction_of_the_slack() -> None:
     averages = Averages(step_seconds=0.2, quorum_seconds=0.1, sync_seconds=0.1)
     assert grace_seconds(averages, SYNC) == pytest.approx(0.5 * (3 * 0.2 - 0.2))
 
@@ -34,7 +34,7 @@ def test_later_values_move_the_average_a_little() -> None:
     assert updated(Averages(step_seconds=1.0), step_seconds=2.0).step_seconds == pytest.approx(1.0 + AVERAGE_WEIGHT)
 
 
-def test_what_was_not_measured_leaves_its_average_alone() -> None:
+def test_a_missing_measurement_keeps_the_average() -> None:
     averages = Averages(step_seconds=1.0, quorum_seconds=2.0, sync_seconds=3.0)
     assert updated(averages) == averages
 

@@ -22,37 +22,37 @@ TIMES: dict[str, Any] = {
 
 
 @pytest.fixture
-def recipe(make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]) -> MergeRecord:
+def record(make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]) -> MergeRecord:
     merged = [make_contribution("b", 9), make_contribution("a", 10)]
     return make_merge_record(merged, [make_learner(name) for name in "abcd"], SYNC, **TIMES)
 
 
-def test_a_recipe_lists_its_ingredients_in_id_order(recipe: MergeRecord) -> None:
-    assert [ingredient.id.learner for ingredient in recipe.ingredients] == ["a", "b"]
-    assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
-    assert [ingredient.clip for ingredient in recipe.ingredients] == [1.0, 1.0]
+def test_a_merge_record_lists_its_inputs_in_id_order(record: MergeRecord) -> None:
+    assert [merge_input.id.learner for merge_input in record.ingredients] == ["a", "b"]
+    assert [merge_input.weight for merge_input in record.ingredients] == [100_000.0, 100_000.0]
+    assert [merge_input.clip for merge_input in record.ingredients] == [1.0, 1.0]
 
 
-def test_a_recipe_carries_fraction_rule_settings_and_times(recipe: MergeRecord) -> None:
-    assert recipe.fraction == 0.5
-    assert recipe.merge_rule == "mean"
-    assert recipe.settings_digest == SYNC.digest
-    assert (recipe.averages, recipe.grace_seconds, recipe.waited_seconds) == (TIMES["averages"], 0.2, 0.3)
+def test_a_merge_record_has_fraction_rule_settings_and_times(record: MergeRecord) -> None:
+    assert record.fraction == 0.5
+    assert record.merge_rule == "mean"
+    assert record.settings_digest == SYNC.digest
+    assert (record.averages, record.grace_seconds, record.waited_seconds) == (TIMES["averages"], 0.2, 0.3)
 
 
 def test_without_fractional_steps_every_round_takes_a_full_one(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     sync = SyncSettings(merge_rule="mean", has_fractional_steps=False)
-    recipe = make_merge_record([make_contribution("a")], [make_learner("a"), make_learner("b")], sync, **TIMES)
-    assert recipe.fraction == 1.0
+    record = make_merge_record([make_contribution("a")], [make_learner("a"), make_learner("b")], sync, **TIMES)
+    assert record.fraction == 1.0
 
 
 @pytest.fixture
 def two(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> Callable[..., MergeRecord]:
-    """The recipe of a fresh contribution and one with an old base, among four equal learners."""
+    """Return a function that builds the record of one fresh and one stale contribution among four learners."""
 
     def make(sync: SyncSettings, **fields: Any) -> MergeRecord:
         fresh, old = make_contribution("a", base_version=8), make_contribution("b", base_version=5)
@@ -63,31 +63,31 @@ def two(
     return make
 
 
-def test_an_old_base_counts_less_by_the_power_of_the_versions_behind(two: Callable[..., MergeRecord]) -> None:
-    recipe = two(SyncSettings(merge_rule="mean", staleness_exponent=0.5))
-    assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 50_000.0]
-    assert recipe.fraction == pytest.approx(0.5 * 0.75)
+def test_a_stale_base_is_discounted_by_the_exponent(two: Callable[..., MergeRecord]) -> None:
+    record = two(SyncSettings(merge_rule="mean", staleness_exponent=0.5))
+    assert [merge_input.weight for merge_input in record.ingredients] == [100_000.0, 50_000.0]
+    assert record.fraction == pytest.approx(0.5 * 0.75)
 
 
-def test_a_discount_leaves_the_others_of_the_round_what_they_had(two: Callable[..., MergeRecord]) -> None:
+def test_a_discount_does_not_affect_other_contributions(two: Callable[..., MergeRecord]) -> None:
     plain, discounted = two(SYNC), two(SyncSettings(merge_rule="mean", staleness_exponent=1.0))
 
-    def effects(recipe: MergeRecord) -> list[float]:
-        total = sum(ingredient.weight for ingredient in recipe.ingredients)
-        return [recipe.fraction * ingredient.weight / total for ingredient in recipe.ingredients]
+    def effects(record: MergeRecord) -> list[float]:
+        total = sum(merge_input.weight for merge_input in record.ingredients)
+        return [record.fraction * merge_input.weight / total for merge_input in record.ingredients]
 
     assert effects(discounted) == pytest.approx([effects(plain)[0], effects(plain)[1] / 4])
 
 
 def test_without_an_exponent_the_base_does_not_matter(two: Callable[..., MergeRecord]) -> None:
-    recipe = two(SYNC)
-    assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
-    assert recipe.fraction == 0.5
+    record = two(SYNC)
+    assert [merge_input.weight for merge_input in record.ingredients] == [100_000.0, 100_000.0]
+    assert record.fraction == 0.5
 
 
 @pytest.mark.parametrize(("versions", "share"), [(0, 1), (4, 1), (5, 4 / 5), (40, 4 / 40)])
 @pytest.mark.parametrize("fields", [{"base_version": 0}, {"base_version": 4, "since_version": 0}])
-def test_work_that_was_done_many_versions_ago_counts_for_a_part_of_a_round(
+def test_very_stale_work_gets_a_smaller_fraction(
     fields: dict[str, int],
     make_contribution: Callable[..., Contribution],
     make_learner: Callable[..., LearnerInfo],
@@ -96,43 +96,43 @@ def test_work_that_was_done_many_versions_ago_counts_for_a_part_of_a_round(
 ) -> None:
     late = make_contribution("a", **fields)
     learners = [make_learner("a"), make_learner("b")]
-    recipe = make_merge_record([late], learners, SYNC, **{**TIMES, "head_version": versions})
-    assert recipe.fraction == pytest.approx(share / 2)
+    record = make_merge_record([late], learners, SYNC, **{**TIMES, "head_version": versions})
+    assert record.fraction == pytest.approx(share / 2)
 
 
-def test_a_published_method_takes_late_work_as_its_paper_does(
+def test_stale_work_is_not_reduced_without_fractional_steps(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     sync = SyncSettings(merge_rule="mean", has_fractional_steps=False)
     rows = [make_contribution("a", base_version=0), make_contribution("b", base_version=20)]
-    recipe = make_merge_record(rows, [make_learner("a"), make_learner("b")], sync, **{**TIMES, "head_version": 20})
-    assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0]
+    record = make_merge_record(rows, [make_learner("a"), make_learner("b")], sync, **{**TIMES, "head_version": 20})
+    assert [merge_input.weight for merge_input in record.ingredients] == [100_000.0, 100_000.0]
 
 
-def test_a_recipe_carries_the_rate_of_its_step(two: Callable[..., MergeRecord]) -> None:
+def test_a_merge_record_has_the_learning_rate(two: Callable[..., MergeRecord]) -> None:
     assert two(SYNC, learning_rate=0.25).learning_rate == 0.25
     assert two(SYNC).learning_rate is None
 
 
-def test_buffers_take_a_part_of_a_step_in_a_partial_round_whatever_the_settings(
+def test_buffers_always_take_fractional_steps(
     two: Callable[..., MergeRecord],
 ) -> None:
     for sync in (SYNC, SyncSettings(merge_rule="mean", has_fractional_steps=False)):
-        recipe = two(sync, is_buffers=True)
-        left = 0.75**3  # of the old one's way, three versions later
-        assert [ingredient.weight for ingredient in recipe.ingredients] == [100_000.0, 100_000.0 * left]
-        assert recipe.fraction == pytest.approx(0.5 * (1 + left) / 2)
+        record = two(sync, is_buffers=True)
+        left = 0.75**3  # the stale delta's weight after three versions
+        assert [merge_input.weight for merge_input in record.ingredients] == [100_000.0, 100_000.0 * left]
+        assert record.fraction == pytest.approx(0.5 * (1 + left) / 2)
 
 
-def test_buffers_with_a_base_thousands_of_versions_old_still_make_a_version_that_can_be_recomputed(
+def test_very_stale_buffers_give_a_valid_record(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     times = {**TIMES, "head_version": 1_000_000}
-    recipe = make_merge_record([make_contribution("a")], [make_learner("a")], SYNC, **times, is_buffers=True)
-    assert merge_record_error(recipe, SYNC) is None
+    record = make_merge_record([make_contribution("a")], [make_learner("a")], SYNC, **times, is_buffers=True)
+    assert merge_record_error(record, SYNC) is None
 
 
-def test_learners_that_were_not_measured_yet_count_where_buffers_are_merged(
+def test_unmeasured_learners_count_for_buffers(
     make_contribution: Callable[..., Contribution], make_learner: Callable[..., LearnerInfo]
 ) -> None:
     idle = make_learner("b", tokens_per_second=0.0)
@@ -142,13 +142,13 @@ def test_learners_that_were_not_measured_yet_count_where_buffers_are_merged(
     assert make_merge_record(merged, learners, SYNC, **TIMES, is_buffers=True).fraction == 0.5
 
 
-def test_the_digest_of_the_settings_tells_different_ones_apart() -> None:
+def test_different_settings_have_different_digests() -> None:
     assert SYNC.digest == SyncSettings(merge_rule="mean").digest
     assert SYNC.digest != SyncSettings(merge_rule="mean", outer_learning_rate=0.71).digest
 
 
-def test_a_recipe_of_this_run_has_no_fault(recipe: MergeRecord) -> None:
-    assert merge_record_error(recipe, SYNC) is None
+def test_a_valid_record_has_no_error(record: MergeRecord) -> None:
+    assert merge_record_error(record, SYNC) is None
 
 
 @pytest.mark.parametrize(
@@ -160,12 +160,12 @@ def test_a_recipe_of_this_run_has_no_fault(recipe: MergeRecord) -> None:
         ({"fraction": 0.0}, "step fraction is 0"),
     ],
 )
-def test_a_recipe_that_cannot_be_followed_is_named(changes: dict[str, Any], word: str, recipe: MergeRecord) -> None:
-    fault = merge_record_error(recipe.model_copy(update=changes), SYNC)
+def test_an_invalid_record_is_explained(changes: dict[str, Any], word: str, record: MergeRecord) -> None:
+    fault = merge_record_error(record.model_copy(update=changes), SYNC)
     assert fault is not None
     assert word in fault
 
 
-def test_ingredients_out_of_order_are_a_fault(recipe: MergeRecord) -> None:
-    backwards = recipe.model_copy(update={"ingredients": recipe.ingredients[::-1]})
+def test_unordered_inputs_are_an_error(record: MergeRecord) -> None:
+    backwards = record.model_copy(update={"ingredients": record.ingredients[::-1]})
     assert "order" in str(merge_record_error(backwards, SYNC))

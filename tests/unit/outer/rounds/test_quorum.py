@@ -8,7 +8,7 @@ from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, l
 from isles.proto.messages import LearnerInfo
 
 
-def test_a_round_needs_as_many_learners_as_can_contribute() -> None:
+def test_the_quorum_is_capped_by_the_available_learners() -> None:
     assert num_needed(3, 8) == 3
     assert num_needed(3, 2) == 2
     assert num_needed(3, 0) == 1
@@ -29,11 +29,11 @@ def test_everyone_means_every_live_learner() -> None:
     assert not has_everyone({"a", "dead"}, frozenset({"a", "b"}))
 
 
-def test_only_those_heard_of_lately_are_live(make_learner: Callable[..., LearnerInfo]) -> None:
+def test_live_learners_exclude_expired_ones(make_learner: Callable[..., LearnerInfo]) -> None:
     assert live_learners([make_learner("a"), make_learner("b", is_live=False)]) == {"a"}
 
 
-def test_a_learner_that_drains_raises_the_quorum_only_by_what_it_hands_in(
+def test_a_draining_learner_counts_only_with_a_contribution(
     make_learner: Callable[..., LearnerInfo],
 ) -> None:
     learners = [make_learner("a"), make_learner("b", is_draining=True), make_learner("c", is_live=False)]

@@ -45,10 +45,10 @@ class FakeStore:
         pending = tuple(sorted(self.pending.values(), key=lambda contribution: contribution.id))
         return Listing(head=self.head, pending=pending, learners=tuple(self.learners))
 
-    def settle(self, order: events.RejectContributions) -> Message:
-        if order.epoch != self.epoch:
+    def settle(self, instruction: events.RejectContributions) -> Message:
+        if instruction.epoch != self.epoch:
             return Fenced(epoch=self.epoch)
-        for rejection in order.rejections:
+        for rejection in instruction.rejections:
             row = self.pending.get(rejection.id.learner)
             if row is not None and row.id == rejection.id:
                 self.rejected.append(self.pending.pop(rejection.id.learner))
@@ -68,7 +68,7 @@ class FakeStore:
 
 
 class Schedule:
-    """One seed: the rounds, the store, what is under way between them, and what chance does to it."""
+    """A seeded random schedule of the state machine, the store and the events in flight between them."""
 
     def __init__(self, seed: int, store: FakeStore, make_contribution: Callable[..., Contribution]) -> None:
         self.random = random.Random(seed)
@@ -78,30 +78,30 @@ class Schedule:
         self.timer_at: float | None = None
         self.number = 0
         self.poisoned: set[str] = set()
-        self.under_way: list[events.Event] = []
+        self.in_flight: list[events.Event] = []
         quorum = self.random.randint(1, NUM_LEARNERS + 1)
         self.rounds = RoundStateMachine(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), Budget(rounds=100))
-        self.tell(events.LeaseGranted(1))
+        self.handle(events.LeaseGranted(1))
 
-    def tell(self, event: events.Event) -> None:
-        for order in self.rounds.handle(event, self.now):
-            match order:
+    def handle(self, event: events.Event) -> None:
+        for instruction in self.rounds.handle(event, self.now):
+            match instruction:
                 case events.List():
-                    self.under_way.append(events.Listed(self.store.list()))
+                    self.in_flight.append(events.Listed(self.store.list()))
                 case events.FetchPayloads():
-                    for row in order.contributions:
+                    for row in instruction.contributions:
                         reason = "poison" if str(row.id) in self.poisoned else ""
-                        self.under_way.append(events.PayloadScreened(row.id, reason))
+                        self.in_flight.append(events.PayloadScreened(row.id, reason))
                 case events.RejectContributions():
-                    self.under_way.append(self.store.settle(order))  # type: ignore[arg-type]
+                    self.in_flight.append(self.store.settle(instruction))  # type: ignore[arg-type]
                 case events.Merge():
                     assert self.rounds.state is State.MERGING
-                    assert not any(str(row.id) in self.poisoned for row in order.plan.contributions)
-                    self.under_way.append(events.Merged(order.plan, BLOBS))
+                    assert not any(str(row.id) in self.poisoned for row in instruction.plan.contributions)
+                    self.in_flight.append(events.Merged(instruction.plan, BLOBS))
                 case events.Commit():
-                    self.under_way.append(self.store.commit(order.plan))  # type: ignore[arg-type]
+                    self.in_flight.append(self.store.commit(instruction.plan))  # type: ignore[arg-type]
                 case events.SetTimer():
-                    self.timer_at = order.at
+                    self.timer_at = instruction.at
 
     def contribute(self, learner: str, *, may_be_poison: bool = True) -> None:
         if learner in self.store.pending:
@@ -112,16 +112,16 @@ class Schedule:
         if may_be_poison and self.random.random() < 0.3:
             self.poisoned.add(str(row.id))
         if self.random.random() < 0.7:
-            self.tell(events.Notified())
+            self.handle(events.Notified())
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
         if self.timer_at is not None and self.now >= self.timer_at:
             self.timer_at = None
-            self.tell(events.TimerFired())
+            self.handle(events.TimerFired())
 
-    def rival(self) -> None:
-        """Another outer is quicker: with this epoch, or with a newer one."""
+    def commit_by_other_outer(self) -> None:
+        """Let another outer commit first, in this epoch or a newer one."""
         if self.random.random() < 0.5:
             self.store.epoch += 1
         for learner in list(self.store.pending):
@@ -142,26 +142,26 @@ class Schedule:
             case 2 | 3:
                 self.pass_time(self.random.choice([0.01, 0.1, 1.0, 3.0]))
             case 4 if self.random.random() < 0.2:
-                self.rival()
+                self.commit_by_other_outer()
             case 5 if self.random.random() < 0.3:
                 self.liveness()
             case 6 if self.random.random() < 0.1:
-                self.tell(events.Rejoined())
+                self.handle(events.Rejoined())
             case 7 if self.random.random() < 0.2:
-                self.tell(events.LeaseLost())
+                self.handle(events.LeaseLost())
             case 8:
-                self.tell(events.LeaseGranted(self.store.epoch))
-            case _ if self.under_way:
-                self.tell(self.under_way.pop(self.random.randrange(len(self.under_way))))
+                self.handle(events.LeaseGranted(self.store.epoch))
+            case _ if self.in_flight:
+                self.handle(self.in_flight.pop(self.random.randrange(len(self.in_flight))))
 
-    def calm_down(self) -> None:
-        """The learners drain, nothing is lost any more, and time passes."""
+    def run_without_faults(self) -> None:
+        """Drain the learners, and advance time without faults."""
         self.store.learners = [info.model_copy(update={"is_draining": True}) for info in self.store.learners]
         for _ in range(200):
             if self.rounds.is_standing_by:
-                self.tell(events.LeaseGranted(self.store.epoch))
-            while self.under_way:
-                self.tell(self.under_way.pop(0))
+                self.handle(events.LeaseGranted(self.store.epoch))
+            while self.in_flight:
+                self.handle(self.in_flight.pop(0))
             self.pass_time(0.5)
 
 
@@ -186,7 +186,7 @@ def test_no_schedule_ends_with_a_stuck_round(first_seed: int, make_schedule: Cal
             schedule.step()
         for learner in range(NUM_LEARNERS):
             schedule.contribute(f"l{learner}", may_be_poison=False)
-        schedule.calm_down()
+        schedule.run_without_faults()
         store = schedule.store
         assert not store.pending, f"seed {seed}: {schedule.rounds.state}, {list(store.pending)}"
         settled = [*store.merged, *store.rejected]

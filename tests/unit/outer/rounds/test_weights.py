@@ -55,26 +55,22 @@ def test_work_without_steps_or_tokens_weighs_nothing(make_contribution: Make) ->
     assert token_weight(make_contribution("a", tokens=0, steps=5), None) == 0
 
 
-def test_a_learner_cannot_claim_more_tokens_than_its_measured_rate_allows(
-    make_contribution: Make, make_learner: MakeLearner
-) -> None:
-    boaster = make_contribution("a", tokens=10**9, steps=10, seconds=2.0)
-    assert credited_tokens(boaster, make_learner("a", tokens_per_second=100.0)) == RATE_MARGIN * 200
+def test_reported_tokens_are_capped_by_the_measured_rate(make_contribution: Make, make_learner: MakeLearner) -> None:
+    overstated = make_contribution("a", tokens=10**9, steps=10, seconds=2.0)
+    assert credited_tokens(overstated, make_learner("a", tokens_per_second=100.0)) == RATE_MARGIN * 200
 
 
-def test_work_counts_in_full_however_long_its_learner_has_stood_still_since(
-    make_contribution: Make, make_learner: MakeLearner
-) -> None:
-    """Such as the last work of one that drains while a new outer takes over: its measured rate has fallen meanwhile."""
+def test_work_counts_in_full_after_an_idle_period(make_contribution: Make, make_learner: MakeLearner) -> None:
+    """For example, a learner drains while a new outer takes over, and its measured rate falls meanwhile."""
     counters = {"tokens": 1_000_000, "steps": 10_000, "step_seconds": 0.1}
     waiting = make_learner("a", tokens_per_second=1000.0 * math.exp(-6)).model_copy(update=counters)
     assert credited_tokens(make_contribution("a", tokens=5000, steps=50, seconds=5.0), waiting) == 5000
-    boaster = make_contribution("a", tokens=10**9, steps=50, seconds=5.0)
-    assert credited_tokens(boaster, waiting) == RATE_MARGIN * 5000
+    overstated = make_contribution("a", tokens=10**9, steps=50, seconds=5.0)
+    assert credited_tokens(overstated, waiting) == RATE_MARGIN * 5000
 
 
 @pytest.mark.parametrize(("rate", "seconds"), [(0.0, 2.0), (100.0, 0.0)])
-def test_what_was_not_measured_caps_nothing(
+def test_a_missing_measurement_caps_nothing(
     rate: float, seconds: float, make_contribution: Make, make_learner: MakeLearner
 ) -> None:
     contribution = make_contribution("a", tokens=10**9, steps=10, seconds=seconds)
@@ -111,7 +107,7 @@ def test_a_round_of_one_among_equal_learners_takes_exactly_its_share(
     assert fraction(merged, learners) == 1 / num_learners
 
 
-def test_learners_that_are_gone_and_not_merged_do_not_count(make_contribution: Make, make_learner: MakeLearner) -> None:
+def test_absent_unmerged_learners_do_not_count(make_contribution: Make, make_learner: MakeLearner) -> None:
     learners = [make_learner("a"), make_learner("b", is_live=False), make_learner("c")]
     assert fraction([make_contribution("a")], learners) == 0.5
 
@@ -121,7 +117,7 @@ def test_a_dead_learner_that_is_merged_counts(make_contribution: Make, make_lear
     assert fraction([make_contribution("a")], learners) == 0.5
 
 
-def test_a_faster_learner_is_a_larger_part(make_contribution: Make, make_learner: MakeLearner) -> None:
+def test_a_faster_learner_has_a_larger_fraction(make_contribution: Make, make_learner: MakeLearner) -> None:
     learners = [make_learner("a", tokens_per_second=3000.0), make_learner("b", tokens_per_second=1000.0)]
     assert fraction([make_contribution("a", tokens=3000, seconds=1.0)], learners) == 0.75
 
@@ -139,9 +135,7 @@ def test_a_contribution_that_took_no_time_has_its_measured_rate(
     assert fraction([make_contribution("a", seconds=0.0)], learners) == 0.5
 
 
-def test_a_learner_that_came_back_and_was_not_measured_yet_counts_as_an_average_one(
-    make_contribution: Make, make_learner: MakeLearner
-) -> None:
+def test_an_unmeasured_returning_learner_counts_as_average(make_contribution: Make, make_learner: MakeLearner) -> None:
     learners = [make_learner("a"), make_learner("b", tokens_per_second=0.0, tokens=50), make_learner("c")]
     assert fraction([make_contribution("a")], learners) == 1 / 3
 
@@ -153,12 +147,12 @@ def test_a_learner_that_has_not_begun_to_work_does_not_count(
     assert fraction([make_contribution("a")], learners) == 1.0
 
 
-books = st.tuples(st.integers(0, 10**12), st.integers(0, 10**6), st.floats(0, 1e9))
+metadata = st.tuples(st.integers(0, 10**12), st.integers(0, 10**6), st.floats(0, 1e9))
 rates = st.floats(0, 1e300)
 
 
 @given(
-    merged=st.lists(books, min_size=1, max_size=8),
+    merged=st.lists(metadata, min_size=1, max_size=8),
     others=st.lists(rates, max_size=8),
     measured=st.lists(rates, min_size=8, max_size=8),
 )
@@ -184,12 +178,12 @@ def test_rounds_of_one_learner_each_sum_to_one_full_round(tokens: list[int]) -> 
 
 
 @given(versions=st.integers(0, 10**6), exponent=st.floats(0, 4))
-def test_a_discount_is_the_power_that_its_paper_says(versions: int, exponent: float) -> None:
+def test_the_discount_follows_the_power_law(versions: int, exponent: float) -> None:
     assert staleness_discount(versions, exponent) == pytest.approx((versions + 1) ** -exponent)
     assert 0 < staleness_discount(versions, exponent) <= 1
 
 
-def test_a_base_that_is_the_head_counts_in_full_whatever_the_exponent() -> None:
+def test_a_fresh_base_is_not_discounted() -> None:
     assert staleness_discount(0, 3.5) == 1.0
     assert staleness_discount(7, 0.0) == 1.0
 
@@ -198,7 +192,7 @@ def test_a_base_that_is_the_head_counts_in_full_whatever_the_exponent() -> None:
     weights=st.lists(st.floats(1e-3, 1e12), min_size=1, max_size=8),
     seed=st.integers(0, 2**32),
 )
-def test_the_step_of_discounted_deltas_is_the_sum_of_what_each_may_do(weights: list[float], seed: int) -> None:
+def test_a_discounted_step_is_the_weighted_sum(weights: list[float], seed: int) -> None:
     random = np.random.default_rng(seed)
     discounts, deltas = random.uniform(0.01, 1.0, len(weights)), random.standard_normal(len(weights))
     step = mean_discount(weights, discounts.tolist()) * float(np.average(deltas, weights=weights * discounts))
@@ -207,14 +201,14 @@ def test_the_step_of_discounted_deltas_is_the_sum_of_what_each_may_do(weights: l
 
 
 @given(st.lists(st.floats(0, 1e300), min_size=1, max_size=50))
-def test_without_discounts_a_step_is_whole_to_the_bit(weights: list[float]) -> None:
+def test_no_discounts_give_exactly_one(weights: list[float]) -> None:
     assert mean_discount(weights, [1.0] * len(weights)) == 1.0
 
 
 @given(st.floats(0, 1e300))
-def test_a_learner_that_claims_any_rate_makes_the_steps_of_others_no_smaller_than_the_limit_says(rate: float) -> None:
-    learners = [learner_of(f"h{number}", 100.0) for number in range(7)] + [learner_of("liar", rate)]
+def test_the_effect_of_a_false_rate_is_bounded(rate: float) -> None:
+    learners = [learner_of(f"h{number}", 100.0) for number in range(7)] + [learner_of("outlier", rate)]
     part = fraction([contribution_of("h0", 100, 1, 1.0)], learners, rate_factor=4.0)
     assert part * (1 + 1e-12) >= 1 / 11
-    liar = fraction([contribution_of("liar", 10**15, 1, 1e-3)], learners, rate_factor=4.0)
-    assert liar <= 4 / 11 * (1 + 1e-12)
+    overstated = fraction([contribution_of("outlier", 10**15, 1, 1e-3)], learners, rate_factor=4.0)
+    assert overstated <= 4 / 11 * (1 + 1e-12)

@@ -35,7 +35,7 @@ def payload_with(value: float, place: int) -> bytes:
 
 
 def _encode_not_finite(value: float, place: int) -> bytes:
-    """What no encoder of ours writes: a well-formed fp32 payload with a value that is not finite."""
+    """Build a well-formed fp32 payload with a non-finite value, which the encoder would refuse."""
     from isles.proto.codec.frame import pack
     from isles.proto.codec.registry import codec_named
 
@@ -45,7 +45,7 @@ def _encode_not_finite(value: float, place: int) -> bytes:
     return pack(codec_named("fp32"), num_values=10, scale_exponent=0, raw=planes.tobytes())
 
 
-def test_a_sound_contribution_passes(contribution: Contribution) -> None:
+def test_a_valid_contribution_passes(contribution: Contribution) -> None:
     assert screen_metadata(contribution, head_version=3, slices=SLICES, sync=SYNC) == ""
     assert screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=SYNC).reason == ""
 
@@ -64,14 +64,14 @@ def test_a_value_that_is_not_finite_names_learner_fragment_and_tensor(
     "payload",
     [
         b"",
-        b"no payload at all, just some bytes of a stranger",
+        b"no payload at all, just some arbitrary bytes",
         encode("fp32", np.ones(9, np.float32)),
         encode("fp32", np.ones(10, np.float32))[:-1],
         encode("int4", np.ones(10, np.float32)),
     ],
     ids=["empty", "garbage", "another length", "cut short", "another codec"],
 )
-def test_a_payload_that_is_not_the_runs_is_refused_with_a_reason(payload: bytes, contribution: Contribution) -> None:
+def test_an_invalid_payload_is_refused_with_a_reason(payload: bytes, contribution: Contribution) -> None:
     reason = screen_payload(contribution, payload, slices=SLICES, sync=SYNC).reason
     assert reason.startswith("learner eu-1, fragment 0: ")
 
@@ -83,13 +83,13 @@ def test_a_payload_that_is_not_the_runs_is_refused_with_a_reason(payload: bytes,
         ({"codec": "int4"}, "codec int4"),
     ],
 )
-def test_books_that_cannot_be_right_are_refused(changes: dict[str, Any], word: str, contribution: Contribution) -> None:
+def test_invalid_metadata_is_refused(changes: dict[str, Any], word: str, contribution: Contribution) -> None:
     reason = screen_metadata(contribution.model_copy(update=changes), head_version=3, slices=SLICES, sync=SYNC)
     assert reason.startswith("learner eu-1, fragment 0: ")
     assert word in reason
 
 
-def test_buffers_come_in_a_codec_of_their_own(contribution: Contribution) -> None:
+def test_buffers_use_their_own_codec(contribution: Contribution) -> None:
     slices = (TensorSlice("mean", 0, 10, (10,), "buffer_average"),)
     sync = SyncSettings(codec_up="int4", merge_rule="mean")
     assert screen_metadata(contribution, head_version=3, slices=slices, sync=sync) == ""
@@ -112,7 +112,7 @@ def test_a_contribution_made_under_earlier_settings_of_the_run_passes(contributi
     assert screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason == ""
 
 
-def test_a_codec_that_the_run_never_had_names_those_that_it_had(contribution: Contribution) -> None:
+def test_a_wrong_codec_error_lists_the_runs_codecs(contribution: Contribution) -> None:
     sync, past = SyncSettings(codec_up="int4", merge_rule="mean"), (SyncSettings(codec_up="int8"),)
     reason = screen_payload(contribution, payload_with(1.0, 0), slices=SLICES, sync=sync, past=past).reason
     assert "its payload uses codec fp32, but the run uses int4 (previously int8)" in reason
@@ -120,7 +120,7 @@ def test_a_codec_that_the_run_never_had_names_those_that_it_had(contribution: Co
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_every_automatic_codec_stays_accepted_also_after_the_codec_was_fixed(codec):
+def test_automatic_codecs_stay_accepted_after_one_is_fixed(codec):
     automatic, fixed = SyncSettings(), SyncSettings(codec_up="int8")
     assert codec_error("it", codec, SLICES, automatic, ()) == ""
     assert codec_error("it", codec, SLICES, fixed, [automatic]) == ""

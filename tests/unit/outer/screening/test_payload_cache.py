@@ -15,7 +15,7 @@ def id_of(number: int) -> ContributionId:
     return ContributionId("a", 0, "ab" * 8, number)
 
 
-def test_what_fits_is_kept_until_it_is_dropped() -> None:
+def test_a_payload_that_fits_is_kept_until_dropped() -> None:
     cache = PayloadCache(10)
     assert cache.put(id_of(1), b"12345678")
     assert not cache.put(id_of(2), b"123")
@@ -25,14 +25,14 @@ def test_what_fits_is_kept_until_it_is_dropped() -> None:
     assert cache.put(id_of(2), b"123")
 
 
-def test_a_budget_of_nothing_keeps_nothing() -> None:
+def test_a_zero_budget_keeps_nothing() -> None:
     cache = PayloadCache(0)
     assert not cache.put(id_of(1), b"1")
     assert cache.bytes_held == 0
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(0, 8), st.booleans()), max_size=60))
-def test_the_account_is_exact_and_never_above_the_budget(steps: list[tuple[int, int, bool]]) -> None:
+def test_the_byte_count_is_exact_and_within_the_budget(steps: list[tuple[int, int, bool]]) -> None:
     cache = PayloadCache(16)
     known: dict[int, int] = {}
     for number, size, is_put in steps:

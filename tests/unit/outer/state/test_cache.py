@@ -35,7 +35,7 @@ def is_in_memory(slot: Slot) -> bool:
     return all(isinstance(part, np.ndarray) for part in slot.parts.values())
 
 
-def test_what_fits_is_in_memory_and_the_rest_on_disk_and_both_come_back(tmp_path: Path) -> None:
+def test_states_spill_to_disk_and_are_read_back(tmp_path: Path) -> None:
     cache = StateCache(120, str(tmp_path / "scratch"))
     first, second = cache.put(state_of(1)), cache.put(state_of(2))
     assert (is_in_memory(first), is_in_memory(second)) == (True, False)
@@ -45,7 +45,7 @@ def test_what_fits_is_in_memory_and_the_rest_on_disk_and_both_come_back(tmp_path
     cache.close()
 
 
-def test_zeros_take_no_room_and_come_back_as_such() -> None:
+def test_absent_vectors_take_no_space() -> None:
     cache = StateCache(0)
     slot = cache.put(state_of(1, has_optimizer=False))
     assert cache.bytes_on_disk == 40
@@ -62,7 +62,7 @@ def test_a_slot_lives_until_its_last_owner_drops_it() -> None:
     assert cache.bytes_in_memory == 0
 
 
-def test_nothing_of_the_scratch_file_is_left_in_its_folder_not_even_by_a_process_that_is_killed(tmp_path: Path) -> None:
+def test_the_scratch_file_is_unlinked_at_once(tmp_path: Path) -> None:
     cache = StateCache(0, str(tmp_path))
     cache.put(state_of(1))
     assert list(tmp_path.iterdir()) == []
@@ -81,7 +81,7 @@ def test_the_scratch_file_does_not_grow_with_the_number_of_versions(tmp_path: Pa
     cache.close()
 
 
-def test_a_full_disk_is_one_clear_sentence_and_costs_nothing_else(
+def test_a_full_disk_gives_a_clear_error_and_keeps_the_cache_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = StateCache(0, str(tmp_path))
@@ -111,7 +111,7 @@ def test_a_scratch_folder_that_cannot_be_made_is_a_usage_error(tmp_path: Path) -
         StateCache(0, str(tmp_path / "file" / "inside")).put(state_of(1))
 
 
-def test_a_disk_that_gives_back_other_bytes_is_noticed(tmp_path: Path) -> None:
+def test_a_corrupt_scratch_file_is_detected(tmp_path: Path) -> None:
     cache = StateCache(0, str(tmp_path))
     slot = cache.put(state_of(1))
     assert cache._file is not None
@@ -125,7 +125,7 @@ def test_a_disk_that_gives_back_other_bytes_is_noticed(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["put", "share", "drop"]), st.integers(0, 9)), max_size=40))
-def test_the_account_is_exact_whatever_is_put_shared_and_dropped(steps: list[tuple[str, int]]) -> None:
+def test_byte_counts_stay_exact(steps: list[tuple[str, int]]) -> None:
     cache = StateCache(300)
     live: list[tuple[Slot, int]] = []
     for number, (step, pick) in enumerate(steps):

@@ -20,12 +20,12 @@ from isles.proto.messages import Checkpoint, Done, Error, Fenced, Message, Store
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import SyncSettings
 
-ARITHMETIC = NumpyBackend([TensorSlice("a", 0, 4, (4,))], SyncSettings())
+BACKEND = NumpyBackend([TensorSlice("a", 0, 4, (4,))], SyncSettings())
 STORED = Stored(digest="0" * 64)
 REFUSAL = Error(code="internal", text="disk")
 
 
-class Bench:
+class CheckpointHarness:
     """A checkpointer and the head that it sees."""
 
     def __init__(self, context: Any, resources: SharedResources) -> None:
@@ -40,7 +40,7 @@ class Bench:
             0,
             self.context,
             self.resources,
-            ARITHMETIC,
+            BACKEND,
             self.logger,
             versions_max=4,
             bytes_max=100,
@@ -74,125 +74,123 @@ class Bench:
 
 
 @pytest.fixture
-def bench(context: Any, resources: SharedResources) -> Bench:
-    bench = Bench(context, resources)
-    bench.checkpointer.learn(2)
-    bench.commit(3)
-    return bench
+def harness(context: Any, resources: SharedResources) -> CheckpointHarness:
+    harness = CheckpointHarness(context, resources)
+    harness.checkpointer.learn(2)
+    harness.commit(3)
+    return harness
 
 
-def test_so_many_versions_make_one_due(bench: Bench) -> None:
-    bench.commit(5)
-    assert not bench.checkpointer.is_due
-    bench.commit(6)
-    assert bench.checkpointer.is_due
+def test_the_version_limit_makes_a_checkpoint_due(harness: CheckpointHarness) -> None:
+    harness.commit(5)
+    assert not harness.checkpointer.is_due
+    harness.commit(6)
+    assert harness.checkpointer.is_due
 
 
-def test_so_many_bytes_make_one_due_and_those_it_covers_no_longer_count(bench: Bench) -> None:
-    bench.commit(4, 98)
-    assert not bench.checkpointer.is_due
-    bench.commit(5, 1)
-    assert bench.checkpointer.is_due
-    bench.checkpointer.learn(4)
-    assert not bench.checkpointer.is_due
-    assert bench.checkpointer.is_behind
+def test_the_byte_limit_makes_a_checkpoint_due(harness: CheckpointHarness) -> None:
+    harness.commit(4, 98)
+    assert not harness.checkpointer.is_due
+    harness.commit(5, 1)
+    assert harness.checkpointer.is_due
+    harness.checkpointer.learn(4)
+    assert not harness.checkpointer.is_due
+    assert harness.checkpointer.is_behind
 
 
-def test_nothing_is_due_before_the_store_has_said_what_it_has(context: Any, resources: SharedResources) -> None:
-    bench = Bench(context, resources)
-    bench.commit(100, 10**6)
-    assert not bench.checkpointer.is_due
-    assert not bench.checkpointer.is_behind
+def test_nothing_is_due_before_the_first_listing(context: Any, resources: SharedResources) -> None:
+    harness = CheckpointHarness(context, resources)
+    harness.commit(100, 10**6)
+    assert not harness.checkpointer.is_due
+    assert not harness.checkpointer.is_behind
 
 
-def test_one_part_after_the_other_is_stored_and_then_confirmed(bench: Bench) -> None:
-    bench.checkpointer.begin(7)
+def test_parts_are_uploaded_in_turn_and_then_confirmed(harness: CheckpointHarness) -> None:
+    harness.checkpointer.begin(7)
     for value in (3.0, 3.25, 3.5):
-        assert decode(bench.payload(), num_values=4).tolist() == [value] * 4
-        bench.context.answer(Upload, STORED)
-    said = bench.context.answer(Checkpoint, Done())
-    assert (said.epoch, said.version, bench.checkpointer.version, bench.num_ended) == (7, 3, 3, 1)
-    assert len({said.parameters.digest, said.momentum.digest, said.remainder.digest}) == 3
-    assert not bench.checkpointer.is_busy
+        assert decode(harness.payload(), num_values=4).tolist() == [value] * 4
+        harness.context.answer(Upload, STORED)
+    message = harness.context.answer(Checkpoint, Done())
+    assert (message.epoch, message.version, harness.checkpointer.version, harness.num_ended) == (7, 3, 3, 1)
+    assert len({message.parameters.digest, message.momentum.digest, message.remainder.digest}) == 3
+    assert not harness.checkpointer.is_busy
 
 
-def test_zeros_are_left_out(bench: Bench) -> None:
-    bench.commit(4, has_momentum=False)
-    bench.checkpointer.begin(7)
+def test_absent_momentum_is_omitted(harness: CheckpointHarness) -> None:
+    harness.commit(4, has_momentum=False)
+    harness.checkpointer.begin(7)
     for _ in range(2):
-        bench.context.answer(Upload, STORED)
-    said = bench.context.answer(Checkpoint, Done())
-    assert said.momentum is None
-    assert said.remainder is not None
+        harness.context.answer(Upload, STORED)
+    message = harness.context.answer(Checkpoint, Done())
+    assert message.momentum is None
+    assert message.remainder is not None
 
 
-def test_the_version_that_was_begun_with_is_finished_although_the_head_moves_on(bench: Bench) -> None:
-    bench.checkpointer.begin(7)
-    bench.context.answer(Upload, STORED)
-    bench.commit(4)
-    assert decode(bench.payload(), num_values=4).tolist() == [3.25] * 4
-    assert bench.bytes_held == 2 * 48
+def test_a_checkpoint_finishes_its_version_while_the_head_advances(harness: CheckpointHarness) -> None:
+    harness.checkpointer.begin(7)
+    harness.context.answer(Upload, STORED)
+    harness.commit(4)
+    assert decode(harness.payload(), num_values=4).tolist() == [3.25] * 4
+    assert harness.bytes_held == 2 * 48
     for _ in range(2):
-        bench.context.answer(Upload, STORED)
-    assert bench.context.answer(Checkpoint, Done()).version == 3
-    assert bench.bytes_held == 48
+        harness.context.answer(Upload, STORED)
+    assert harness.context.answer(Checkpoint, Done()).version == 3
+    assert harness.bytes_held == 48
 
 
-def test_only_one_is_under_way_and_other_fragments_wait_for_their_turn(bench: Bench) -> None:
-    bench.checkpointer.begin(7)
-    bench.checkpointer.begin(7)
-    other = bench.make()
+def test_one_checkpoint_runs_at_a_time(harness: CheckpointHarness) -> None:
+    harness.checkpointer.begin(7)
+    harness.checkpointer.begin(7)
+    other = harness.make()
     other.begin(7)
-    assert bench.context.asks(Upload) == 1
-    bench.checkpointer.drop()
-    assert bench.context.asks(Upload) == 2
+    assert harness.context.asks(Upload) == 1
+    harness.checkpointer.drop()
+    assert harness.context.asks(Upload) == 2
 
 
-def test_one_that_waits_for_its_turn_takes_the_head_of_then(bench: Bench) -> None:
-    other = bench.make()
+def test_a_queued_checkpoint_takes_the_newest_head(harness: CheckpointHarness) -> None:
+    other = harness.make()
     other.begin(7)
-    bench.checkpointer.begin(7)
-    bench.commit(4)
+    harness.checkpointer.begin(7)
+    harness.commit(4)
     other.drop()
-    bench.context.asked.pop(0)
-    assert decode(bench.payload(), num_values=4).tolist() == [4.0] * 4
+    harness.context.asked.pop(0)
+    assert decode(harness.payload(), num_values=4).tolist() == [4.0] * 4
 
 
 @pytest.mark.parametrize("num_stored", range(4))
-def test_one_that_is_dropped_goes_no_further_wherever_it_is(num_stored: int, bench: Bench) -> None:
-    bench.checkpointer.begin(7)
+def test_a_dropped_checkpoint_stops_at_any_stage(num_stored: int, harness: CheckpointHarness) -> None:
+    harness.checkpointer.begin(7)
     for _ in range(num_stored):
-        bench.context.answer(Upload, STORED)
-    bench.checkpointer.drop()
+        harness.context.answer(Upload, STORED)
+    harness.checkpointer.drop()
     last = Checkpoint if num_stored == 3 else Upload
-    bench.context.answer(last, Done() if num_stored == 3 else STORED)
-    assert bench.context.asked == []
-    assert (bench.checkpointer.version, bench.num_ended) == (2, 0)
-    assert bench.resources.checkpoints.num_started == 0
-    assert bench.bytes_held == 48
+    harness.context.answer(last, Done() if num_stored == 3 else STORED)
+    assert harness.context.asked == []
+    assert (harness.checkpointer.version, harness.num_ended) == (2, 0)
+    assert harness.resources.checkpoints.num_started == 0
+    assert harness.bytes_held == 48
 
 
 @pytest.mark.parametrize(
     ("num_stored", "answer"),
     [(0, REFUSAL), (0, Fenced(epoch=9)), (0, Done()), (3, REFUSAL), (3, Fenced(epoch=9)), (3, STORED)],
 )
-def test_an_answer_that_is_no_yes_ends_it_and_the_next_commit_tries_again(
-    num_stored: int, answer: Message, bench: Bench
-) -> None:
+def test_a_failed_checkpoint_can_be_retried(num_stored: int, answer: Message, harness: CheckpointHarness) -> None:
     asked = Checkpoint if num_stored == 3 else Upload
-    bench.checkpointer.begin(7)
+    harness.checkpointer.begin(7)
     for _ in range(num_stored):
-        bench.context.answer(Upload, STORED)
-    bench.context.answer(asked, answer)
-    assert not bench.checkpointer.is_busy
-    assert bench.logger.events() == ([] if isinstance(answer, Fenced) else ["message.refused"])
-    assert bench.bytes_held == 48
-    bench.checkpointer.begin(7)
-    assert bench.context.asks(Upload) == 1
+        harness.context.answer(Upload, STORED)
+    harness.context.answer(asked, answer)
+    assert not harness.checkpointer.is_busy
+    assert harness.logger.events() == ([] if isinstance(answer, Fenced) else ["message.refused"])
+    assert harness.bytes_held == 48
+    harness.checkpointer.begin(7)
+    assert harness.context.asks(Upload) == 1
 
 
-def test_one_without_a_state_at_hand_is_given_up(bench: Bench) -> None:
-    bench.held = None
-    bench.checkpointer.begin(7)
-    assert not bench.checkpointer.is_busy
-    assert bench.resources.checkpoints.num_started == 0
+def test_a_checkpoint_without_a_cached_state_is_abandoned(harness: CheckpointHarness) -> None:
+    harness.held = None
+    harness.checkpointer.begin(7)
+    assert not harness.checkpointer.is_busy
+    assert harness.resources.checkpoints.num_started == 0

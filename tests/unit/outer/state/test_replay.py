@@ -38,8 +38,8 @@ RECORD = RunRecord(
 
 
 @dataclass
-class MemoryTape:
-    """A tape that anything may be done to."""
+class MemoryHistory:
+    """An in-memory version history that tests may alter."""
 
     infos: list[VersionInfo] = field(default_factory=list)
     blobs: dict[str, bytes] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class MemoryTape:
         return BlobRef(digest=digest, size_bytes=len(payload))
 
     def put_state(self, info: VersionInfo, state: FragmentState) -> VersionInfo:
-        """Makes a version a checkpoint."""
+        """Store `state` as the version's checkpoint."""
         parts = {"parameters": state.parameters, "momentum": state.momentum, "remainder": state.remainder}
         blobs = {name: self.put(encode("fp32", part)) for name, part in parts.items() if part is not None}
         return info.model_copy(update=blobs)
@@ -76,19 +76,19 @@ class MemoryTape:
         self.blobs[blob.digest] = bytes(payload)
 
     def change(self, version: int, **fields: Any) -> None:
-        """Other fields in the entry of a version."""
+        """Replace fields in the entry of a version."""
         self.infos[version] = self.infos[version].model_copy(update=fields)
 
-    def change_recipe(self, version: int, **fields: Any) -> None:
-        recipe = self.infos[version].recipe
-        assert recipe is not None
-        self.change(version, recipe=recipe.model_copy(update=fields))
+    def change_record(self, version: int, **fields: Any) -> None:
+        record = self.infos[version].recipe
+        assert record is not None
+        self.change(version, recipe=record.model_copy(update=fields))
 
-    def change_ingredient(self, version: int, **fields: Any) -> None:
-        recipe = self.infos[version].recipe
-        assert recipe is not None
-        first, *others = recipe.ingredients
-        self.change_recipe(version, ingredients=(first.model_copy(update=fields), *others))
+    def change_input(self, version: int, **fields: Any) -> None:
+        record = self.infos[version].recipe
+        assert record is not None
+        first, *others = record.ingredients
+        self.change_record(version, ingredients=(first.model_copy(update=fields), *others))
 
 
 def random_vector(rng: np.random.Generator) -> np.ndarray[Any, np.dtype[np.float32]]:
@@ -96,19 +96,19 @@ def random_vector(rng: np.random.Generator) -> np.ndarray[Any, np.dtype[np.float
 
 
 @pytest.fixture
-def tape() -> MemoryTape:
+def history() -> MemoryHistory:
     """Six versions of two contributions each: three under the old settings, three under the new; 4 a checkpoint."""
     rng = np.random.default_rng(7)
-    made = MemoryTape()
+    made = MemoryHistory()
     state = FragmentState(random_vector(rng))
     digest = parameters_digest(state.parameters)
     made.infos.append(made.put_state(VersionInfo(fragment=0, version=0, parameters_digest=digest), state))
     for version in range(1, 7):
         sync = OLD if version <= 3 else NEW
         payloads = [encode(sync.codec_up, random_vector(rng)) for _ in range(2)]
-        recipe = recipe_of(version, [made.put(payload) for payload in payloads], sync)
+        record = record_of(version, [made.put(payload) for payload in payloads], sync)
         deltas = [decode(payload, num_values=NUM_VALUES) for payload in payloads]
-        new = make_version(state, deltas, recipe, sync, MANIFEST.slices(0))
+        new = make_version(state, deltas, record, sync, MANIFEST.slices(0))
         state = new.state
         info = VersionInfo(
             fragment=0,
@@ -118,14 +118,14 @@ def tape() -> MemoryTape:
             tokens_total=30 * version,
             num_participants=2,
             update=made.put(new.update),
-            recipe=recipe,
+            recipe=record,
         )
         made.infos.append(made.put_state(info, state) if version == 4 else info)
     return made
 
 
-def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> MergeRecord:
-    ingredients = tuple(
+def record_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> MergeRecord:
+    inputs = tuple(
         MergeInput(
             id=ContributionId(f"us-{n}", 0, "ab" * 8, version),
             digest=blob.digest,
@@ -137,74 +137,76 @@ def recipe_of(version: int, blobs: Sequence[BlobRef], sync: SyncSettings) -> Mer
         )
         for n, blob in enumerate(blobs)
     )
-    return MergeRecord(ingredients=ingredients, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
+    return MergeRecord(ingredients=inputs, fraction=0.5, merge_rule="mean", settings_digest=sync.digest)
 
 
-def replay(tape: MemoryTape, to_version: int | None = None) -> Replayed:
-    return Replay(tape, RECORD).run(find_replay_range(tape, 0, to_version=to_version))
+def replay(history: MemoryHistory, to_version: int | None = None) -> Replayed:
+    return Replay(history, RECORD).run(find_replay_range(history, 0, to_version=to_version))
 
 
-def let_go(tape: MemoryTape, last: int) -> None:
-    """What retention does to versions 1..last."""
+def prune(history: MemoryHistory, last: int) -> None:
+    """Prune versions 1 to `last`, as retention does."""
     for version in range(1, last + 1):
-        tape.change(version, update=None, parameters=None, momentum=None, remainder=None)
+        history.change(version, update=None, parameters=None, momentum=None, remainder=None)
 
 
-def test_every_version_comes_out_bit_equal_through_a_change_of_settings(tape: MemoryTape) -> None:
-    assert replay(tape) == Replayed(0, checkpoint=0, last=6)
+def test_replay_is_bit_exact_across_a_change_of_settings(history: MemoryHistory) -> None:
+    assert replay(history) == Replayed(0, checkpoint=0, last=6)
 
 
-def test_each_version_is_reported_as_it_comes_out(tape: MemoryTape) -> None:
+def test_each_replayed_version_is_reported(history: MemoryHistory) -> None:
     seen: list[tuple[int, int]] = []
-    Replay(tape, RECORD, lambda fragment, version: seen.append((fragment, version))).run(find_replay_range(tape, 0))
+    Replay(history, RECORD, lambda fragment, version: seen.append((fragment, version))).run(
+        find_replay_range(history, 0)
+    )
     assert seen == [(0, version) for version in range(1, 7)]
 
 
-def test_it_stops_at_the_version_that_was_asked_for(tape: MemoryTape) -> None:
-    assert replay(tape, to_version=2) == Replayed(0, checkpoint=0, last=2)
+def test_replay_stops_at_the_requested_version(history: MemoryHistory) -> None:
+    assert replay(history, to_version=2) == Replayed(0, checkpoint=0, last=2)
 
 
-def test_it_begins_with_the_oldest_checkpoint_behind_which_nothing_is_missing(tape: MemoryTape) -> None:
-    let_go(tape, 3)
-    assert replay(tape) == Replayed(0, checkpoint=4, last=6)
+def test_replay_starts_at_the_oldest_usable_checkpoint(history: MemoryHistory) -> None:
+    prune(history, 3)
+    assert replay(history) == Replayed(0, checkpoint=4, last=6)
 
 
-def test_a_version_that_is_older_than_the_tape_is_refused_with_what_there_is(tape: MemoryTape) -> None:
-    let_go(tape, 3)
+def test_a_pruned_target_is_refused_with_the_available_range(history: MemoryHistory) -> None:
+    prune(history, 3)
     with pytest.raises(UsageError, match=r"version 2 of fragment 0 has been pruned.*4\.\.6"):
-        find_replay_range(tape, 0, to_version=2)
+        find_replay_range(history, 0, to_version=2)
 
 
-def test_a_tape_that_moves_meanwhile_does_not_move_the_end_that_was_asked_for(tape: MemoryTape) -> None:
-    stretch = find_replay_range(tape, 0, to_version=5)
-    let_go(tape, 3)
-    assert Replay(tape, RECORD).run(stretch) == Replayed(0, checkpoint=4, last=5)
+def test_concurrent_pruning_keeps_the_target(history: MemoryHistory) -> None:
+    replay_range = find_replay_range(history, 0, to_version=5)
+    prune(history, 3)
+    assert Replay(history, RECORD).run(replay_range) == Replayed(0, checkpoint=4, last=5)
 
 
-def test_a_tape_that_lets_go_of_the_end_that_was_asked_for_is_named(tape: MemoryTape) -> None:
-    stretch = find_replay_range(tape, 0, to_version=2)
-    let_go(tape, 3)
-    found = Replay(tape, RECORD).run(stretch).difference
+def test_a_target_pruned_during_replay_is_reported(history: MemoryHistory) -> None:
+    replay_range = find_replay_range(history, 0, to_version=2)
+    prune(history, 3)
+    found = Replay(history, RECORD).run(replay_range).difference
     assert found is not None
     assert found.kind == "outrun"
     assert "version 2 of fragment 0 has been pruned" in found.text
 
 
-def test_a_tape_that_lets_go_of_every_beginning_is_not_called_different(tape: MemoryTape) -> None:
-    """Each checkpoint is there when the tape is looked at, and has gone by the time it is read."""
+def test_being_outrun_by_pruning_is_not_a_difference(history: MemoryHistory) -> None:
+    """Each checkpoint exists when the history is listed, and is pruned before it is read."""
     for version in range(1, 7):
-        tape.change(version, parameters=tape.infos[0].parameters)
-    let_go(tape, 1)
-    stretch = find_replay_range(tape, 0)
-    tape.blobs.clear()
+        history.change(version, parameters=history.infos[0].parameters)
+    prune(history, 1)
+    replay_range = find_replay_range(history, 0)
+    history.blobs.clear()
     gone = iter(range(2, 7))
-    tape.on_read = lambda: let_go(tape, next(gone))
-    assert Replay(tape, RECORD).run(stretch).difference == Difference(6, "outrun", FASTER)
+    history.on_read = lambda: prune(history, next(gone))
+    assert Replay(history, RECORD).run(replay_range).difference == Difference(6, "outrun", FASTER)
     assert next(gone) == 2 + ATTEMPTS_MAX
 
 
-class CountingTape(MemoryTape):
-    """Counts the entries that it gives out."""
+class CountingHistory(MemoryHistory):
+    """Counts the entries that it returns."""
 
     num_given = 0
 
@@ -214,8 +216,8 @@ class CountingTape(MemoryTape):
         return given
 
 
-def bare_tape(is_kept: Sequence[bool], checkpoints: Collection[int]) -> CountingTape:
-    """Versions of which only this is known: whether their updates are kept, and which have their state."""
+def bare_history(is_kept: Sequence[bool], checkpoints: Collection[int]) -> CountingHistory:
+    """Build a history that only records which versions keep their update and which are checkpoints."""
     blob = BlobRef(digest="ab" * 32, size_bytes=1)
     infos = [
         VersionInfo(
@@ -227,106 +229,106 @@ def bare_tape(is_kept: Sequence[bool], checkpoints: Collection[int]) -> Counting
         )
         for version, kept in enumerate(is_kept)
     ]
-    return CountingTape(infos)
+    return CountingHistory(infos)
 
 
-def test_of_a_long_run_only_what_is_kept_is_looked_at() -> None:
-    tape = bare_tape([version > 99_950 for version in range(100_000)], range(0, 100_000, 8))
-    stretch = find_replay_range(tape, 0)
-    assert (stretch.start.version, stretch.last) == (99_952, 99_999)
-    assert tape.num_given < 100
+def test_only_retained_versions_are_scanned() -> None:
+    history = bare_history([version > 99_950 for version in range(100_000)], range(0, 100_000, 8))
+    replay_range = find_replay_range(history, 0)
+    assert (replay_range.start.version, replay_range.last) == (99_952, 99_999)
+    assert history.num_given < 100
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=40), st.sets(st.integers(0, 40)))
-def test_whatever_was_let_go_of_the_longest_stretch_is_found(is_kept: list[bool], checkpoints: set[int]) -> None:
+def test_the_longest_replayable_range_is_found(is_kept: list[bool], checkpoints: set[int]) -> None:
     last_gone = max((version for version, kept in enumerate(is_kept) if version and not kept), default=0)
     starts = [version for version in sorted(checkpoints) if last_gone <= version < len(is_kept)]
-    tape = bare_tape(is_kept, checkpoints)
+    history = bare_history(is_kept, checkpoints)
     if starts:
-        stretch = find_replay_range(tape, 0)
-        assert (stretch.start.version, stretch.last) == (starts[0], len(is_kept) - 1)
+        replay_range = find_replay_range(history, 0)
+        assert (replay_range.start.version, replay_range.last) == (starts[0], len(is_kept) - 1)
     else:
         with pytest.raises(UsageError, match="no replayable history"):
-            find_replay_range(tape, 0)
+            find_replay_range(history, 0)
 
 
-def test_a_tape_that_cannot_be_read_at_all_is_not_searched_for_ever(tape: MemoryTape) -> None:
+def test_an_unreadable_history_fails_at_once(history: MemoryHistory) -> None:
     def fail(*_: int) -> Sequence[VersionInfo]:
         raise PayloadError("the index is damaged")
 
-    tape.versions = fail  # type: ignore[assignment]
+    history.versions = fail  # type: ignore[assignment]
     with pytest.raises(PayloadError, match="the index is damaged"):
-        find_replay_range(tape, 0)
+        find_replay_range(history, 0)
 
 
-def test_a_fragment_without_any_checkpoint_is_refused(tape: MemoryTape) -> None:
-    let_go(tape, 5)
-    tape.change(0, parameters=None)
+def test_a_fragment_without_any_checkpoint_is_refused(history: MemoryHistory) -> None:
+    prune(history, 5)
+    history.change(0, parameters=None)
     with pytest.raises(UsageError, match="fragment 0 has no replayable history"):
-        find_replay_range(tape, 0)
+        find_replay_range(history, 0)
 
 
-def difference(tape: MemoryTape, kind: Kind = "differs") -> tuple[int, str]:
-    result = replay(tape)
+def difference(history: MemoryHistory, kind: Kind = "differs") -> tuple[int, str]:
+    result = replay(history)
     assert result.difference is not None
     assert result.difference.kind == kind
     assert result.last == max(0, result.difference.version - 1)
     return result.difference.version, result.difference.text
 
 
-def test_a_damaged_payload_is_named_with_its_learner(tape: MemoryTape) -> None:
-    recipe = tape.infos[2].recipe
-    assert recipe is not None
-    tape.damage(BlobRef(digest=recipe.ingredients[1].digest, size_bytes=recipe.ingredients[1].size_bytes))
-    version, text = difference(tape, "unreadable")
+def test_a_damaged_payload_is_named_with_its_learner(history: MemoryHistory) -> None:
+    record = history.infos[2].recipe
+    assert record is not None
+    history.damage(BlobRef(digest=record.ingredients[1].digest, size_bytes=record.ingredients[1].size_bytes))
+    version, text = difference(history, "unreadable")
     assert version == 2
     assert "the payload of us-1's contribution 2 cannot be read" in text
     assert "damaged" in text
 
 
-def test_a_missing_payload_is_named(tape: MemoryTape) -> None:
-    recipe = tape.infos[5].recipe
-    assert recipe is not None
-    del tape.blobs[recipe.ingredients[0].digest]
-    version, text = difference(tape, "unreadable")
+def test_a_missing_payload_is_named(history: MemoryHistory) -> None:
+    record = history.infos[5].recipe
+    assert record is not None
+    del history.blobs[record.ingredients[0].digest]
+    version, text = difference(history, "unreadable")
     assert version == 5
     assert "us-0's contribution 5 cannot be read" in text
     assert "not in the store" in text
 
 
-def test_a_payload_that_the_recipe_names_by_another_digest_is_named(tape: MemoryTape) -> None:
-    tape.change_ingredient(5, digest="0" * 64)
-    version, text = difference(tape, "unreadable")
+def test_a_wrong_input_digest_is_named(history: MemoryHistory) -> None:
+    history.change_input(5, digest="0" * 64)
+    version, text = difference(history, "unreadable")
     assert version == 5
     assert "us-0's contribution 5 cannot be read" in text
 
 
-def test_a_damaged_update_is_named(tape: MemoryTape) -> None:
-    tape.damage(tape.infos[3].update)
-    version, text = difference(tape, "unreadable")
+def test_a_damaged_update_is_named(history: MemoryHistory) -> None:
+    history.damage(history.infos[3].update)
+    version, text = difference(history, "unreadable")
     assert version == 3
     assert "its update cannot be read" in text
 
 
 @pytest.mark.parametrize("part", ["parameters", "momentum", "remainder"])
-def test_a_damaged_checkpoint_on_the_way_is_named(part: str, tape: MemoryTape) -> None:
-    tape.damage(getattr(tape.infos[4], part))
-    version, text = difference(tape, "unreadable")
+def test_a_damaged_intermediate_checkpoint_is_named(part: str, history: MemoryHistory) -> None:
+    history.damage(getattr(history.infos[4], part))
+    version, text = difference(history, "unreadable")
     assert version == 4
     assert f"the {part.replace('remainder', 'downlink residual')} of its checkpoint cannot be read" in text
 
 
-def test_a_checkpoint_that_is_another_state_is_named(tape: MemoryTape) -> None:
-    tape.change(4, momentum=tape.infos[4].remainder)
-    assert difference(tape) == (
+def test_a_checkpoint_with_the_wrong_state_is_named(history: MemoryHistory) -> None:
+    history.change(4, momentum=history.infos[4].remainder)
+    assert difference(history) == (
         4,
         "the momentum or downlink residual of its checkpoint differ from the committed values",
     )
 
 
-def test_a_beginning_with_other_parameters_is_named(tape: MemoryTape) -> None:
-    tape.change(0, parameters_digest="0" * 64)
-    assert difference(tape) == (0, "the parameters of its checkpoint differ from the committed values")
+def test_wrong_initial_parameters_are_named(history: MemoryHistory) -> None:
+    history.change(0, parameters_digest="0" * 64)
+    assert difference(history) == (0, "the parameters of its checkpoint differ from the committed values")
 
 
 @pytest.mark.parametrize(
@@ -339,9 +341,9 @@ def test_a_beginning_with_other_parameters_is_named(tape: MemoryTape) -> None:
         ({"learning_rate": 0.1}, "the recomputed parameters, update, momentum and downlink residual differ"),
     ],
 )
-def test_a_changed_recipe_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
-    tape.change_recipe(5, **change)
-    version, found = difference(tape)
+def test_a_changed_merge_record_is_found(change: dict[str, Any], text: str, history: MemoryHistory) -> None:
+    history.change_record(5, **change)
+    version, found = difference(history)
     assert version == 5
     assert text in found
 
@@ -357,9 +359,9 @@ def test_a_changed_recipe_is_found(change: dict[str, Any], text: str, tape: Memo
         ({"id": ContributionId("zz", 0, "ab" * 8, 5)}, "not in strictly increasing ID order"),
     ],
 )
-def test_a_changed_ingredient_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
-    tape.change_ingredient(5, **change)
-    version, found = difference(tape)
+def test_a_changed_merge_input_is_found(change: dict[str, Any], text: str, history: MemoryHistory) -> None:
+    history.change_input(5, **change)
+    version, found = difference(history)
     assert version == 5
     assert text in found
 
@@ -372,70 +374,71 @@ def test_a_changed_ingredient_is_found(change: dict[str, Any], text: str, tape: 
         ({"num_participants": 3}, "it counts 3 participants, its merge record has 2"),
     ],
 )
-def test_a_changed_entry_is_found(change: dict[str, Any], text: str, tape: MemoryTape) -> None:
-    tape.change(5, **change)
-    version, found = difference(tape)
+def test_a_changed_entry_is_found(change: dict[str, Any], text: str, history: MemoryHistory) -> None:
+    history.change(5, **change)
+    version, found = difference(history)
     assert version == 5
     assert text in found
 
 
-def test_an_entry_without_its_recipe_is_named(tape: MemoryTape) -> None:
-    tape.change(5, recipe=None)
-    assert difference(tape, "unreadable") == (5, "its merge record or update is missing from the history")
+def test_a_missing_merge_record_is_named(history: MemoryHistory) -> None:
+    history.change(5, recipe=None)
+    assert difference(history, "unreadable") == (5, "its merge record or update is missing from the history")
 
 
 @pytest.mark.parametrize(
     "change", [{"waited_seconds": 1.5}, {"grace_seconds": 0.5}, {"averages": Averages(step_seconds=1.0)}]
 )
-def test_a_changed_figure_that_enters_no_sum_is_found_by_the_recipes_digest(
-    change: dict[str, Any], tape: MemoryTape
-) -> None:
-    recipe = tape.infos[5].recipe
-    assert recipe is not None
-    tape.change(5, recipe_digest=recipe.digest())
-    assert replay(tape).difference is None
-    tape.change_recipe(5, **change)
-    assert difference(tape) == (5, "its merge record differs from the committed one: its entry was changed or damaged")
+def test_changed_timings_are_found_by_the_record_digest(change: dict[str, Any], history: MemoryHistory) -> None:
+    record = history.infos[5].recipe
+    assert record is not None
+    history.change(5, recipe_digest=record.digest())
+    assert replay(history).difference is None
+    history.change_record(5, **change)
+    assert difference(history) == (
+        5,
+        "its merge record differs from the committed one: its entry was changed or damaged",
+    )
 
 
-def test_an_update_that_is_another_one_is_found(tape: MemoryTape) -> None:
-    tape.change(5, update=tape.infos[6].update)
-    assert "the recomputed update differ" in difference(tape)[1]
+def test_a_swapped_update_is_found(history: MemoryHistory) -> None:
+    history.change(5, update=history.infos[6].update)
+    assert "the recomputed update differ" in difference(history)[1]
 
 
-def test_a_missing_entry_is_found(tape: MemoryTape) -> None:
-    stretch = find_replay_range(tape, 0)
-    del tape.infos[3]
-    result = Replay(tape, RECORD).run(stretch)
+def test_a_missing_entry_is_found(history: MemoryHistory) -> None:
+    replay_range = find_replay_range(history, 0)
+    del history.infos[3]
+    result = Replay(history, RECORD).run(replay_range)
     assert result.difference is not None
     assert (result.difference.version, result.difference.kind, result.last) == (3, "unreadable", 2)
     assert "version 4 of fragment 0 instead of version 3 of fragment 0" in result.difference.text
 
 
-def test_a_tape_that_lacks_a_version_is_damaged(tape: MemoryTape) -> None:
-    del tape.infos[3]
+def test_a_history_with_a_gap_is_damaged(history: MemoryHistory) -> None:
+    del history.infos[3]
     with pytest.raises(RemoteDataError, match="version 4 of fragment 0 instead of version 3 of fragment 0"):
-        find_replay_range(tape, 0)
+        find_replay_range(history, 0)
 
 
-def test_a_run_that_lets_go_meanwhile_is_followed_from_its_newer_checkpoint(tape: MemoryTape) -> None:
-    stretch = find_replay_range(tape, 0)
+def test_replay_continues_from_a_newer_checkpoint_after_pruning(history: MemoryHistory) -> None:
+    replay_range = find_replay_range(history, 0)
 
     def forget() -> None:
-        let_go(tape, 3)
-        for digest in list(tape.blobs):
-            kept = {blob.digest for info in tape.infos for blob in blobs_of(info)}
+        prune(history, 3)
+        for digest in list(history.blobs):
+            kept = {blob.digest for info in history.infos for blob in blobs_of(info)}
             if digest not in kept:
-                del tape.blobs[digest]
+                del history.blobs[digest]
 
     reads = iter(range(100))
-    tape.on_read = lambda: forget() if next(reads) == 3 else None
-    assert Replay(tape, RECORD).run(stretch) == Replayed(0, checkpoint=4, last=6)
+    history.on_read = lambda: forget() if next(reads) == 3 else None
+    assert Replay(history, RECORD).run(replay_range) == Replayed(0, checkpoint=4, last=6)
 
 
 def blobs_of(info: VersionInfo) -> list[BlobRef]:
-    """Blobs that retention keeps for a version."""
+    """Return the blobs that retention keeps for a version."""
     own = [blob for blob in (info.update, info.parameters, info.momentum, info.remainder) if blob is not None]
-    recipe = info.recipe if info.update is not None else None
-    merged = [] if recipe is None else recipe.ingredients
+    record = info.recipe if info.update is not None else None
+    merged = [] if record is None else record.ingredients
     return own + [BlobRef(digest=one.digest, size_bytes=one.size_bytes) for one in merged]

@@ -58,7 +58,7 @@ def rewritten(path: Path, change: Callable[[str], str]) -> Path:
     return path
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
+def test_key_files_round_trip(tmp_path: Path) -> None:
     key = make_client_key()
     write_client_key(tmp_path / "us-0.key", key)
     assert read_client_key(tmp_path / "us-0.key").model_dump() == key.model_dump()
@@ -72,7 +72,7 @@ def test_what_was_written_is_read_again(tmp_path: Path) -> None:
     assert read_allow_list(tmp_path) == known
 
 
-def test_files_with_secrets_are_for_their_owner_alone_whatever_the_umask(tmp_path: Path) -> None:
+def test_secret_files_are_private_under_any_umask(tmp_path: Path) -> None:
     before = os.umask(0o000)
     try:
         write_client_key(tmp_path / "us-0.key", make_client_key())
@@ -84,7 +84,7 @@ def test_files_with_secrets_are_for_their_owner_alone_whatever_the_umask(tmp_pat
     assert modes == {"us-0.key": 0o600, "broker.key": 0o600, "allowed.toml": 0o644}
 
 
-def test_the_longest_allow_list_there_may_be_can_be_read(tmp_path: Path) -> None:
+def test_the_largest_allow_list_can_be_read(tmp_path: Path) -> None:
     pair = generate_pair().public
     head, tail = pair[:1], pair[5:]
     digits = string.ascii_lowercase
@@ -129,7 +129,7 @@ DAMAGES: dict[str, tuple[Callable[[str], str], str]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_key_file_is_one_sentence_that_names_it(key_file: Path, damage: str) -> None:
+def test_a_damaged_key_file_is_named_in_a_one_line_error(key_file: Path, damage: str) -> None:
     change, text = DAMAGES[damage]
     with pytest.raises(ConfigError, match=text) as caught:
         read_client_key(rewritten(key_file, change))
@@ -139,7 +139,7 @@ def test_a_damaged_key_file_is_one_sentence_that_names_it(key_file: Path, damage
 
 @pytest.mark.parametrize("taken_for", ["us-0.key", "broker.key", "allowed.toml"])
 @pytest.mark.parametrize("kind", ["us-0.key", "broker.key", "allowed.toml"])
-def test_a_file_of_another_kind_is_called_what_it_is(tmp_path: Path, kind: str, taken_for: str) -> None:
+def test_a_file_of_the_wrong_kind_is_identified(tmp_path: Path, kind: str, taken_for: str) -> None:
     write_client_key(tmp_path / "us-0.key", make_client_key())
     write_broker_key(tmp_path, BrokerKey(**generate_pair().model_dump()))
     write_allow_list(tmp_path, AllowList(keys=(allowed("us-0"),)))
@@ -159,7 +159,7 @@ def test_a_file_of_another_kind_is_called_what_it_is(tmp_path: Path, kind: str, 
 
 
 @pytest.mark.parametrize("damage", ["", "[[[", "\x00"])
-def test_no_cure_is_named_that_the_damage_itself_stops(tmp_path: Path, damage: str) -> None:
+def test_the_remedy_works_despite_the_damage(tmp_path: Path, damage: str) -> None:
     """`isles keys` reads the list and the broker's key before it does anything."""
     for name, read in (("allowed.toml", read_allow_list), ("broker.key", read_broker_key)):
         (tmp_path / name).write_text(damage, encoding="utf-8")
@@ -171,17 +171,17 @@ def test_no_cure_is_named_that_the_damage_itself_stops(tmp_path: Path, damage: s
 
 
 @pytest.mark.parametrize("text", ["", "\n"])
-def test_an_allow_list_without_a_word_is_no_list_of_nobody(tmp_path: Path, text: str) -> None:
+def test_an_empty_allow_list_file_is_an_error(tmp_path: Path, text: str) -> None:
     (tmp_path / "allowed.toml").write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError, match="it is empty"):
         read_allow_list(tmp_path)
 
 
-def test_what_a_killed_writer_left_stops_no_other_of_its_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_writers_leftovers_do_not_block_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a container a process has the same id at every start."""
 
     class Killed(BaseException):
-        """The end of a process, as its files see it."""
+        """Simulates the death of the process."""
 
     def die(*_: object) -> None:
         raise Killed
@@ -195,14 +195,14 @@ def test_what_a_killed_writer_left_stops_no_other_of_its_id(tmp_path: Path, monk
     assert read_allow_list(tmp_path) == AllowList()
 
 
-def test_bytes_that_are_no_text_are_no_key_file(key_file: Path) -> None:
+def test_a_binary_file_is_refused(key_file: Path) -> None:
     key_file.write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ConfigError, match="not TOML"):
         read_client_key(key_file)
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o640, 0o604, 0o620, 0o610])
-def test_a_secret_that_others_can_reach_is_refused_with_the_cure(key_file: Path, mode: int) -> None:
+def test_an_exposed_secret_is_refused_with_a_remedy(key_file: Path, mode: int) -> None:
     key_file.chmod(mode)
     with pytest.raises(ConfigError, match=rf"mode {mode:04o}.*chmod 600"):
         read_client_key(key_file)
@@ -217,14 +217,14 @@ def test_a_missing_file_says_where_to_get_one(tmp_path: Path) -> None:
         read_broker_key(tmp_path)
 
 
-def test_what_is_no_file_is_no_key_file_and_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_folder_or_pipe_is_refused_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe.key", 0o600)
     for path in (tmp_path, tmp_path / "pipe.key"):
         with pytest.raises(ConfigError, match="not a regular file"):
             read_client_key(path)
 
 
-def test_a_folder_that_cannot_be_written_is_one_sentence_and_leaves_nothing(tmp_path: Path) -> None:
+def test_an_unwritable_path_is_an_error_and_leaves_no_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be written"):
         write_client_key(tmp_path / "missing" / "us-0.key", make_client_key())
     (tmp_path / "us-0.key").mkdir()
@@ -235,7 +235,7 @@ def test_a_folder_that_cannot_be_written_is_one_sentence_and_leaves_nothing(tmp_
 
 @settings(max_examples=50)
 @given(st.binary(max_size=300))
-def test_no_bytes_at_all_make_a_reader_fail_otherwise(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_config_errors(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
     folder = tmp_path_factory.mktemp("keys")
     for name, read in (("allowed.toml", read_allow_list), ("broker.key", read_broker_key)):
         (folder / name).write_bytes(data)
@@ -246,7 +246,7 @@ def test_no_bytes_at_all_make_a_reader_fail_otherwise(tmp_path_factory: pytest.T
             assert "\n" not in str(error)  # noqa: PT017
 
 
-def test_a_libzmq_without_curve_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_libzmq_without_curve_is_a_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     import zmq
 
     monkeypatch.setattr(zmq, "has", lambda capability: capability != "curve")
@@ -257,7 +257,7 @@ def test_a_libzmq_without_curve_is_one_sentence(monkeypatch: pytest.MonkeyPatch)
 # ------------------------------------------------------------------------------------------------------------- keys
 
 
-def test_every_key_that_libzmq_makes_is_one_and_its_value_fits() -> None:
+def test_generated_keys_are_valid() -> None:
     for _ in range(50):
         pair = generate_pair()
         assert is_key(pair.public)
@@ -265,7 +265,7 @@ def test_every_key_that_libzmq_makes_is_one_and_its_value_fits() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "x" * 39, "x" * 41, "#" * 40, " " * 40, "é" * 40, '"' * 40, "0" * 39 + "\n"])
-def test_what_is_no_key_is_none(text: str) -> None:
+def test_invalid_keys_are_recognised(text: str) -> None:
     assert not is_key(text)
 
 
@@ -275,7 +275,7 @@ def test_z85_needs_no_escape_in_toml() -> None:
 
 
 @pytest.mark.parametrize("name", ["broker", "", "A", "a/b", "..", "-a", "a" * 65, "a\n"])
-def test_a_name_that_could_mean_something_else_is_refused(tmp_path: Path, name: str) -> None:
+def test_an_unsafe_name_is_refused(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError):
         client_file(tmp_path, name)
 
@@ -283,7 +283,7 @@ def test_a_name_that_could_mean_something_else_is_refused(tmp_path: Path, name: 
 # ---------------------------------------------------------------------------------------------------------- allow-list
 
 
-def test_a_key_is_found_by_its_public_half_and_nothing_else() -> None:
+def test_lookup_is_by_public_key_only() -> None:
     first, second = allowed("us-0"), allowed("us-1")
     known = AllowList(keys=(first,))
     assert known.find(first.public) == first
@@ -292,7 +292,7 @@ def test_a_key_is_found_by_its_public_half_and_nothing_else() -> None:
     assert known.with_key(second).without(first).find(first.public) is None
 
 
-def test_a_name_has_several_keys_the_oldest_first_but_one_role() -> None:
+def test_a_name_has_ordered_keys_and_one_role() -> None:
     first, second = allowed("us-0"), allowed("us-0").model_copy(update={"made_unix": 4})
     known = AllowList(keys=(second, first))
     assert known.of("us-0") == (first, second)
@@ -300,7 +300,7 @@ def test_a_name_has_several_keys_the_oldest_first_but_one_role() -> None:
         known.with_key(allowed("us-0", "outer"))
 
 
-def test_a_public_key_stands_in_it_once() -> None:
+def test_a_duplicate_public_key_is_refused() -> None:
     key = allowed("us-0")
     with pytest.raises(ConfigError, match="twice"):
         AllowList(keys=(key,)).with_key(key.model_copy(update={"name": "us-1"}))
@@ -320,7 +320,7 @@ def test_a_rewritten_file_gives_its_new_key_once(key_file: Path) -> None:
     assert watch.newer() is None
 
 
-def test_a_file_that_becomes_unusable_changes_nothing_until_it_is_usable_again(key_file: Path) -> None:
+def test_an_unusable_key_file_is_ignored_until_repaired(key_file: Path) -> None:
     watch = KeyWatch(read_client_key(key_file))
     key_file.chmod(0o644)
     rewritten(key_file, lambda text: text + "# longer\n")
@@ -334,5 +334,5 @@ def test_a_file_that_becomes_unusable_changes_nothing_until_it_is_usable_again(k
     assert newer.model_dump() == other.model_dump()
 
 
-def test_a_key_that_came_from_no_file_stays(tmp_path: Path) -> None:
+def test_a_key_without_a_file_never_changes(tmp_path: Path) -> None:
     assert KeyWatch(make_client_key()).newer() is None

@@ -54,33 +54,33 @@ def prove(key: ClientKey, message: Message, store: str) -> Any:
     return Prover(key).prove(message, store)
 
 
-def words_of(message: Message, store: str = STORE) -> bytes:
+def signed_bytes(message: Message, store: str = STORE) -> bytes:
     return hello_words(message) if isinstance(message, Hello) else offer_words(message, store)
 
 
 @pytest.mark.parametrize("message", [HELLO, OFFER], ids=["hello", "offer"])
-def test_a_proof_is_right_after_the_way_over_the_wire(message: Message) -> None:
+def test_a_proof_verifies_after_serialisation(message: Message) -> None:
     arrived: Any = unpack(pack(prove(KEY, message, STORE)))
     assert arrived.proof.public == KEY.public
-    assert Verifier(HOME).verify(arrived.proof, words_of(arrived))
+    assert Verifier(HOME).verify(arrived.proof, signed_bytes(arrived))
 
 
 @pytest.mark.parametrize("message", [HELLO, OFFER], ids=["hello", "offer"])
-def test_another_broker_takes_it_for_wrong(message: Message) -> None:
+def test_another_broker_rejects_the_proof(message: Message) -> None:
     proved = prove(KEY, message, STORE)
-    assert not Verifier(OTHER).verify(proved.proof, words_of(proved))
+    assert not Verifier(OTHER).verify(proved.proof, signed_bytes(proved))
 
 
 @pytest.mark.parametrize("pair", [HOME, NEXT])
-def test_while_the_key_of_the_broker_is_changed_both_take_it(pair: KeyPair) -> None:
+def test_both_broker_keys_verify_during_rotation(pair: KeyPair) -> None:
     proved = prove(make_key(HOME, NEXT), OFFER, STORE)
     assert len(proved.proof.tags) == 2
-    assert Verifier(pair).verify(proved.proof, words_of(proved))
+    assert Verifier(pair).verify(proved.proof, signed_bytes(proved))
 
 
-def test_who_knows_only_public_keys_makes_none() -> None:
-    thief = prove(make_key(HOME), OFFER, STORE)
-    assert not Verifier(HOME).verify(thief.proof.changed(public=KEY.public), words_of(OFFER))
+def test_a_public_key_alone_cannot_forge_a_proof() -> None:
+    forged = prove(make_key(HOME), OFFER, STORE)
+    assert not Verifier(HOME).verify(forged.proof.changed(public=KEY.public), signed_bytes(OFFER))
 
 
 def changed(**fields: Any) -> Offer:
@@ -108,19 +108,17 @@ def changed(**fields: Any) -> Offer:
 )
 def test_no_field_of_a_contribution_can_be_changed(other: Offer) -> None:
     proof = prove(KEY, OFFER, STORE).proof
-    assert not Verifier(HOME).verify(proof, words_of(other))
+    assert not Verifier(HOME).verify(proof, signed_bytes(other))
 
 
-def test_every_field_of_a_contribution_is_in_the_words() -> None:
+def test_every_contribution_field_is_signed() -> None:
     tried = {"id", "base_version", "blob", "codec", "tokens", "steps", "seconds", "cursor", "since_version"}
-    assert set(Contribution.model_fields) == tried, (
-        "a new field belongs into the words, or is to be left out on purpose"
-    )
+    assert set(Contribution.model_fields) == tried, "sign a new field, or omit it on purpose"
 
 
-def test_an_offer_is_of_one_store() -> None:
+def test_an_offer_proof_is_bound_to_its_store() -> None:
     proof = prove(KEY, OFFER, STORE).proof
-    assert not Verifier(HOME).verify(proof, words_of(OFFER, "00" * 16))
+    assert not Verifier(HOME).verify(proof, signed_bytes(OFFER, "00" * 16))
 
 
 @pytest.mark.parametrize(
@@ -134,57 +132,57 @@ def test_an_offer_is_of_one_store() -> None:
         {"manifest_digest": "ff" * 32},
     ],
 )
-def test_what_a_hello_says_of_its_maker_cannot_be_changed(fields: dict[str, Any]) -> None:
+def test_identity_fields_of_a_hello_cannot_be_changed(fields: dict[str, Any]) -> None:
     proof = prove(KEY, HELLO, "").proof
-    assert not Verifier(HOME).verify(proof, words_of(HELLO.changed(**fields)))
+    assert not Verifier(HOME).verify(proof, signed_bytes(HELLO.changed(**fields)))
 
 
-def test_what_a_relay_has_to_change_is_not_proved() -> None:
+def test_routing_fields_are_not_signed() -> None:
     proof = prove(KEY, HELLO, "").proof
-    assert Verifier(HOME).verify(proof, words_of(HELLO.addressed(request=1 << 40)))
+    assert Verifier(HOME).verify(proof, signed_bytes(HELLO.addressed(request=1 << 40)))
     proof = prove(KEY, OFFER, STORE).proof
-    assert Verifier(HOME).verify(proof, words_of(OFFER.addressed(request=9, session="ab" * 8)))
+    assert Verifier(HOME).verify(proof, signed_bytes(OFFER.addressed(request=9, session="ab" * 8)))
 
 
-def test_the_order_of_a_cursor_does_not_matter_and_whole_numbers_are_seconds() -> None:
+def test_signed_bytes_are_canonical() -> None:
     one = prove(KEY, changed(cursor={2: 3, 9: 4}, seconds=2), STORE)
-    assert Verifier(HOME).verify(one.proof, words_of(changed(cursor={9: 4, 2: 3}, seconds=2.0)))
+    assert Verifier(HOME).verify(one.proof, signed_bytes(changed(cursor={9: 4, 2: 3}, seconds=2.0)))
 
 
 def test_other_messages_stay_as_they_are() -> None:
     assert prove(KEY, Leave(), STORE) == Leave()
 
 
-def test_a_point_that_everybody_shares_a_key_with_proves_nothing() -> None:
+def test_a_low_order_public_key_is_refused() -> None:
     zeros = "0" * KEY_LENGTH
     assert is_key(zeros)
-    words = words_of(HELLO)
+    signed = signed_bytes(HELLO)
     for shared in (b"\0" * 32, b""):
-        tag = hmac.digest(shared, words, "sha256").hex()
+        tag = hmac.digest(shared, signed, "sha256").hex()
         proof = prove(KEY, HELLO, "").proof.changed(public=zeros, tags=(tag,))
-        assert not Verifier(HOME).verify(proof, words)
+        assert not Verifier(HOME).verify(proof, signed)
     with pytest.raises(ConfigError, match="invalid broker public key"):
         Prover(make_key(KeyPair(public=zeros, secret=zeros)))
 
 
-def test_the_words_are_these_bytes() -> None:
-    """What they are is part of the wire: whoever changes them makes proofs that older brokers refuse."""
-    digests = [hashlib.sha256(words_of(message)).hexdigest() for message in (HELLO, OFFER)]
+def test_signed_bytes_are_golden() -> None:
+    """They are part of the wire format: older brokers would refuse proofs of other bytes."""
+    digests = [hashlib.sha256(signed_bytes(message)).hexdigest() for message in (HELLO, OFFER)]
     assert digests == [
         "d7ea41439f01ca09dfaf094b6c8cd822554de6f30089e39916494fb0a14257a9",
         "b3c189bca585c1aa6291e762a7fe6aa0a4d277793c8e96de98072fb5df89888d",
     ]
 
 
-def test_a_tag_is_an_hmac_under_the_key_that_crypto_box_agrees_on(nacl_box: Callable[[str, str], bytes]) -> None:
+def test_a_tag_is_an_hmac_under_the_crypto_box_key(nacl_box: Callable[[str, str], bytes]) -> None:
     [tag] = prove(KEY, HELLO, "").proof.tags
     shared = nacl_box(HOME.public, KEY.secret)
-    assert tag == hmac.new(shared, words_of(HELLO), "sha256").hexdigest()
+    assert tag == hmac.new(shared, signed_bytes(HELLO), "sha256").hexdigest()
 
 
 @pytest.fixture
 def nacl_box() -> Callable[[str, str], bytes]:
-    """The key of another implementation's interface."""
+    """Return a function that derives the shared key with PyNaCl's high-level API."""
     from nacl.public import Box, PrivateKey, PublicKey
 
     return lambda public, secret: Box(PrivateKey(key_bytes(secret)), PublicKey(key_bytes(public))).shared_key()
@@ -197,7 +195,7 @@ def test_keys_are_read_as_zeromq_reads_them(data: bytes) -> None:
     assert key_bytes(z85.encode(data).decode()) == data
 
 
-def test_without_pynacl_one_sentence_says_what_to_install() -> None:
+def test_missing_pynacl_says_what_to_install() -> None:
     program = (
         "import sys; sys.modules['nacl'] = sys.modules['nacl.bindings'] = None\n"
         "from isles.proto.auth.proofs import Verifier, is_available\n"
@@ -206,8 +204,8 @@ def test_without_pynacl_one_sentence_says_what_to_install() -> None:
         "try: Verifier(generate_pair())\n"
         "except Exception as error: print(type(error).__name__, error)\n"
     )
-    said = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True).stdout
-    assert said.splitlines() == [
+    output = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True).stdout
+    assert output.splitlines() == [
         "False",
         (
             "ConfigError Relays with keys need PyNaCl, which is not installed. "

@@ -32,25 +32,25 @@ HELLO = Hello(role="operator", id="me", incarnation="ab" * 8)
 WELCOME = Welcome(new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=Limits())
 
 
-class Scripted(MemoryBroker):
+class ScriptedBroker(MemoryBroker):
     """Answers each message of a client at once, as a script says."""
 
     def __init__(self, *replies: Message) -> None:
         super().__init__()
         self.replies = list(replies)
-        self.heard: list[Message] = []
+        self.received: list[Message] = []
 
     def receive(self, arrival: object) -> None:
         message = unpack(arrival.header)  # type: ignore[attr-defined]
-        self.heard.append(message)
+        self.received.append(message)
         if self.replies:
             reply = self.replies.pop(0).model_copy(update={"request": message.request})
             self.send(arrival.channel, arrival.connection, pack(reply))  # type: ignore[attr-defined]
 
 
-def test_a_connection_joins_asks_and_hands_on_what_it_hears() -> None:
+def test_a_connection_joins_requests_and_delivers_events() -> None:
     heads = Heads(broker_incarnation="ee" * 8, seq=1, heads=())
-    broker = Scripted(WELCOME, heads)
+    broker = ScriptedBroker(WELCOME, heads)
     connection = Connection(HELLO, broker.connect(), ManualClock())
     assert isinstance(connection.wait_for_welcome(1.0, address="here"), Welcomed)
     ask = AskHeads()
@@ -59,18 +59,18 @@ def test_a_connection_joins_asks_and_hands_on_what_it_hears() -> None:
     assert isinstance(answered, Answered)
     assert answered.ask is ask
     broker.publish(pack(Hint(broker_incarnation="ee" * 8, seq=2, kind="beat")))
-    assert [type(news) for news in connection.poll(0.0)] == [Notified]
+    assert [type(events) for events in connection.poll(0.0)] == [Notified]
 
 
-def test_bytes_that_are_no_message_are_skipped() -> None:
-    broker = Scripted(WELCOME)
+def test_malformed_bytes_are_skipped() -> None:
+    broker = ScriptedBroker(WELCOME)
     connection = Connection(HELLO, broker.connect(), ManualClock())
     connection.wait_for_welcome(1.0, address="here")
     broker.send(Channel.CONTROL, b"1", b"\xc1garbage")
     assert connection.poll(0.0) == []
 
 
-def test_a_broker_that_never_answers_is_unreachable_after_the_given_time() -> None:
+def test_a_silent_broker_times_out() -> None:
     connection = Connection(HELLO, MemoryBroker().connect(), SystemClock())
     with pytest.raises(UnreachableError, match=r"tcp://here:1 within 0\.02 s"):
         connection.wait_for_welcome(0.02, address="tcp://here:1")
@@ -78,24 +78,24 @@ def test_a_broker_that_never_answers_is_unreachable_after_the_given_time() -> No
         connection.ask_and_wait(AskStatus(), 0.02, address="tcp://here:1")
 
 
-def test_a_refusal_is_raised_with_the_brokers_own_words() -> None:
-    broker = Scripted(Error(code="run", text="this broker serves demo"))
+def test_a_refusal_carries_the_brokers_text() -> None:
+    broker = ScriptedBroker(Error(code="run", text="this broker serves demo"))
     connection = Connection(HELLO, broker.connect(), ManualClock())
     with pytest.raises(RefusedError, match="this broker serves demo"):
         connection.wait_for_welcome(1.0, address="here")
 
 
-def test_a_fence_is_raised_as_what_it_is() -> None:
-    broker = Scripted(WELCOME, Fenced())
+def test_fencing_raises_fenced_error() -> None:
+    broker = ScriptedBroker(WELCOME, Fenced())
     connection = Connection(HELLO, broker.connect(), ManualClock())
     connection.wait_for_welcome(1.0, address="here")
     with pytest.raises(FencedError):
         connection.ask_and_wait(AskHeads(), 1.0, address="here")
 
 
-def test_a_refusal_is_news_until_somebody_takes_it(make_refusal: Callable[[MemoryClient], None]) -> None:
-    """Whoever drops news, or takes another answer out of the same ones, hears of it the next time."""
-    transport = Scripted(WELCOME).connect()
+def test_a_refusal_is_reported_at_every_poll(make_refusal: Callable[[MemoryClient], None]) -> None:
+    """A caller that drops events, or picks another reply from them, sees the refusal at the next poll."""
+    transport = ScriptedBroker(WELCOME).connect()
     connection = Connection(HELLO, transport, ManualClock())
     connection.wait_for_welcome(1.0, address="here")
     make_refusal(transport)
@@ -107,7 +107,7 @@ def test_a_refusal_is_news_until_somebody_takes_it(make_refusal: Callable[[Memor
 
 @pytest.fixture(params=["message", "transport"])
 def make_refusal(request: pytest.FixtureRequest) -> Callable[[MemoryClient], None]:
-    """Both ways in which a process learns that it is not wanted."""
+    """Return a function that refuses a client, by message or at the transport."""
     text = "the key was revoked"
 
     def refuse(transport: MemoryClient) -> None:
@@ -119,8 +119,8 @@ def make_refusal(request: pytest.FixtureRequest) -> Callable[[MemoryClient], Non
     return refuse
 
 
-class Forgetful(MemoryBroker):
-    """Takes nothing from its clients for as long as it is told so."""
+class FullBroker(MemoryBroker):
+    """Refuses its clients' messages while `is_full` is set."""
 
     is_full = False
 
@@ -131,8 +131,8 @@ class Forgetful(MemoryBroker):
         return client
 
 
-def test_whatever_is_dropped_on_either_way_is_counted_once_and_repeated() -> None:
-    broker, clock = Forgetful(), ManualClock()
+def test_dropped_messages_are_counted_once_and_retried() -> None:
+    broker, clock = FullBroker(), ManualClock()
     connection = Connection(HELLO, broker.connect(), clock)
     broker.is_full = True
     connection.start()

@@ -104,7 +104,7 @@ def test_a_refused_hello_ends_the_client(code: ErrorCode) -> None:
     assert client.tick(1e9) == []
 
 
-def test_a_damaged_store_turns_away_who_is_not_in_yet_and_keeps_others_dialling() -> None:
+def test_a_damaged_store_refuses_new_clients_but_not_rejoining_ones() -> None:
     client = make_client()
     [hello] = sent(client.start(0.0))
     damaged = Error(request=hello.request, code="damaged", text="the entry of version 3 is damaged")
@@ -117,7 +117,7 @@ def test_a_damaged_store_turns_away_who_is_not_in_yet_and_keeps_others_dialling(
     assert client.next_deadline is not None
 
 
-def test_what_is_asked_before_there_is_a_session_is_sent_when_there_is_one() -> None:
+def test_requests_wait_for_the_session() -> None:
     client = make_client()
     [hello] = sent(client.start(0.0))
     assert client.ask(AskHeads(), 0.0) == []
@@ -131,7 +131,7 @@ def test_status_is_asked_without_a_session() -> None:
     assert [type(message) for message in sent(client.ask(AskStatus(), 0.0))] == [AskStatus]
 
 
-def test_an_ask_is_repeated_with_the_same_number_until_it_is_answered() -> None:
+def test_a_request_is_retried_with_the_same_number() -> None:
     client = joined(make_client())
     ask = AskHeads()
     [first] = sent(client.ask(ask, 10.0))
@@ -144,7 +144,7 @@ def test_an_ask_is_repeated_with_the_same_number_until_it_is_answered() -> None:
     assert client.tick(1e9) == []
 
 
-def test_the_waits_between_repetitions_grow_and_are_bounded() -> None:
+def test_retry_backoff_grows_and_is_bounded() -> None:
     client = joined(make_client())
     client.ask(AskHeads(), 0.0)
     waits, now = [], 0.0
@@ -158,27 +158,27 @@ def test_the_waits_between_repetitions_grow_and_are_bounded() -> None:
     assert waits[-1] == waits[-2] == 8.0
 
 
-def test_after_a_forgotten_session_everything_unanswered_is_asked_again() -> None:
+def test_open_requests_are_repeated_after_a_lost_session() -> None:
     client = joined(make_client())
     client.ask(AskHeads(), 0.0)
     client.fetch(blob_of(b"x"), 0.0, bytes_max=10)
     [hello] = sent(client.handle(Error(code="unknown-session", text=""), 1.0))
     assert isinstance(hello, Hello)
     assert client.handle(Error(code="unknown-session", text=""), 1.0) == []  # one HELLO is enough
-    news = client.handle(welcome(hello.request, session="99" * 8), 1.1)
-    assert isinstance(news[0], Welcomed)
-    assert [(type(message), message.session) for message in sent(news)] == [(AskHeads, "99" * 8), (Fetch, "99" * 8)]
+    events = client.handle(welcome(hello.request, session="99" * 8), 1.1)
+    assert isinstance(events[0], Welcomed)
+    assert [(type(message), message.session) for message in sent(events)] == [(AskHeads, "99" * 8), (Fetch, "99" * 8)]
 
 
 def test_a_newer_incarnation_ends_the_client() -> None:
     client = joined(make_client())
     [ask] = sent(client.ask(Progress(), 0.0))
-    [news] = client.handle(Fenced(request=ask.request), 0.1)
-    assert isinstance(news, Refused)
-    assert news.code == "fenced"
+    [events] = client.handle(Fenced(request=ask.request), 0.1)
+    assert isinstance(events, Refused)
+    assert events.code == "fenced"
 
 
-def test_an_old_epoch_is_an_answer_and_not_the_end() -> None:
+def test_an_old_epoch_does_not_end_the_client() -> None:
     client = joined(make_client())
     ask = AskHeads()
     [message] = sent(client.ask(ask, 0.0))
@@ -195,7 +195,7 @@ def test_retry_after_is_obeyed() -> None:
     assert sent(client.tick(31.0)) == [message]
 
 
-def test_a_forgotten_ask_is_not_repeated() -> None:
+def test_a_cancelled_request_is_not_retried() -> None:
     client = joined(make_client())
     client.ask(AskHeads(), 0.0)
     assert client.is_asking(AskHeads)
@@ -235,7 +235,7 @@ def test_an_upload_sends_no_more_than_its_credit_and_every_byte_once() -> None:
     assert client.handle(stored, 0.3) == [Answered(upload, stored)]
 
 
-def test_equal_bytes_that_are_asked_for_twice_go_once_and_both_askers_hear_of_it() -> None:
+def test_duplicate_uploads_send_once_and_answer_both() -> None:
     client = joined(make_client())
     data, other = bytes(CHUNK_BYTES), bytes([1]) * CHUNK_BYTES
     first, second = Upload(blob=blob_of(data)), Upload(blob=blob_of(data))
@@ -253,7 +253,7 @@ def test_equal_bytes_that_are_asked_for_twice_go_once_and_both_askers_hear_of_it
     assert client.handle(stored, 0.4) == [Answered(second, stored)]
 
 
-def test_an_upload_that_stalls_is_asked_for_again_and_resumes_where_the_broker_says() -> None:
+def test_a_stalled_upload_resumes_at_the_brokers_offset() -> None:
     client = joined(make_client())
     data = bytes(5 * CHUNK_BYTES)
     [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
@@ -264,7 +264,7 @@ def test_an_upload_that_stalls_is_asked_for_again_and_resumes_where_the_broker_s
     assert [offset for offset, _ in chunks] == [CHUNK_BYTES, 2 * CHUNK_BYTES]
 
 
-def test_an_upload_that_the_broker_has_forgotten_is_asked_for_again_and_does_not_hold_up_others() -> None:
+def test_an_unknown_upload_is_retried_without_blocking_others() -> None:
     client = joined(make_client())
     data, other = bytes(CHUNK_BYTES), bytes([1]) * CHUNK_BYTES
     [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
@@ -275,7 +275,7 @@ def test_an_upload_that_the_broker_has_forgotten_is_asked_for_again_and_does_not
     instructions = client.handle(forgotten, 0.2)
     assert ask in sent(instructions)
     assert pieces(instructions) == [(0, other)]
-    assert client.handle(forgotten, 0.3) == [], "each further chunk of it is answered so, and says nothing new"
+    assert client.handle(forgotten, 0.3) == [], "repeated errors for its other chunks are ignored"
 
 
 def test_a_grant_beyond_the_end_sends_nothing() -> None:
@@ -304,15 +304,15 @@ def test_a_fetched_blob_is_whole_and_has_its_digest() -> None:
     blob = blob_of(data)
     [fetch] = sent(client.fetch(blob, 0.0, bytes_max=1 << 20))
     assert isinstance(fetch, Fetch)
-    news: list[Instruction] = []
+    events: list[Instruction] = []
     for offset in range(0, len(data), CHUNK_BYTES):
-        news = client.handle(Chunk(transfer=fetch.transfer, offset=offset), 0.1, data[offset : offset + CHUNK_BYTES])
-        assert isinstance(sent(news)[0], Credit)
-    assert news[-1] == Fetched(blob, bytearray(data))
+        events = client.handle(Chunk(transfer=fetch.transfer, offset=offset), 0.1, data[offset : offset + CHUNK_BYTES])
+        assert isinstance(sent(events)[0], Credit)
+    assert events[-1] == Fetched(blob, bytearray(data))
     assert client.next_deadline is None
 
 
-def test_a_chunk_that_is_not_the_next_one_is_dropped_and_the_rest_fetched_again() -> None:
+def test_a_chunk_out_of_order_is_dropped_and_fetched_again() -> None:
     client = joined(make_client())
     data = bytes(3 * CHUNK_BYTES)
     [fetch] = sent(client.fetch(blob_of(data), 0.0, bytes_max=1 << 20))
@@ -324,43 +324,43 @@ def test_a_chunk_that_is_not_the_next_one_is_dropped_and_the_rest_fetched_again(
     assert again.offset == CHUNK_BYTES
 
 
-def test_pieces_of_two_fetches_that_end_at_different_places_make_one_blob() -> None:
+def test_overlapping_chunks_of_two_fetches_make_one_blob() -> None:
     client = joined(make_client())
     data = bytes(range(256)) * 40
     [fetch] = sent(client.fetch(blob_of(data), 0.0, bytes_max=1 << 20))
     assert isinstance(fetch, Fetch)
     earlier, later = [(0, 3000), (3000, 4000)], [(0, 2500), (2500, 3500), (3500, 6500), (6500, len(data))]
     client.tick(STALL_SECONDS)
-    news: list[Instruction] = []
+    events: list[Instruction] = []
     arrived = []
     for start, end in earlier + later:
-        news = client.handle(Chunk(transfer=fetch.transfer, offset=start), STALL_SECONDS, data[start:end])
-        [credit] = sent(news)
+        events = client.handle(Chunk(transfer=fetch.transfer, offset=start), STALL_SECONDS, data[start:end])
+        [credit] = sent(events)
         assert isinstance(credit, Credit)
         arrived.append(credit.offset)
     assert arrived == [3000, 4000, 4000, 4000, 6500, len(data)]
-    assert news[-1] == Fetched(blob_of(data), bytearray(data))
+    assert events[-1] == Fetched(blob_of(data), bytearray(data))
 
 
-def test_a_blob_larger_than_its_asker_allows_is_not_asked_for() -> None:
+def test_an_oversized_blob_is_not_fetched() -> None:
     client = joined(make_client())
-    [news] = client.fetch(BlobRef(digest="0" * 64, size_bytes=1 << 50), 0.0, bytes_max=1 << 20)
-    assert isinstance(news, FetchFailed)
+    [events] = client.fetch(BlobRef(digest="0" * 64, size_bytes=1 << 50), 0.0, bytes_max=1 << 20)
+    assert isinstance(events, FetchFailed)
     assert client.next_deadline is None
 
 
-def test_a_blob_that_runs_past_its_size_or_has_another_digest_is_given_up_after_a_few_tries() -> None:
+def test_a_corrupt_fetch_fails_after_retries() -> None:
     for payload in (b"toolong", b"xyz"):
         client = joined(make_client())
         [fetch] = sent(client.fetch(blob_of(b"abc"), 0.0, bytes_max=10))
         assert isinstance(fetch, Fetch)
-        news: list[Instruction] = []
+        events: list[Instruction] = []
         for _ in range(4):
-            news = client.handle(Chunk(transfer=fetch.transfer, offset=0), 0.1, payload)
-        assert isinstance(news[-1], FetchFailed)
+            events = client.handle(Chunk(transfer=fetch.transfer, offset=0), 0.1, payload)
+        assert isinstance(events[-1], FetchFailed)
 
 
-def test_the_same_blob_is_fetched_once_however_often_it_is_asked_for() -> None:
+def test_duplicate_fetches_are_merged() -> None:
     client = joined(make_client())
     assert len(client.fetch(blob_of(b"abc"), 0.0, bytes_max=10)) == 1
     assert client.fetch(blob_of(b"abc"), 0.0, bytes_max=10) == []
@@ -370,11 +370,11 @@ def test_a_blob_the_broker_does_not_have_is_reported() -> None:
     client = joined(make_client())
     blob = blob_of(b"abc")
     [fetch] = sent(client.fetch(blob, 0.0, bytes_max=10))
-    news = client.handle(Error(request=fetch.request, code="not-found", text="gone"), 0.1)
-    assert news == [FetchFailed(blob, "gone", "not-found")]
+    events = client.handle(Error(request=fetch.request, code="not-found", text="gone"), 0.1)
+    assert events == [FetchFailed(blob, "gone", "not-found")]
 
 
-def test_a_blob_that_is_put_off_is_asked_for_again_when_the_broker_says() -> None:
+def test_a_deferred_fetch_obeys_retry_after() -> None:
     client = joined(make_client())
     [fetch] = sent(client.fetch(blob_of(b"abc"), 0.0, bytes_max=10))
     assert client.handle(RetryAfter(request=fetch.request, seconds=2.0, reason="busy"), 0.1) == []
@@ -383,7 +383,7 @@ def test_a_blob_that_is_put_off_is_asked_for_again_when_the_broker_says() -> Non
     assert isinstance(again, Fetch)
 
 
-def test_hints_are_handed_on_and_strangers_ignored() -> None:
+def test_notifications_are_delivered_and_stray_messages_ignored() -> None:
     client = joined(make_client())
     hint = Hint(broker_incarnation="ee" * 8, seq=1, kind="beat")
     assert client.handle(hint, 0.1) == [Notified(hint)]
@@ -392,7 +392,7 @@ def test_hints_are_handed_on_and_strangers_ignored() -> None:
         assert client.handle(stray, 0.2, b"x") == []
 
 
-def test_the_channels_are_control_for_asks_and_bulk_for_bytes() -> None:
+def test_requests_use_control_and_payloads_use_bulk() -> None:
     client = joined(make_client())
     channels = {}
     for instruction in client.ask(AskHeads(), 0.0) + client.fetch(blob_of(b"abc"), 0.0, bytes_max=10):
@@ -401,7 +401,7 @@ def test_the_channels_are_control_for_asks_and_bulk_for_bytes() -> None:
     assert channels == {AskHeads: Channel.CONTROL, Fetch: Channel.BULK}
 
 
-def test_an_answer_of_another_kind_is_an_error_and_the_brokers_own_error_stays_what_it_is() -> None:
+def test_an_unexpected_reply_becomes_an_error() -> None:
     own = Error(code="damaged", text="blob 12 is damaged")
     assert as_error(own) is own
     assert (as_error(Done()).code, as_error(Done()).text) == ("bad-message", "Unexpected reply Done")

@@ -44,8 +44,8 @@ OFFER = Offer(
 
 
 @dataclass
-class Notary:
-    """Proves by counting: the number is in the tag."""
+class CountingProver:
+    """A fake prover whose tag is the number of calls so far."""
 
     seen: list[tuple[Any, str]] = field(default_factory=list)
 
@@ -55,87 +55,87 @@ class Notary:
 
 
 def welcome(client: Client, **fields: object) -> list[Any]:
-    """Has the client let in; what it says then."""
-    [said] = client.start(0.0)
+    """Complete the join, and return the messages that the client then sends."""
+    [sent] = client.start(0.0)
     answer = Welcome(
-        request=said.message.request, new_session="5e" * 8, protocol=(1, 2), broker_incarnation="ab" * 8, seq=0,
+        request=sent.message.request, new_session="5e" * 8, protocol=(1, 2), broker_incarnation="ab" * 8, seq=0,
         limits=client.limits, **fields,
     )  # fmt: skip
-    return said_in(client.handle(answer, 0.0))
+    return sent_in(client.handle(answer, 0.0))
 
 
-def said_in(instructions: list[object]) -> list[Any]:
+def sent_in(instructions: list[object]) -> list[Any]:
     return [one.message for one in instructions if isinstance(one, Send)]
 
 
-def make_client(role: Role = "worker", notary: Notary | None = None, name: str = "us-1") -> Client:
+def make_client(role: Role = "worker", prover: CountingProver | None = None, name: str = "us-1") -> Client:
     hello = Hello(role=role, id=name, incarnation="a1" * 8)
-    return Client(hello, None if notary is None else notary.prove)
+    return Client(hello, None if prover is None else prover.prove)
 
 
 def test_without_a_relay_nothing_is_proved() -> None:
     client = make_client()
-    [said] = said_in(client.start(0.0))
-    assert said.proof is None
+    [sent] = sent_in(client.start(0.0))
+    assert sent.proof is None
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     assert offer.proof is None
 
 
-def test_hello_is_proved_anew_each_time_with_what_it_says_by_then() -> None:
-    notary = Notary()
-    client = make_client(notary=notary, name="")
+def test_each_hello_gets_a_fresh_proof() -> None:
+    prover = CountingProver()
+    client = make_client(prover=prover, name="")
     welcome(client, learner="us-7", rejoin="77" * 8)
-    [said] = said_in(client.start(5.0))
-    assert (said.id, said.rejoin) == ("us-7", "77" * 8)
-    [repeated] = said_in(client.tick(60.0))
-    assert [message.id for message, _ in notary.seen] == ["", "us-7", "us-7"]
-    assert {said.proof.tags, repeated.proof.tags} == {(f"{number:064x}",) for number in (2, 3)}
+    [sent] = sent_in(client.start(5.0))
+    assert (sent.id, sent.rejoin) == ("us-7", "77" * 8)
+    [repeated] = sent_in(client.tick(60.0))
+    assert [message.id for message, _ in prover.seen] == ["", "us-7", "us-7"]
+    assert {sent.proof.tags, repeated.proof.tags} == {(f"{number:064x}",) for number in (2, 3)}
     assert client.hello.proof is None, "a proof is not kept"
 
 
-def test_an_offer_is_proved_with_the_store_of_its_run_and_other_asks_are_not() -> None:
-    notary = Notary()
-    client = make_client(notary=notary)
+def test_only_offers_are_proved_with_the_store_id() -> None:
+    prover = CountingProver()
+    client = make_client(prover=prover)
     client.hello = client.hello.changed(store="5a" * 16)
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     assert offer.proof is not None
-    assert notary.seen[-1] == (OFFER, "5a" * 16)
-    num_proved = len(notary.seen)
+    assert prover.seen[-1] == (OFFER, "5a" * 16)
+    num_proved = len(prover.seen)
     client.ask(Leave(), 0.0)
-    assert len(notary.seen) == num_proved
+    assert len(prover.seen) == num_proved
 
 
-def test_what_a_relay_has_is_not_sent_again_and_asked_for_seldom() -> None:
+def test_a_receipt_stops_the_upload_and_slows_retries() -> None:
     client = make_client()
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     chunks = client.handle(Grant(request=offer.request, transfer=9, offset=0, credit_chunks=8), 1.0)
-    assert [type(message) for message in said_in(chunks)] == [Chunk]
+    assert [type(message) for message in sent_in(chunks)] == [Chunk]
     assert client.handle(Receipt(request=offer.request, id=ID), 2.0) == []
     assert client.tick(1.0 + STALL_SECONDS + 1) == [], "nothing stalls"
     assert client.next_deadline == 2.0 + RECEIPT_SECONDS
-    [again] = said_in(client.tick(2.0 + RECEIPT_SECONDS))
+    [again] = sent_in(client.tick(2.0 + RECEIPT_SECONDS))
     assert isinstance(again, Offer)
     assert client.handle(Receipt(request=again.request, id=ID), 40.0) == []
     assert client.next_deadline == 40.0 + RECEIPT_SECONDS
     assert client.handle(Accepted(request=again.request, id=ID), 41.0) == [Answered(OFFER, Accepted(request=2, id=ID))]
 
 
-def test_a_relay_that_has_lost_it_is_sent_it_again() -> None:
+def test_a_relay_that_lost_the_payload_gets_it_again() -> None:
     client = make_client()
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     client.handle(Receipt(request=offer.request, id=ID), 1.0)
     chunks = client.handle(Grant(request=offer.request, transfer=10, offset=0, credit_chunks=8), 40.0)
     assert [one.channel for one in chunks if isinstance(one, Send)] == [Channel.BULK]
 
 
-def test_after_a_receipt_another_way_is_asked_at_once() -> None:
+def test_a_rejoin_after_a_receipt_repeats_the_offer_at_once() -> None:
     client = make_client()
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     client.handle(Receipt(request=offer.request, id=ID), 1.0)
     [again] = welcome(client)
     assert isinstance(again, Offer)
@@ -143,10 +143,10 @@ def test_after_a_receipt_another_way_is_asked_at_once() -> None:
 
 
 @pytest.mark.parametrize("answer", [Accepted(id=OTHER), Receipt(id=OTHER)])
-def test_an_answer_about_another_contribution_is_none(answer: Message) -> None:
+def test_a_reply_about_another_contribution_is_ignored(answer: Message) -> None:
     client = make_client()
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     assert client.handle(answer.addressed(request=offer.request), 1.0) == []
     assert client.is_asking(Offer)
 
@@ -154,7 +154,7 @@ def test_an_answer_about_another_contribution_is_none(answer: Message) -> None:
 def test_a_relay_is_not_ended_by_the_quarantine_of_a_learner() -> None:
     client = make_client("relay", name="relay-us")
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     error = Error(request=offer.request, code="quarantined", text="no")
     assert client.handle(error, 1.0) == [Answered(OFFER, error)]
     assert not client.is_refused
@@ -163,7 +163,7 @@ def test_a_relay_is_not_ended_by_the_quarantine_of_a_learner() -> None:
 @pytest.mark.parametrize(
     ("role", "code"), [("relay", "denied"), ("worker", "denied"), ("worker", "quarantined"), ("relay", "quarantined")]
 )
-def test_words_about_itself_end_a_process(role: Role, code: str) -> None:
+def test_an_error_without_a_request_ends_the_client(role: Role, code: str) -> None:
     client = make_client(role)
     welcome(client)
     assert client.handle(Error(code=code, text="no"), 1.0) == [Refused(code, "no")]
@@ -172,6 +172,6 @@ def test_words_about_itself_end_a_process(role: Role, code: str) -> None:
 def test_a_learner_is_ended_by_its_own_quarantine() -> None:
     client = make_client()
     welcome(client)
-    [offer] = said_in(client.ask(OFFER, 0.0, PAYLOAD))
+    [offer] = sent_in(client.ask(OFFER, 0.0, PAYLOAD))
     error = Error(request=offer.request, code="quarantined", text="no")
     assert client.handle(error, 1.0) == [Refused("quarantined", "no")]

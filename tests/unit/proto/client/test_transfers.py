@@ -16,8 +16,8 @@ SESSION = "cd" * 8
 
 
 @dataclass
-class Uploading:
-    """A client with uploads, and the broker to which it sends them: it takes a piece when it is told to."""
+class Uploader:
+    """A client with uploads, and a fake broker that acknowledges chunks on demand."""
 
     client: Client = field(default_factory=lambda: Client(Hello(role="relay", id="relay-us", incarnation="ab" * 8)))
     limits: Limits = field(default_factory=lambda: Limits(chunk_bytes=CHUNK_BYTES, credit_chunks=CREDIT_CHUNKS))
@@ -47,7 +47,7 @@ class Uploading:
         self.client.handle(welcome, now)
 
     def begin(self, transfer: int, num_bytes: int, now: float = 0.0) -> None:
-        """One more upload, granted at once."""
+        """Start an upload and grant it at once."""
         data = bytes([transfer]) * num_bytes
         message = Upload(blob=BlobRef(digest=digest_of(data), size_bytes=num_bytes))
         [ask] = self.client.ask(message, now, data)
@@ -63,10 +63,10 @@ class Uploading:
             offset=len(self.arrived[transfer]),
             credit_chunks=self.limits.credit_chunks,
         )
-        self.hear(self.client.handle(grant, now))
+        self.receive(self.client.handle(grant, now))
 
-    def hear(self, instructions: list[Instruction]) -> list[int]:
-        """What the client sends arrives; of which transfers it was."""
+    def receive(self, instructions: list[Instruction]) -> list[int]:
+        """Receive the client's chunks, and return their transfer numbers."""
         transfers = []
         for instruction in instructions:
             if isinstance(instruction, Answered):
@@ -80,15 +80,15 @@ class Uploading:
         return transfers
 
     def take(self, now: float) -> list[int]:
-        """The broker takes the oldest piece; of which transfers more came for it."""
+        """Acknowledge the oldest chunk, and return the transfer numbers of the chunks that follow."""
         transfer, end = self.in_flight.pop(0)
         self.taken[transfer] = end
-        transfers = self.hear(self.client.handle(Credit(transfer=transfer, offset=end), now))
+        transfers = self.receive(self.client.handle(Credit(transfer=transfer, offset=end), now))
         if end == len(self.data[transfer]):
             message, request = self.asks[transfer]
             assert isinstance(message, Upload)
             stored = Stored(request=request, digest=message.blob.digest)
-            transfers += self.hear(self.client.handle(stored, now))
+            transfers += self.receive(self.client.handle(stored, now))
         return transfers
 
     @property
@@ -96,81 +96,81 @@ class Uploading:
         return sum(len(self.arrived[transfer]) - self.taken[transfer] for transfer in self.data)
 
 
-def test_many_uploads_together_have_under_way_what_one_of_them_may() -> None:
-    here = Uploading()
+def test_concurrent_uploads_share_one_window() -> None:
+    uploader = Uploader()
     for transfer in range(24):
-        here.begin(transfer, 10 * CHUNK_BYTES + transfer)
-        assert here.bytes_in_flight <= WINDOW_BYTES
+        uploader.begin(transfer, 10 * CHUNK_BYTES + transfer)
+        assert uploader.bytes_in_flight <= WINDOW_BYTES
     now = 0.0
-    while here.in_flight:
+    while uploader.in_flight:
         now += 0.001
-        here.take(now)
-        assert here.bytes_in_flight < WINDOW_BYTES + CHUNK_BYTES, "the last piece may run past it"
-    assert here.arrived == here.data
-    assert len(here.stored) == 24
+        uploader.take(now)
+        assert uploader.bytes_in_flight < WINDOW_BYTES + CHUNK_BYTES, "the last piece may run past it"
+    assert uploader.arrived == uploader.data
+    assert len(uploader.stored) == 24
 
 
 def test_uploads_that_began_together_advance_together() -> None:
-    here = Uploading()
+    uploader = Uploader()
     for transfer in range(3):
-        here.begin(transfer, 50 * CHUNK_BYTES)
+        uploader.begin(transfer, 50 * CHUNK_BYTES)
     for step in range(1, 121):
-        here.take(0.001 * step)
-        sizes = [len(data) for data in here.arrived.values()]
+        uploader.take(0.001 * step)
+        sizes = [len(data) for data in uploader.arrived.values()]
         assert max(sizes) - min(sizes) <= WINDOW_BYTES, "the first one had the window to itself"
 
 
 def test_a_short_upload_does_not_wait_for_the_end_of_a_long_one() -> None:
-    here = Uploading()
-    here.begin(1, 1000 * CHUNK_BYTES)
-    here.begin(2, CHUNK_BYTES)
-    assert here.arrived[2] == b"", "the window is full"
-    here.take(0.01)
-    assert here.arrived[2] == here.data[2]
+    uploader = Uploader()
+    uploader.begin(1, 1000 * CHUNK_BYTES)
+    uploader.begin(2, CHUNK_BYTES)
+    assert uploader.arrived[2] == b"", "the window is full"
+    uploader.take(0.01)
+    assert uploader.arrived[2] == uploader.data[2]
 
 
-def test_an_upload_without_credit_holds_up_the_others_until_it_is_overdue_and_no_longer() -> None:
-    here = Uploading()
-    here.begin(1, 100 * CHUNK_BYTES)
-    here.begin(2, 2 * CHUNK_BYTES, now=5.0)
-    assert here.arrived[2] == b""
-    lost, here.in_flight = here.in_flight, []
-    assert here.hear(here.client.tick(STALL_SECONDS - 0.1)) == []
-    assert 2 in here.hear(here.client.tick(STALL_SECONDS)), "without an answer to what was asked again"
-    assert here.arrived[2] == here.data[2]
-    while here.in_flight:
-        here.take(STALL_SECONDS + 0.1)
-    assert [message for message, _ in [here.asks[2]]] == here.stored
+def test_a_stalled_upload_blocks_others_only_until_it_times_out() -> None:
+    uploader = Uploader()
+    uploader.begin(1, 100 * CHUNK_BYTES)
+    uploader.begin(2, 2 * CHUNK_BYTES, now=5.0)
+    assert uploader.arrived[2] == b""
+    lost, uploader.in_flight = uploader.in_flight, []
+    assert uploader.receive(uploader.client.tick(STALL_SECONDS - 0.1)) == []
+    assert 2 in uploader.receive(uploader.client.tick(STALL_SECONDS)), "although the repeated request got no reply"
+    assert uploader.arrived[2] == uploader.data[2]
+    while uploader.in_flight:
+        uploader.take(STALL_SECONDS + 0.1)
+    assert [message for message, _ in [uploader.asks[2]]] == uploader.stored
 
     late = Credit(transfer=1, offset=lost[-1][1])
-    assert here.hear(here.client.handle(late, STALL_SECONDS + 0.2)) == [], "where it goes on a GRANT says"
-    here.taken[1] = len(here.arrived[1])
-    here.grant(1, STALL_SECONDS + 0.3)
-    while here.in_flight:
-        here.take(STALL_SECONDS + 0.4)
-    assert here.arrived == here.data
+    assert uploader.receive(uploader.client.handle(late, STALL_SECONDS + 0.2)) == [], "only a GRANT resumes the upload"
+    uploader.taken[1] = len(uploader.arrived[1])
+    uploader.grant(1, STALL_SECONDS + 0.3)
+    while uploader.in_flight:
+        uploader.take(STALL_SECONDS + 0.4)
+    assert uploader.arrived == uploader.data
 
 
-def test_credit_that_comes_late_but_in_time_goes_on_where_it_was() -> None:
-    here = Uploading()
-    here.begin(1, 20 * CHUNK_BYTES)
+def test_slow_credit_causes_no_retry() -> None:
+    uploader = Uploader()
+    uploader.begin(1, 20 * CHUNK_BYTES)
     now = 0.0
-    while here.in_flight:
+    while uploader.in_flight:
         now += 0.9 * STALL_SECONDS
-        assert here.hear(here.client.tick(now)) == []
-        here.take(now)
-    assert here.arrived == here.data
+        assert uploader.receive(uploader.client.tick(now)) == []
+        uploader.take(now)
+    assert uploader.arrived == uploader.data
 
 
-def test_what_was_learnt_of_one_way_to_the_run_says_nothing_of_the_next() -> None:
-    here = Uploading(limits=Limits(chunk_bytes=1 << 20, credit_chunks=8))
-    here.begin(1, 32 << 20)
+def test_a_rejoin_resets_the_window() -> None:
+    uploader = Uploader(limits=Limits(chunk_bytes=1 << 20, credit_chunks=8))
+    uploader.begin(1, 32 << 20)
     now, most = 0.0, 0
-    while here.in_flight:
+    while uploader.in_flight:
         now += 0.0001
-        here.take(now)
-        most = max(most, here.bytes_in_flight)
+        uploader.take(now)
+        most = max(most, uploader.bytes_in_flight)
     assert most > 4 * FIRST_BYTES
-    here.join(now)
-    here.begin(2, 32 << 20, now)
-    assert here.bytes_in_flight <= FIRST_BYTES
+    uploader.join(now)
+    uploader.begin(2, 32 << 20, now)
+    assert uploader.bytes_in_flight <= FIRST_BYTES

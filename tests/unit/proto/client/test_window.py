@@ -17,7 +17,7 @@ CREDIT_BYTES = 8 << 20
 
 @dataclass
 class Sender:
-    """Has always something to send."""
+    """A sender that always has data."""
 
     window: Window = field(default_factory=Window)
     in_flight: int = 0
@@ -27,7 +27,7 @@ class Sender:
 
 @dataclass
 class Link:
-    """One link of several senders: pieces pass one after the other, and are answered after a round trip."""
+    """A link shared by several senders. Chunks pass in order, and are acknowledged after a round trip."""
 
     bytes_per_second: float
     round_trip_seconds: float
@@ -66,8 +66,8 @@ class Link:
             self._send(number)
         self.now = until
 
-    def share_used(self, seconds: float) -> float:
-        """Runs, and says how much of the link was used meanwhile."""
+    def utilisation(self, seconds: float) -> float:
+        """Run for `seconds`, and return the link's utilisation."""
         before = sum(sender.num_taken for sender in self.senders)
         self.run(seconds)
         taken = sum(sender.num_taken for sender in self.senders) - before
@@ -79,27 +79,27 @@ class Link:
 
 @pytest.mark.parametrize("round_trip", [0.001, 0.02, 0.08, 0.3, 0.6])
 @pytest.mark.parametrize("rate", [5.0, 20.0, 100.0])
-def test_a_link_is_full_and_hardly_anything_waits_for_it(rate: float, round_trip: float) -> None:
+def test_a_link_is_saturated_with_a_short_queue(rate: float, round_trip: float) -> None:
     link = Link(rate * MEGABIT, round_trip)
     link.run(10.0)
-    assert link.share_used(120.0) > 0.9
+    assert link.utilisation(120.0) > 0.9
     least = LEAST_BYTES / link.bytes_per_second
-    # What fills an empty way comes to the link at once, as after the piece that goes alone.
+    # After an idle period, a whole window reaches the link at once.
     assert link.longest_queue(10.0) < round_trip + max(QUEUE_SECONDS, least) + 0.1
 
 
 @pytest.mark.parametrize("num_senders", [2, 4, 8])
-def test_senders_that_share_a_link_leave_room_on_it_and_have_like_parts(num_senders: int) -> None:
+def test_senders_share_a_link_fairly(num_senders: int) -> None:
     link = Link(20 * MEGABIT, 0.08, num_senders)
     link.run(60.0)
     before = [sender.num_taken for sender in link.senders]
-    assert link.share_used(300.0) > 0.97
+    assert link.utilisation(300.0) > 0.97
     parts = [sender.num_taken - old for sender, old in zip(link.senders, before, strict=True)]
     assert min(parts) > 0.4 * max(parts)
     assert link.longest_queue(60.0) < num_senders * QUEUE_SECONDS + 0.1
 
 
-def test_on_a_fast_link_the_credit_of_the_receiver_decides() -> None:
+def test_credit_limits_a_fast_link() -> None:
     link = Link(8000 * MEGABIT, 0.001)
     link.run(1.0)
     [sender] = link.senders
@@ -107,24 +107,24 @@ def test_on_a_fast_link_the_credit_of_the_receiver_decides() -> None:
     assert sender.window.piece_bytes >= 1 << 20
 
 
-def test_a_link_that_becomes_slow_has_a_short_queue_again_soon() -> None:
+def test_the_queue_shrinks_after_the_link_slows_down() -> None:
     link = Link(1000 * MEGABIT, 0.02)
     link.run(5.0)
     link.bytes_per_second = 20 * MEGABIT
     link.run(20.0)
-    link.share_used(20.0)
+    link.utilisation(20.0)
     assert link.longest_queue(25.0) < 2 * QUEUE_SECONDS
 
 
-def test_a_way_that_becomes_longer_is_filled_again() -> None:
+def test_the_link_is_saturated_again_after_the_round_trip_grows() -> None:
     link = Link(20 * MEGABIT, 0.01)
     link.run(30.0)
     link.round_trip_seconds = 0.4
     link.run(90.0)
-    assert link.share_used(60.0) > 0.9
+    assert link.utilisation(60.0) > 0.9
 
 
-def test_what_was_sent_in_small_pieces_teaches_nothing_about_large_ones() -> None:
+def test_small_chunks_do_not_grow_the_window() -> None:
     window, now = Window(), 0.0
     for _ in range(1000):
         window.take(Piece(1000, 1000, now, 1000), now + 0.01)

@@ -41,7 +41,7 @@ vectors = hnp.arrays(
 
 @st.composite
 def delta_like(draw: st.DrawFn) -> Vector:
-    """Gaussian blocks whose scales spread over many binades, as those of a real fragment do."""
+    """Draw Gaussian blocks whose scales span many powers of two, as in a real fragment."""
     rng = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     size = draw(st.integers(1, 1000))
     sigma = np.exp2(rng.uniform(-draw(st.integers(0, 40)), 0, size) + draw(st.integers(-100, 100)))
@@ -49,7 +49,7 @@ def delta_like(draw: st.DrawFn) -> Vector:
 
 
 def reference_round_trip(name: str, values: Vector) -> npt.NDArray[np.float64]:
-    """The absolute-maximum rule in float64 with unrounded scales."""
+    """Apply the absolute-maximum rule in float64, with unrounded scales."""
     result = np.zeros(values.size)
     for start in range(0, values.size, codec.BLOCK_VALUES):
         block = values[start : start + codec.BLOCK_VALUES].astype(np.float64)
@@ -80,7 +80,7 @@ def test_bf16_returns_the_nearest_of_its_values(values: Vector) -> None:
 
 
 @given(name=block_names, values=st.one_of(vectors, delta_like()))
-def test_a_block_codec_errs_by_half_a_quantum_or_sends_a_tiny_block_as_zeros(name: str, values: Vector) -> None:
+def test_block_codec_error_is_at_most_half_a_quantum(name: str, values: Vector) -> None:
     decoded = codec.decode(codec.encode(name, values), num_values=values.size)
     peak = float(np.abs(values).max())
     for before, after in zip(blocks_of(values), blocks_of(decoded), strict=True):
@@ -106,7 +106,7 @@ def test_a_block_codec_agrees_with_the_float64_rule(name: str) -> None:
 
 
 @given(name=codec_names, values=st.one_of(vectors, delta_like()))
-def test_arrays_and_tensors_write_the_same_bytes_and_read_the_same_bits(name: str, values: Vector) -> None:
+def test_numpy_and_torch_agree_bit_for_bit(name: str, values: Vector) -> None:
     payload = codec.encode_with_stats(name, values)
     assert torch_codec.encode_with_stats(name, torch.from_numpy(values)) == payload
     decoded = codec.decode(payload.payload, num_values=values.size)
@@ -126,7 +126,7 @@ def test_every_value_is_covered_at_block_and_chunk_borders(name: str, size: int)
 
 
 @given(name=st.sampled_from(codec.CODEC_NAMES), values=st.one_of(vectors, delta_like()))
-def test_encoding_what_was_decoded_changes_nothing(name: str, values: Vector) -> None:
+def test_reencoding_is_idempotent(name: str, values: Vector) -> None:
     payload = codec.encode(name, values)
     decoded = codec.decode(payload, num_values=values.size)
     again = codec.decode(codec.encode(name, decoded), num_values=values.size)
@@ -149,7 +149,7 @@ def test_incompressible_values_stay_within_the_bound(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", codec.CODEC_NAMES)
-def test_a_payload_tells_what_it_is(name: str) -> None:
+def test_the_header_describes_the_payload(name: str) -> None:
     payload = codec.encode(name, np.ones(1000, np.float32))
     header = codec.inspect(payload)
     assert (header.codec, header.codec_version, header.num_values) == (name, 1, 1000)
@@ -191,13 +191,13 @@ def test_a_block_of_zeros_beside_others_stays_zero() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_zeros_of_either_sign_are_known_to_be_zero(name: str) -> None:
+def test_signed_zeros_are_flagged_as_zero(name: str) -> None:
     values = np.array([0.0, -0.0] * 100, np.float32)
     assert codec.encode_with_stats(name, values).is_zero
     assert torch_codec.encode_with_stats(name, torch.from_numpy(values)).is_zero
 
 
-def test_a_value_that_a_codec_rounds_to_zero_is_known_to_be_zero() -> None:
+def test_a_value_rounded_to_zero_is_flagged_as_zero() -> None:
     tiny = np.array([2.0**-149], np.float32)
     assert {name: codec.encode_with_stats(name, tiny).is_zero for name in NAMES} == {
         "fp32": False,
@@ -214,9 +214,7 @@ def encode(request: pytest.FixtureRequest) -> Callable[[str, Vector], bytes]:
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_local_delta_that_is_not_finite_is_the_senders_fault(
-    encode: Callable[[str, Vector], bytes], name: str, poison: float
-) -> None:
+def test_a_non_finite_delta_is_refused(encode: Callable[[str, Vector], bytes], name: str, poison: float) -> None:
     values = np.zeros(1000, np.float32)
     values[300] = poison
     with pytest.raises(NonFiniteError, match=r"local delta .* values (256 to 383|0 to)"):
@@ -231,12 +229,12 @@ def test_a_value_beyond_a_lossy_codec_is_refused_with_the_remedy(
         encode(name, np.array([3e38], np.float32))
 
 
-def test_fp32_takes_the_largest_single(encode: Callable[[str, Vector], bytes]) -> None:
+def test_fp32_encodes_the_largest_float32(encode: Callable[[str, Vector], bytes]) -> None:
     values = np.array([np.finfo(np.float32).max], np.float32)
     assert codec.decode(encode("fp32", values), num_values=1) == values
 
 
-def test_an_unknown_codec_is_a_matter_of_configuration(encode: Callable[[str, Vector], bytes]) -> None:
+def test_an_unknown_codec_is_a_config_error(encode: Callable[[str, Vector], bytes]) -> None:
     with pytest.raises(ConfigError, match="set one of fp32, bf16, int8, int4"):
         encode("int3", np.ones(1, np.float32))
     with pytest.raises(ConfigError):
@@ -252,7 +250,7 @@ def test_only_vectors_of_values_are_encoded(encode: Callable[[str, Vector], byte
         encode("fp32", np.ones(2, np.float64))
 
 
-def test_narrower_floats_and_strided_views_are_encoded_as_the_singles_they_are() -> None:
+def test_narrow_floats_and_strided_views_encode_as_float32() -> None:
     values = torch.arange(40, dtype=torch.bfloat16, requires_grad=True)[::2]
     expected = codec.encode("int8", np.arange(0, 40, 2, dtype=np.float32))
     assert torch_codec.encode("int8", values) == expected
@@ -260,7 +258,7 @@ def test_narrower_floats_and_strided_views_are_encoded_as_the_singles_they_are()
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_decoding_fills_the_array_it_is_given_whatever_it_held(name: str) -> None:
+def test_decoding_overwrites_the_output_array(name: str) -> None:
     values = np.linspace(-1, 1, 3000, dtype=np.float32)
     payload = codec.encode(name, values)
     out = np.full(3000, np.nan, np.float32)
@@ -302,6 +300,6 @@ def test_gaussian_values_take_about_their_entropy(name: str, bits_max: float) ->
     assert len(codec.encode(name, values)) * 8 / values.size < bits_max
 
 
-def test_the_package_does_without_torch() -> None:
+def test_the_package_does_not_import_torch() -> None:
     check = "import sys, isles.proto.codec; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", check], check=False, timeout=60).returncode == 0

@@ -46,7 +46,7 @@ def test_every_kind_and_size_of_input(kind):
 
 
 @pytest.mark.parametrize("name", ["step1", "step1.5", "step2", "fp32"])
-def test_a_contribution_is_the_anchor_minus_the_parameters_plus_the_residual(name):
+def test_a_contribution_is_anchor_minus_parameters_plus_residual(name):
     size = parallel.TASK_VALUES + 1000 if name == "step1.5" else SIZE
     theta, anchor, residual = draw("gaussian", 3 * size).reshape(3, -1)
     for carried, delta in ((None, anchor - theta), (residual, anchor - theta + residual)):
@@ -64,7 +64,7 @@ def test_every_packed_step():
 
 
 @pytest.mark.parametrize("magnitude", [1.0, 2.0**-70])
-def test_scales_on_a_rounding_border_show_that_the_order_of_the_sums_is_equal(magnitude):
+def test_summation_order_matches_at_rounding_borders(magnitude):
     blocks = draw("gaussian", 300 * 960).reshape(300, 960).astype(np.float64)
     blocks *= magnitude * (1 + 1 / 32 - 2.0**-24) / 1.5 / np.sqrt(np.square(blocks).mean(axis=1, keepdims=True))
     values = blocks.astype(np.float32).reshape(-1)
@@ -127,7 +127,7 @@ def test_damaged_frames():
 
 
 @pytest.mark.parametrize("kind", ["gaussian", "zeros"])
-def test_our_own_frames_are_decompressed_in_place(kind, monkeypatch):
+def test_own_frames_are_decompressed_in_place(kind, monkeypatch):
     values = draw(kind, 200_000)
     monkeypatch.delattr(frame, "unpack")
     assert dispatch.decode(dispatch.encode_state(values), num_values=values.size).tobytes() == values.tobytes()

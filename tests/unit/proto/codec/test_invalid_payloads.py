@@ -29,7 +29,7 @@ codec_names = st.sampled_from(sorted(PAYLOADS))
 
 
 def decode_both(payload: bytes) -> np.ndarray[Any, Any] | None:
-    """What both make of it, or None if both refuse it; any other outcome fails."""
+    """Decode with both implementations. Return the values, or None if both refuse. They must agree."""
     results: list[np.ndarray[Any, Any] | None] = []
     decoders: list[Callable[[], Any]] = [
         lambda: codec.decode(payload, num_values=NUM_VALUES),
@@ -47,7 +47,7 @@ def decode_both(payload: bytes) -> np.ndarray[Any, Any] | None:
 
 
 def forged(name: str = "int4", *, raw: bytes | None = None, frame: bytes | None = None, **fields: Any) -> bytes:
-    """A payload with a correct header checksum over whatever fields are asked for."""
+    """Build a payload with the given header fields and a correct header checksum."""
     header = codec.inspect(PAYLOADS[name])
     values = {
         "magic": b"ISLD",
@@ -81,7 +81,7 @@ def assert_refused(payload: bytes, match: str, **decode_options: Any) -> None:
         torch_codec.decode(payload, num_values=NUM_VALUES, **decode_options)
 
 
-def test_a_forged_payload_without_a_lie_is_accepted() -> None:
+def test_an_unaltered_forged_payload_is_accepted() -> None:
     for name, payload in PAYLOADS.items():
         assert forged(name) == payload
         assert decode_both(forged(name, raw=bytes(raw_of(name)))) is not None
@@ -100,7 +100,7 @@ def test_random_bytes_behind_a_correct_header_are_refused(name: str, frame: byte
 
 
 @given(name=codec_names, data=st.data())
-def test_random_raw_bytes_in_a_correct_frame_give_finite_values_or_are_refused(name: str, data: st.DataObject) -> None:
+def test_random_content_decodes_to_finite_values_or_is_refused(name: str, data: st.DataObject) -> None:
     size = codec.inspect(PAYLOADS[name]).raw_bytes
     decoded = decode_both(forged(name, raw=data.draw(st.binary(min_size=size, max_size=size))))
     assert decoded is None or np.isfinite(decoded).all()
@@ -126,7 +126,7 @@ def test_every_flipped_bit_of_the_header_is_noticed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PAYLOADS)
-def test_a_payload_cut_anywhere_or_followed_by_anything_is_refused(name: str) -> None:
+def test_a_truncated_or_extended_payload_is_refused(name: str) -> None:
     payload = PAYLOADS[name]
     for end in range(len(payload)):
         assert decode_both(payload[:end]) is None
@@ -160,7 +160,7 @@ def test_a_payload_cut_anywhere_or_followed_by_anything_is_refused(name: str) ->
         ({"num_values": 2**50, "raw_bytes": 2**43 * 66}, "its frame states"),
     ],
 )
-def test_a_lying_header_is_refused_by_the_name_of_the_lie(fields: dict[str, Any], match: str) -> None:
+def test_an_invalid_header_field_is_named(fields: dict[str, Any], match: str) -> None:
     assert_refused(forged("int4", **fields), match)
 
 
@@ -192,16 +192,16 @@ def test_a_frame_without_size_checksum_or_magic_is_refused(options: dict[str, An
     assert_refused(forged("int4", frame=frame), match)
 
 
-def test_a_frame_with_another_size_than_the_codec_needs_is_refused() -> None:
+def test_a_frame_of_the_wrong_size_is_refused() -> None:
     assert_refused(forged("int4", raw=bytes(raw_of("int4")) + b"\0"), "its frame states")
     assert_refused(forged("int4", raw=b""), "its frame states")
 
 
-def test_a_bomb_is_refused_before_anything_is_allocated_for_it() -> None:
+def test_a_decompression_bomb_is_refused_before_allocation() -> None:
     assert_refused(forged("int4", raw=bytes(1 << 20)), "its frame states")
 
 
-def test_a_frame_whose_stated_size_is_a_lie_is_refused() -> None:
+def test_a_false_frame_size_is_refused() -> None:
     frame = bytearray(compress(bytes(1 << 20)))
     stated = struct.unpack_from("<I", frame, 6 if frame[4] & 0x20 == 0 else 5)[0]
     assert stated == 1 << 20
@@ -236,14 +236,14 @@ def test_a_payload_padded_with_empty_blocks_is_refused() -> None:
      (0x0001, "subnormal"), (0x03FF, "subnormal")],
 )  # fmt: skip
 @pytest.mark.parametrize("name", ["int8", "int4"])
-def test_a_scale_that_no_encoder_writes_is_refused(name: str, bits: int, match: str) -> None:
+def test_an_invalid_block_scale_is_refused(name: str, bits: int, match: str) -> None:
     raw = raw_of(name)
     struct.pack_into("<H", raw, 2, bits)
     assert_refused(forged(name, raw=bytes(raw)), f"block 1 .*{match}")
 
 
 @pytest.mark.parametrize(("name", "code"), [("int8", 0xFF), ("int4", 0xF0), ("int4", 0x0F)])
-def test_a_code_that_stands_for_no_level_is_refused(name: str, code: int) -> None:
+def test_an_invalid_level_code_is_refused(name: str, code: int) -> None:
     raw = raw_of(name)
     raw[-100] = code
     assert_refused(forged(name, raw=bytes(raw)), "not a valid level")
@@ -275,11 +275,11 @@ def test_any_buffer_of_the_same_bytes_decodes_alike() -> None:
 
 
 STEP_BLOCKS = 1
-"""NUM_VALUES are fewer than a block's."""
+"""NUM_VALUES fit in one block."""
 
 
 @pytest.mark.parametrize(("name", "byte"), [("step1", 225), ("step1", 255), ("step1.5", 125), ("step2.5", 253)])
-def test_a_byte_that_stands_for_no_levels_is_refused(name: str, byte: int) -> None:
+def test_an_invalid_packed_byte_is_refused(name: str, byte: int) -> None:
     raw = raw_of(name)
     raw[-5] = byte
     assert_refused(forged(name, raw=bytes(raw)), f"byte {byte} .*is not a valid")
@@ -291,7 +291,7 @@ def test_a_byte_that_stands_for_no_levels_is_refused(name: str, byte: int) -> No
      (0x4001, "more precise"), (0x4020, "more precise"), (0x0001, "more precise")],
 )  # fmt: skip
 @pytest.mark.parametrize("name", PARAMETERS)
-def test_a_scale_that_no_step_encoder_writes_is_refused(name: str, bits: int, match: str) -> None:
+def test_an_invalid_step_scale_is_refused(name: str, bits: int, match: str) -> None:
     raw = raw_of(name)
     raw[0], raw[STEP_BLOCKS] = bits & 0xFF, bits >> 8
     assert_refused(forged(name, raw=bytes(raw)), f"block 0 .*{match}")
@@ -309,12 +309,12 @@ def test_a_scale_beyond_single_precision_is_refused_in_a_step_codec() -> None:
         (bytes([252] * 4 + [4 * 48]), "extend to value 300"),
     ],
 )
-def test_runs_that_no_encoder_writes_are_refused(runs: bytes, match: str) -> None:
+def test_invalid_run_lengths_are_refused(runs: bytes, match: str) -> None:
     raw = bytes(raw_of("step2.5")[: 2 * STEP_BLOCKS]) + runs
     assert_refused(forged("step2.5", raw=raw, raw_bytes=len(raw)), match)
 
 
-def test_runs_may_end_with_the_last_value_or_long_before() -> None:
+def test_runs_may_end_at_or_before_the_last_value() -> None:
     scales = bytes(raw_of("step2.5")[: 2 * STEP_BLOCKS])
     for runs, places in ((bytes([252] * 4 + [4 * 47]), [299]), (bytes([2]), [0]), (b"", [])):
         decoded = decode_both(forged("step2.5", raw=scales + runs, raw_bytes=len(scales + runs)))

@@ -34,7 +34,7 @@ def gaussian(size: int, seed: int = 0, scale: float = 1e-3) -> Vector:
 
 
 class Decoded(NamedTuple):
-    """What became of some values, and the scales [blocks] of their payload."""
+    """Decoded values, and the scale of each block of their payload."""
 
     values: Vector
     scales: Vector
@@ -59,7 +59,7 @@ def entropy_bits(levels: npt.NDArray[np.int64]) -> float:
 
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
-def test_a_million_gaussian_values_take_hardly_more_than_the_entropy_of_their_levels(hundredths: int) -> None:
+def test_gaussian_payloads_are_close_to_their_entropy(hundredths: int) -> None:
     values = gaussian(1 << 20)
     payload = codec.encode(step_codec(hundredths).name, values)
     levels = levels_of(decoded(step_codec(hundredths).name, values))
@@ -67,7 +67,7 @@ def test_a_million_gaussian_values_take_hardly_more_than_the_entropy_of_their_le
 
 
 @pytest.mark.parametrize("hundredths", PACKED)
-def test_a_step_is_so_many_standard_deviations_of_its_block(hundredths: int) -> None:
+def test_the_step_is_a_multiple_of_the_block_deviation(hundredths: int) -> None:
     values = gaussian(8 * STEP_BLOCK_VALUES) * np.repeat(np.logspace(0, 7, 8, dtype=np.float32), STEP_BLOCK_VALUES)
     scales = decoded(step_codec(hundredths).name, values).scales
     deviations = np.sqrt(np.square(values.reshape(8, -1), dtype=np.float64).mean(axis=1))
@@ -89,13 +89,13 @@ def test_a_value_gets_its_level_by_the_rule(hundredths: int) -> None:
 DISTRIBUTIONS: dict[str, Callable[[np.random.Generator, int], npt.NDArray[np.float64]]] = {
     "Gaussian": lambda random, size: random.standard_normal(size),
     "flat": lambda random, size: random.uniform(-1, 1, size),
-    "what is left of an account": lambda random, size: np.clip(random.standard_normal(size), -0.9, 0.9),
+    "a clipped residual": lambda random, size: np.clip(random.standard_normal(size), -0.9, 0.9),
 }
 
 
 @pytest.mark.parametrize("name", DISTRIBUTIONS)
 @pytest.mark.parametrize("hundredths", SPARSE)
-def test_a_coarse_codec_sends_the_same_share_of_values_whatever_their_distribution(hundredths: int, name: str) -> None:
+def test_a_sparse_codec_sends_a_fixed_fraction_of_any_distribution(hundredths: int, name: str) -> None:
     one = step_codec(hundredths)
     values = DISTRIBUTIONS[name](np.random.default_rng(5), 200 * STEP_BLOCK_VALUES).astype(np.float32)
     found = decoded(one.name, values).values
@@ -107,7 +107,7 @@ def test_a_coarse_codec_sends_the_same_share_of_values_whatever_their_distributi
 
 
 @pytest.mark.parametrize("hundredths", SPARSE)
-def test_a_sent_value_comes_back_as_what_is_nearer_one_scale_or_two(hundredths: int) -> None:
+def test_a_sent_value_rounds_to_one_or_two_scales(hundredths: int) -> None:
     values = np.random.default_rng(6).standard_t(3, 50_000).astype(np.float32)
     found = decoded(step_codec(hundredths).name, values)
     levels = levels_of(found)
@@ -117,7 +117,7 @@ def test_a_sent_value_comes_back_as_what_is_nearer_one_scale_or_two(hundredths: 
     assert ratios[np.abs(levels) == 1].max() < 1.5 <= ratios[np.abs(levels) == 2].min()
 
 
-def test_the_bin_of_zero_grows_with_the_step_and_halves_always_go_toward_zero() -> None:
+def test_the_dead_zone_grows_with_the_step() -> None:
     lifts = [step_codec(hundredths).lift for hundredths in range(50, 251)]
     assert lifts == sorted(lifts, reverse=True)
     assert lifts[0] == pytest.approx(0.45)
@@ -125,7 +125,7 @@ def test_the_bin_of_zero_grows_with_the_step_and_halves_always_go_toward_zero() 
 
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
-def test_a_block_too_small_to_be_told_from_zeros_is_sent_as_zeros(hundredths: int) -> None:
+def test_a_negligible_block_encodes_like_zeros(hundredths: int) -> None:
     name, values = step_codec(hundredths).name, gaussian(10 * STEP_BLOCK_VALUES, 4)
     tiny, zero = values.copy(), values.copy()
     tiny[3 * STEP_BLOCK_VALUES :] *= np.float32(1e-12)
@@ -135,7 +135,7 @@ def test_a_block_too_small_to_be_told_from_zeros_is_sent_as_zeros(hundredths: in
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
 @pytest.mark.parametrize("size", [1, 2, 100, 960, 3000])
-def test_values_that_are_all_alike_are_not_kept_back(hundredths: int, size: int) -> None:
+def test_equal_magnitudes_are_all_sent(hundredths: int, size: int) -> None:
     values = np.where(np.arange(size) % 3 == 0, -0.5, 0.5).astype(np.float32)
     found = decoded(step_codec(hundredths).name, values).values
     assert np.abs(found - values).max() <= 0.5 * 0.5
@@ -144,26 +144,26 @@ def test_values_that_are_all_alike_are_not_kept_back(hundredths: int, size: int)
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
 @pytest.mark.parametrize("height", [30.0, 1e3, 1e6])
-def test_an_outlier_is_cut_to_half_at_most_and_the_rest_follows_when_it_is_sent(hundredths: int, height: float) -> None:
+def test_an_outlier_is_at_least_half_sent_and_the_rest_follows(hundredths: int, height: float) -> None:
     name = step_codec(hundredths).name
-    account = gaussian(2 * STEP_BLOCK_VALUES, scale=1.0)
-    account[100] = height
-    before = np.abs(account)
-    assert decoded(name, account).values[100] >= height / 2.1
+    residual = gaussian(2 * STEP_BLOCK_VALUES, scale=1.0)
+    residual[100] = height
+    before = np.abs(residual)
+    assert decoded(name, residual).values[100] >= height / 2.1
     for _ in range(40):
-        account = account - decoded(name, account).values
-    assert np.abs(account).max() < 0.05 * before.max()
-    assert np.sqrt(np.mean(np.square(account))) < 0.5
+        residual = residual - decoded(name, residual).values
+    assert np.abs(residual).max() < 0.05 * before.max()
+    assert np.sqrt(np.mean(np.square(residual))) < 0.5
 
 
 @pytest.mark.parametrize("hundredths", HUNDREDTHS)
-def test_an_account_that_gets_no_new_work_is_sent_to_its_end(hundredths: int) -> None:
+def test_a_residual_without_new_work_converges_to_zero(hundredths: int) -> None:
     name = step_codec(hundredths).name
-    account = gaussian(1500, scale=1.0)
-    first = float(np.linalg.norm(account))
+    residual = gaussian(1500, scale=1.0)
+    first = float(np.linalg.norm(residual))
     for _ in range(60):
-        account = account - decoded(name, account).values
-    assert float(np.linalg.norm(account)) < 1e-3 * first
+        residual = residual - decoded(name, residual).values
+    assert float(np.linalg.norm(residual)) < 1e-3 * first
 
 
 @pytest.mark.parametrize("magnitude", [1e-36, 1e-30, 1e-20, 1e-9, 1.0, 1e9, 1e25, 1e36])
@@ -188,14 +188,14 @@ def test_a_block_too_small_beside_another_is_sent_as_zeros(hundredths: int) -> N
 
 
 @pytest.mark.parametrize("size", [100, 300, STEP_BLOCK_VALUES + 300])
-def test_the_padding_of_the_last_block_is_no_reason_to_send_more_of_it(size: int) -> None:
+def test_padding_does_not_raise_the_sent_fraction(size: int) -> None:
     one = codec_named("step2")
     assert isinstance(one, StepCodec)
     relative_energies = [np.count_nonzero(decoded("step2", gaussian(size, seed)).values) / size for seed in range(200)]
     assert one.nonzero_fraction / 2 < np.mean(relative_energies) < one.nonzero_fraction * 1.25
 
 
-def test_the_padding_of_the_last_block_does_not_make_its_step_smaller() -> None:
+def test_padding_does_not_shrink_the_last_step() -> None:
     values = gaussian(STEP_BLOCK_VALUES + 100, scale=1.0)
     scales = decoded("step1.5", values).scales
     assert scales[1] == pytest.approx(1.5 * np.sqrt(np.mean(np.square(values[STEP_BLOCK_VALUES:]))), rel=1 / 31)
@@ -216,7 +216,7 @@ def levels_in(chunk: npt.NDArray[np.int8]) -> tuple[npt.NDArray[np.intp], npt.ND
     ),
     zeros=st.integers(0, 400),
 )
-def test_runs_give_back_the_levels_that_they_were_made_of(chunks: list[npt.NDArray[np.int8]], zeros: int) -> None:
+def test_run_length_coding_round_trips(chunks: list[npt.NDArray[np.int8]], zeros: int) -> None:
     chunks = [chunks[0], np.zeros(zeros + 1, np.int8), *chunks[1:]]
     writer = RunWriter()
     runs = np.concatenate([writer.write(*levels_in(chunk), chunk.size) for chunk in chunks])
@@ -234,9 +234,9 @@ def test_the_parameter_of_a_payload_is_a_hundred_times_the_step() -> None:
 
 @pytest.mark.parametrize("name", ["fp32", "int4", "step1", "step2"])
 @pytest.mark.parametrize("size", SIZES)
-def test_values_that_are_written_while_they_are_encoded_are_written_once_and_in_order(name: str, size: int) -> None:
+def test_the_fill_callback_writes_each_value_once_in_order(name: str, size: int) -> None:
     values = gaussian(size, 7)
-    values[-1] = 1e-9  # makes sparse codecs begin anew where it is a block of its own
+    values[-1] = 1e-9  # makes sparse codecs restart when it is alone in its block
     vector, spans = np.full(size, np.nan, np.float32), []
 
     def fill(first: int, last: int) -> None:

@@ -18,7 +18,7 @@ from isles.proto.observability.logs import ListLogger, make_logger
 EVENT_NAME = re.compile(r"^[a-z]+\.[a-z]+(?:_[a-z]+)*$")
 
 
-def test_a_line_is_one_json_object_that_says_what_happened_and_who_says_it(tmp_path: Path) -> None:
+def test_a_line_is_one_json_object_with_event_and_process(tmp_path: Path) -> None:
     file = tmp_path / "logs" / "worker.jsonl"
     make_logger("worker", "us-0", file=file).info("version.applied", fragment=1, version=3)
     [line] = file.read_text().splitlines()
@@ -40,7 +40,7 @@ def test_without_a_terminal_standard_error_gets_json(capfd: pytest.CaptureFixtur
     assert json.loads(capfd.readouterr().err)["address"] == "tcp://x:1"
 
 
-def test_a_disk_that_is_full_costs_a_line_and_not_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_drops_only_the_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     logger = make_logger("worker", "us-0", file=tmp_path / "w.jsonl")
 
     def refuse(*_: object, **__: object) -> None:
@@ -54,7 +54,7 @@ def test_a_disk_that_is_full_costs_a_line_and_not_the_process(tmp_path: Path, mo
     assert json.loads(line)["steps"] == 2
 
 
-def test_a_reader_who_left_does_not_end_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_pipe_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     class ClosedPipe(io.StringIO):
         def write(self, _: str) -> int:
             raise BrokenPipeError
@@ -64,7 +64,7 @@ def test_a_reader_who_left_does_not_end_the_process(monkeypatch: pytest.MonkeyPa
         make_logger("broker", "broker").info("broker.started")
 
 
-def test_a_notebook_that_takes_its_stream_away_does_not_end_the_threads_that_log(
+def test_a_closed_stream_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stream = io.StringIO()
@@ -80,12 +80,12 @@ def test_a_log_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         make_logger("worker", "us-0", file=tmp_path / "file" / "w.jsonl")
 
 
-def test_a_list_logger_remembers() -> None:
+def test_the_list_logger_records_events() -> None:
     logger = ListLogger()
     logger.warning("round.alone", learner="us-0")
     assert logger.records == [("warning", "round.alone", {"learner": "us-0"})]
     assert logger.events() == ["round.alone"]
 
 
-def test_event_names_are_a_noun_and_what_happened() -> None:
+def test_event_names_follow_the_pattern() -> None:
     assert all(EVENT_NAME.match(name) for name in EVENTS)

@@ -12,7 +12,7 @@ import pytest
 from isles.proto.runtime.atomic_files import atomic_write, replacing
 
 
-def test_a_file_takes_the_place_of_the_one_before_and_of_what_a_crash_has_left(tmp_path: Path) -> None:
+def test_a_write_replaces_the_file_and_a_leftover_temporary(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     atomic_write(path, "one")
     path.with_name("state.json.tmp").write_text("half of")
@@ -22,7 +22,7 @@ def test_a_file_takes_the_place_of_the_one_before_and_of_what_a_crash_has_left(t
 
 
 @pytest.mark.parametrize("mode", [0o600, 0o644])
-def test_permissions_do_not_depend_on_those_that_the_process_gives(tmp_path: Path, mode: int) -> None:
+def test_the_mode_does_not_depend_on_the_umask(tmp_path: Path, mode: int) -> None:
     before = os.umask(0o077)
     try:
         atomic_write(tmp_path / "key", "secret", mode=mode)
@@ -31,7 +31,7 @@ def test_permissions_do_not_depend_on_those_that_the_process_gives(tmp_path: Pat
     assert (tmp_path / "key").stat().st_mode & 0o777 == mode
 
 
-def test_whatever_goes_wrong_meanwhile_leaves_the_file_as_it_was(tmp_path: Path) -> None:
+def test_an_exception_leaves_the_file_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     atomic_write(path, "one")
     with pytest.raises(KeyboardInterrupt), replacing(path) as partial:
@@ -40,7 +40,7 @@ def test_whatever_goes_wrong_meanwhile_leaves_the_file_as_it_was(tmp_path: Path)
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_disk_that_refuses_raises_and_keeps_the_file(tmp_path: Path) -> None:
+def test_a_write_error_keeps_the_file(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     atomic_write(path, "one")
     path.with_name("state.json.tmp").mkdir()
@@ -49,9 +49,7 @@ def test_a_disk_that_refuses_raises_and_keeps_the_file(tmp_path: Path) -> None:
     assert path.read_text() == "one"
 
 
-def test_a_file_is_written_where_folders_cannot_be_made_durable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_write_succeeds_without_folder_fsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     durable = []
 
     def sync(descriptor: int) -> None:
@@ -65,7 +63,7 @@ def test_a_file_is_written_where_folders_cannot_be_made_durable(
     assert durable == [(tmp_path / "model").stat().st_ino]
 
 
-def test_what_others_have_made_no_ordinary_file_is_not_replaced(tmp_path: Path) -> None:
+def test_a_special_file_is_not_replaced(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(OSError, match="not a regular file"), replacing(pipe, is_concurrent=True):
@@ -73,7 +71,7 @@ def test_what_others_have_made_no_ordinary_file_is_not_replaced(tmp_path: Path) 
     assert pipe.is_fifo()
 
 
-def test_rivals_replace_a_file_one_after_the_other_and_touch_nothing_else(tmp_path: Path) -> None:
+def test_concurrent_writers_use_separate_temporaries(tmp_path: Path) -> None:
     path, other = tmp_path / "model", tmp_path / "model.tmp"
     other.write_text("of somebody")
     with replacing(path, is_concurrent=True) as first:

@@ -19,7 +19,7 @@ WAIT_SECONDS = 60.0
 IN_THE_NETWORK_MAX = 64 * CHUNK
 """Far above what the kernel buffers of one connection on loopback hold."""
 QUIET_MILLISECONDS = 500
-"""Without any progress for so long, nothing more is taken."""
+"""The peer counts as blocked after this long without progress."""
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def broker() -> Iterator[ZmqBroker]:
 
 @pytest.fixture
 def peer(broker: ZmqBroker) -> Iterator[zmq.Socket[bytes]]:
-    """A raw connection to the bulk socket, which keeps nothing for itself."""
+    """A raw connection to the bulk socket, with minimal buffers."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     socket = context.socket(zmq.DEALER)
     socket.linger = 0
@@ -43,7 +43,7 @@ def peer(broker: ZmqBroker) -> Iterator[zmq.Socket[bytes]]:
 
 
 def flood(peer: zmq.Socket[bytes], most: int) -> int:
-    """Sends chunks until no more is taken; how many were."""
+    """Send chunks until the socket blocks, and return their number."""
     for number in range(most):
         if not peer.poll(QUIET_MILLISECONDS, zmq.POLLOUT):
             return number
@@ -52,7 +52,7 @@ def flood(peer: zmq.Socket[bytes], most: int) -> int:
 
 
 def test_libzmq_never_stops_reading_a_connection(broker: ZmqBroker) -> None:
-    """It ends a process when one that it had stopped reading is reset, and a heartbeat is behind what waits."""
+    """libzmq aborts if a connection that it stopped reading is reset while a heartbeat is queued."""
     client = ZmqClient(broker.address)
     try:
         sockets = [*broker._channels.values(), *client._channels.values()]
@@ -61,7 +61,7 @@ def test_libzmq_never_stops_reading_a_connection(broker: ZmqBroker) -> None:
         client.close()
 
 
-def test_one_turn_takes_in_a_bounded_number_of_bytes(
+def test_one_poll_reads_a_bounded_number_of_bytes(
     broker: ZmqBroker, peer: zmq.Socket[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_limits, "ARRIVAL_BYTES_MAX", 3 * CHUNK)
@@ -69,12 +69,12 @@ def test_one_turn_takes_in_a_bounded_number_of_bytes(
     counts: list[int] = []
     while sum(counts) < num_sent:
         arrivals = broker.poll(10.0)
-        assert arrivals, "everything that was sent arrives, turn by turn"
+        assert arrivals, "everything that was sent arrives over several polls"
         counts.append(len(arrivals))
     assert max(counts) <= 3
 
 
-def test_a_peer_that_never_reads_is_sent_no_more_than_the_bound(broker: ZmqBroker, peer: zmq.Socket[bytes]) -> None:
+def test_output_to_a_peer_that_never_reads_is_bounded(broker: ZmqBroker, peer: zmq.Socket[bytes]) -> None:
     peer.send_multipart([b"header", b"x"])
     [arrival] = broker.poll(10.0)
     most = BULK_SEND_BYTES_MAX // CHUNK
@@ -85,7 +85,7 @@ def test_a_peer_that_never_reads_is_sent_no_more_than_the_bound(broker: ZmqBroke
     assert num_taken <= most + IN_THE_NETWORK_MAX // CHUNK
 
 
-def test_long_chunks_may_wait_too_one_for_each_fetch() -> None:
+def test_large_chunks_keep_the_minimum_send_queue() -> None:
     broker = ZmqBroker("127.0.0.1", chunk_bytes=16 << 20)
     try:
         assert broker._channels[Channel.BULK].sndhwm == BULK_SEND_HIGH_WATER_MIN
@@ -93,12 +93,12 @@ def test_long_chunks_may_wait_too_one_for_each_fetch() -> None:
         broker.close()
 
 
-def test_a_broker_beats_no_heart_of_its_own(broker: ZmqBroker) -> None:
-    """Those of the clients have a time to live, so that silence is noticed, and each costs a broker with thousands."""
+def test_a_broker_sends_no_transport_heartbeats(broker: ZmqBroker) -> None:
+    """Client heartbeats have a TTL, which detects silence. Sending its own would be costly with many clients."""
     assert {socket.heartbeat_ivl for socket in broker._channels.values()} == {0}
 
 
-def test_what_peers_do_not_take_is_bounded_for_all_of_them_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_total_socket_buffers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SERVICE_SECONDS", "SCAN_SECONDS"):
         monkeypatch.setattr(connection_monitor, name, 0.0)
     monkeypatch.setattr(connection_monitor, "PRESSURE_FRACTION", -1.0)
@@ -130,8 +130,8 @@ def test_what_peers_do_not_take_is_bounded_for_all_of_them_together(monkeypatch:
         broker.close()
 
 
-def test_what_was_read_and_given_is_what_the_kernel_has_counted(broker: ZmqBroker, peer: zmq.Socket[bytes]) -> None:
-    """So nothing adds up over the days that somebody is connected."""
+def test_byte_counts_match_the_kernel(broker: ZmqBroker, peer: zmq.Socket[bytes]) -> None:
+    """Otherwise the error would accumulate on long-lived connections."""
     for size in (0, 1, 200, 253, 254, 255, 256, 300, 70_000):
         peer.send_multipart([b"header", bytes(size)])
         [arrival] = broker.poll(10.0)
@@ -148,8 +148,8 @@ def test_what_was_read_and_given_is_what_the_kernel_has_counted(broker: ZmqBroke
         counts = tcp_info.count(conn_id.descriptor) or counts
 
 
-def test_who_closes_its_sockets_waits_for_no_thread_of_libzmq_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that looks up a host name may take a minute, and cannot be ended."""
+def test_close_does_not_wait_for_a_hung_libzmq_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host name lookup can take a minute, and cannot be cancelled."""
     monkeypatch.setattr(sockets, "END_SECONDS", 0.01)
     client, may_end, has_ended = ZmqClient(Address.parse("tcp://127.0.0.1:1")), Event(), Event()
     end = client._context.term

@@ -46,7 +46,7 @@ def test_only_the_broker_that_answered_gets_later_messages(pair):
     assert pair.received() == [[], [b"offer", b"chunk"]]
 
 
-def test_a_frozen_broker_is_left_and_is_not_heard_when_it_wakes(pair):
+def test_a_frozen_broker_is_abandoned_and_then_ignored(pair):
     assert pair.is_heard("a")
     pair.group.send(Channel.CONTROL, b"offer")
     assert pair.received() == [[b"offer"], []]

@@ -14,8 +14,8 @@ from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTran
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
-PATIENCE = 10.0
-"""Seconds until a test gives up; nothing passes because of it."""
+TIMEOUT_SECONDS = 10.0
+"""Seconds before a test fails. No test passes because of this limit."""
 
 Pair = tuple[BrokerTransport, Callable[[], ClientTransport]]
 
@@ -54,7 +54,7 @@ def send_until_taken(client: ClientTransport, channel: Channel, header: bytes, p
 
 def next_arrivals(side: BrokerTransport | ClientTransport) -> list[Arrival]:
     for _ in range(100):
-        arrivals = side.poll(PATIENCE / 100)
+        arrivals = side.poll(TIMEOUT_SECONDS / 100)
         if arrivals:
             return arrivals
     pytest.fail("nothing arrived")
@@ -87,16 +87,16 @@ def test_two_clients_are_told_apart(pair: Pair) -> None:
     assert clients[0].poll(0.0) == []
 
 
-def test_a_send_to_a_connection_that_is_gone_says_so(pair: Pair) -> None:
+def test_a_send_to_a_closed_connection_returns_false(pair: Pair) -> None:
     broker, _ = pair
     assert broker.send(Channel.CONTROL, b"nobody", b"header") is False
 
 
-def test_a_hint_reaches_every_subscriber(pair: Pair) -> None:
+def test_a_notification_reaches_every_subscriber(pair: Pair) -> None:
     broker, connect = pair
     clients = [connect(), connect()]
     for client in clients:
-        for _ in range(1000):  # a subscription takes a moment to arrive; until then a hint is lost, as it may be
+        for _ in range(1000):  # notifications are lost until the subscription arrives
             broker.publish(b"hint")
             broker.poll(0.0)
             arrivals = client.poll(0.01)
@@ -110,7 +110,7 @@ def test_wake_ends_a_poll_from_another_thread(pair: Pair) -> None:
     for side in (broker, connect()):
         thread = threading.Thread(target=side.wake)
         thread.start()
-        assert side.poll(PATIENCE) == []
+        assert side.poll(TIMEOUT_SECONDS) == []
         thread.join()
 
 
@@ -122,7 +122,7 @@ def test_closing_twice_is_harmless(pair: Pair) -> None:
         side.close()
 
 
-def test_what_is_closed_where_no_thread_can_be_started_lets_go_of_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_works_when_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """As at the end of the interpreter, from Python 3.12 on."""
 
     def refuse(_: threading.Thread) -> None:
@@ -166,11 +166,11 @@ NO_ADDRESSES = ["", "broker", "udp://b:1", "tcp://b", "tcp://b:0", "tcp://b:6553
 
 
 @pytest.mark.parametrize("text", NO_ADDRESSES)
-def test_what_is_no_address_is_refused_with_the_accepted_forms(text: str) -> None:
+def test_an_invalid_address_is_refused(text: str) -> None:
     with pytest.raises(ConfigError):
         Address.parse(text)
 
 
-def test_loopback_is_known_when_seen() -> None:
+def test_loopback_hosts_are_recognised() -> None:
     assert all(is_loopback(host) for host in ("127.0.0.1", "127.9.9.9", "localhost", "[::1]"))
     assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "broker", "*", "[::]"))

@@ -16,7 +16,7 @@ def test_the_rate_rises_to_its_peak_and_falls_to_its_floor() -> None:
     assert schedule.at(1.0) == pytest.approx(0.5)
 
 
-def test_the_first_rate_is_above_zero_because_progress_waits_for_the_first_version() -> None:
+def test_the_first_rate_is_above_zero() -> None:
     assert LearningRateSchedule(peak=1e-3, warmup_fraction=0.5).at(0.0) > 0
 
 
@@ -30,7 +30,7 @@ def test_after_the_warm_up_the_rate_never_rises() -> None:
     assert rates == sorted(rates, reverse=True)
 
 
-def test_progress_outside_the_run_means_its_nearer_end() -> None:
+def test_progress_is_clamped() -> None:
     schedule = LearningRateSchedule(peak=1.0)
     assert schedule.at(-0.5) == schedule.at(0.0)
     assert schedule.at(1.5) == schedule.at(1.0)
@@ -48,6 +48,6 @@ def test_progress_outside_the_run_means_its_nearer_end() -> None:
         {"peak": 1.0, "start_fraction": 0.0},
     ],
 )
-def test_numbers_that_are_no_schedule_are_refused(fields: dict[str, float]) -> None:
+def test_invalid_schedules_are_refused(fields: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=list(fields)[-1]):
         LearningRateSchedule(**fields)

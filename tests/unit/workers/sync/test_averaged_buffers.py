@@ -95,10 +95,10 @@ class Run:
             MergeInput(id=site.id, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=weight, clip=clip)
             for site, weight, clip in zip(sites, weights, clips, strict=False)
         ]
-        recipe = MergeRecord(ingredients=inputs, fraction=fraction, merge_rule="rda", settings_digest=SYNC.digest)
-        recipe = recipe.changed(learning_rate=1.0, features=self.features)
+        record = MergeRecord(ingredients=inputs, fraction=fraction, merge_rule="rda", settings_digest=SYNC.digest)
+        record = record.changed(learning_rate=1.0, features=self.features)
         deltas = [decode(site.payload, num_values=3) for site in sites]
-        self.state = make_version(self.state, deltas, recipe, SYNC, sites[0].manifest.slices(BUFFERS)).state
+        self.state = make_version(self.state, deltas, record, SYNC, sites[0].manifest.slices(BUFFERS)).state
         self.version += 1
         for site in sites:
             site.is_merged = True
@@ -112,7 +112,7 @@ class Run:
 
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([torch.float32, torch.bfloat16, torch.float16]), st.randoms(use_true_random=True))
-def test_live_and_merged_values_stay_in_range_under_any_schedule(dtype, random):
+def test_values_stay_in_range_under_any_schedule(dtype, random):
     run = Run(dtype)
     variances = [random.uniform(0.1, 1) * random.choice([0, 1e-9, 1e-4, 1, 1e4]) for _ in range(2)]
     speeds = [random.choice([1, 10]) for _ in run.sites]
@@ -131,7 +131,7 @@ def test_live_and_merged_values_stay_in_range_under_any_schedule(dtype, random):
 
 
 @pytest.mark.parametrize(("features", "expected"), [(FEATURES, 0.3), ((), -0.6)])
-def test_a_paused_learner_adopts_current_statistics_and_older_runs_keep_their_arithmetic(features, expected):
+def test_a_paused_learner_adopts_current_statistics_in_new_runs_only(features, expected):
     run = Run(features=features)
     busy, paused, _ = run.sites
     paused.train(0.1)
@@ -153,7 +153,7 @@ def test_a_round_takes_the_weighted_and_clipped_mean_and_the_largest_count():
     assert run.state.parameters.tolist() == pytest.approx([2, 0.8125, 1 + 2 / 2 + 4 / 4 + 16 / 8])
 
 
-def test_a_single_learner_keeps_what_it_measured_while_its_contribution_was_in_flight():
+def test_a_single_learner_keeps_updates_made_in_flight():
     site = Run().sites[0]
     site.train(0.5)
     site.send()

@@ -6,7 +6,7 @@ from isles.workers.sync.costs import CostMeter
 
 
 @pytest.mark.parametrize(("shares_cpu", "seconds"), [(False, 8), (True, 48)])
-def test_a_cycle_counts_all_fragments_and_background_work_only_on_a_cpu(shares_cpu, seconds):
+def test_a_cycle_counts_background_work_only_on_a_cpu(shares_cpu, seconds):
     meter = CostMeter(4, shares_cpu=shares_cpu)
     for sample in (("submit", 1, 0), ("submit", 3, 1), ("encode", 10, 0), ("bytes_up", 5, 0), ("bytes_down", 7, 0)):
         meter.add(*sample)

@@ -23,7 +23,7 @@ LOOSE_EVENTS = st.lists(
 
 
 class Exact:
-    """One exact value; the smallest vector there is."""
+    """A vector of one exact value."""
 
     def __init__(self, value: Fraction) -> None:
         self.value = value
@@ -39,7 +39,7 @@ class Exact:
 
 
 def reference_theta(rule: ApplyRule, theta: Fraction, theta_w: Fraction, unmerged: Fraction, is_own: bool) -> Fraction:
-    """The live parameters after a version, as the rules are stated; `unmerged` is U after the subtraction."""
+    """Return the live parameters after a version, by the rules' definitions. `unmerged` is U after subtraction."""
     if rule == "overwrite":
         return theta_w
     if rule == "blend" or (rule == "hybrid" and is_own):
@@ -49,70 +49,66 @@ def reference_theta(rule: ApplyRule, theta: Fraction, theta_w: Fraction, unmerge
 
 @pytest.mark.parametrize("rule", RULES)
 @given(events=EVENTS)
-def test_with_exact_books_the_account_is_always_all_work_that_was_not_merged(
-    rule: ApplyRule, events: list[tuple[str, Fraction]]
-) -> None:
-    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
+def test_exact_accounting_keeps_all_unmerged_work(rule: ApplyRule, events: list[tuple[str, Fraction]]) -> None:
+    theta, pending = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
     unmerged = Fraction(0)
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
             theta = theta - Exact(value)
             unmerged += value
         elif event == "reset":
-            account.advance(version, Exact(value))
-            theta = account.reset().values
+            pending.advance(version, Exact(value))
+            theta = pending.reset().values
             unmerged = Fraction(0)
             assert theta.value == value
         else:
-            merged = Exact(account.contribution(theta).value // 2) if event == "apply own" else None
+            merged = Exact(pending.contribution(theta).value // 2) if event == "apply own" else None
             unmerged -= merged.value if merged else 0
             expected = reference_theta(rule, theta.value, value, unmerged, merged is not None)
-            theta = account.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
+            theta = pending.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
             assert theta.value == expected
-            assert (account.version, account.anchor.value) == (version, value)
-        assert account.contribution(theta).value == unmerged
+            assert (pending.version, pending.anchor.value) == (version, value)
+        assert pending.contribution(theta).value == unmerged
 
 
 @pytest.mark.parametrize("rule", RULES)
 @given(events=LOOSE_EVENTS)
-def test_versions_may_be_taken_in_at_any_time_and_the_parameters_follow_later(
-    rule: ApplyRule, events: list[tuple[str, Fraction]]
-) -> None:
-    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
+def test_parameters_may_follow_versions_later(rule: ApplyRule, events: list[tuple[str, Fraction]]) -> None:
+    theta, pending = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)), rule=rule)
     unmerged = Fraction(0)
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
             theta = theta - Exact(value)
             unmerged += value
         elif event == "reset":
-            theta, unmerged = account.reset().values, Fraction(0)
-            assert theta is account.anchor
+            theta, unmerged = pending.reset().values, Fraction(0)
+            assert theta is pending.anchor
         elif event.startswith("advance"):
-            merged = Exact(account.contribution(theta).value // 2) if event == "advance own" else None
+            merged = Exact(pending.contribution(theta).value // 2) if event == "advance own" else None
             unmerged -= merged.value if merged else 0
-            account.advance(version, Exact(value), merged)
+            pending.advance(version, Exact(value), merged)
         else:
             is_own = event == "follow own"
-            expected = reference_theta(rule, theta.value, account.anchor.value, unmerged, is_own)
-            change = account.follow(lambda now=theta: now, is_own=is_own)
+            expected = reference_theta(rule, theta.value, pending.anchor.value, unmerged, is_own)
+            change = pending.follow(lambda now=theta: now, is_own=is_own)
             theta = theta if change is None else change.of(theta)
             assert theta.value == expected
-        assert account.contribution(theta).value == unmerged
+        assert pending.contribution(theta).value == unmerged
 
 
 @given(events=EVENTS)
 def test_rebase_never_leaves_a_residual(events: list[tuple[str, Fraction]]) -> None:
-    theta, account = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)))
+    theta, pending = Exact(Fraction(0)), PendingDelta(Exact(Fraction(0)))
     for version, (event, value) in enumerate(events, 1):
         if event == "step":
             theta = theta + Exact(value)
         elif event.startswith("apply"):
             merged = Exact(Fraction(1)) if event == "apply own" else None
-            theta = account.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
-        assert account.residual is None
+            theta = pending.apply(version, Exact(value), merged, lambda now=theta: now).of(theta)
+        assert pending.residual is None
 
 
-def test_how_rebase_follows_does_not_depend_on_the_live_parameters() -> None:
+def test_rebase_does_not_read_the_live_parameters() -> None:
     def refuse() -> Exact:
         raise AssertionError("the live parameters were read")
 
@@ -121,67 +117,65 @@ def test_how_rebase_follows_does_not_depend_on_the_live_parameters() -> None:
         assert isinstance(change, Subtract)
 
 
-def test_hybrid_blends_what_contains_the_own_work_and_rebases_on_everything_else() -> None:
-    account = PendingDelta(Exact(Fraction(0)), rule="hybrid")
-    assert isinstance(account.apply(1, Exact(Fraction(1)), None, lambda: Exact(Fraction(9))), Subtract)
-    assert isinstance(account.apply(2, Exact(Fraction(2)), Exact(Fraction(1)), lambda: Exact(Fraction(9))), Replace)
+def test_hybrid_blends_own_versions_and_rebases_on_others() -> None:
+    pending = PendingDelta(Exact(Fraction(0)), rule="hybrid")
+    assert isinstance(pending.apply(1, Exact(Fraction(1)), None, lambda: Exact(Fraction(9))), Subtract)
+    assert isinstance(pending.apply(2, Exact(Fraction(2)), Exact(Fraction(1)), lambda: Exact(Fraction(9))), Replace)
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_published_books_never_have_a_residual(rule: ApplyRule) -> None:
-    account = PendingDelta(Exact(Fraction(0)), rule=rule, books="published")
+def test_published_accounting_has_no_residual(rule: ApplyRule) -> None:
+    pending = PendingDelta(Exact(Fraction(0)), rule=rule, books="published")
     theta = Exact(Fraction(-8))
-    theta = account.apply(1, Exact(Fraction(4)), Exact(Fraction(6)), lambda: theta).of(theta)
-    assert account.residual is None
+    theta = pending.apply(1, Exact(Fraction(4)), Exact(Fraction(6)), lambda: theta).of(theta)
+    assert pending.residual is None
     kept = {"rebase": Fraction(2), "overwrite": Fraction(0), "blend": Fraction(6), "hybrid": Fraction(6)}
-    assert account.contribution(theta).value == kept[rule]
+    assert pending.contribution(theta).value == kept[rule]
 
 
 def test_an_open_contribution_is_subtracted_once_and_never_after_a_reset() -> None:
-    account, own = PendingDelta(Exact(Fraction(0))), ContributionId("us-0", 0, "aaaaaaaa", 1)
-    account.open = own
-    account.advance(1, Exact(Fraction(4)))
-    assert account.open == own
-    account.advance(2, Exact(Fraction(5)), Exact(Fraction(1)))
-    assert account.open is None
-    account.open = own
-    account.reset()
-    assert account.open is None
+    pending, own = PendingDelta(Exact(Fraction(0))), ContributionId("us-0", 0, "aaaaaaaa", 1)
+    pending.open = own
+    pending.advance(1, Exact(Fraction(4)))
+    assert pending.open == own
+    pending.advance(2, Exact(Fraction(5)), Exact(Fraction(1)))
+    assert pending.open is None
+    pending.open = own
+    pending.reset()
+    assert pending.open is None
 
 
 @pytest.mark.parametrize("before", RULES)
 @pytest.mark.parametrize("after", RULES)
 @given(numbers=st.lists(EXACT, min_size=5, max_size=5))
-def test_an_account_that_goes_on_under_another_rule_keeps_its_work(
-    before: ApplyRule, after: ApplyRule, numbers: list[Fraction]
-) -> None:
+def test_a_change_of_rule_keeps_unmerged_work(before: ApplyRule, after: ApplyRule, numbers: list[Fraction]) -> None:
     start, first, stepped, second, own = map(Exact, numbers)
-    account = PendingDelta.under(SyncSettings(apply_rule=before), start)
-    theta = account.apply(1, first, None, lambda: stepped).of(stepped)
-    unmerged = account.contribution(theta)
-    resumed = PendingDelta.under(SyncSettings(apply_rule=after), account.anchor, account.residual)
+    pending = PendingDelta.under(SyncSettings(apply_rule=before), start)
+    theta = pending.apply(1, first, None, lambda: stepped).of(stepped)
+    unmerged = pending.contribution(theta)
+    resumed = PendingDelta.under(SyncSettings(apply_rule=after), pending.anchor, pending.residual)
     assert resumed.contribution(theta).value == unmerged.value
     theta = resumed.apply(2, second, own, lambda: theta).of(theta)
     assert resumed.contribution(theta).value == (unmerged - own).value
 
 
-def test_a_snapshot_has_everything_and_does_not_follow() -> None:
+def test_a_snapshot_is_complete_and_independent() -> None:
     open_one = ContributionId("us-0", 0, "0" * 16, 1)
-    account = PendingDelta(
+    pending = PendingDelta(
         Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one, Exact(Fraction(1))
     )
-    assert all(getattr(account, one.name) != one.default for one in fields(account))
-    snapshot = account.snapshot()
-    assert snapshot == account
-    account.advance(4, Exact(Fraction(9)))
+    assert all(getattr(pending, one.name) != one.default for one in fields(pending))
+    snapshot = pending.snapshot()
+    assert snapshot == pending
+    pending.advance(4, Exact(Fraction(9)))
     assert snapshot.contribution(Exact(Fraction(0))).value == 9
     assert (snapshot.version, snapshot.open) == (3, open_one)
 
 
-@pytest.mark.parametrize("books", ["exact", "published"])
+@pytest.mark.parametrize("accounting", ["exact", "published"])
 @pytest.mark.parametrize("rule", RULES)
-def test_tensors_in_single_precision_follow_a_float64_reference(rule: ApplyRule, books: Books) -> None:
-    sync = SyncSettings(apply_rule=rule, books=books, blend_alpha=0.25)
+def test_float32_matches_a_float64_reference(rule: ApplyRule, accounting: Books) -> None:
+    sync = SyncSettings(apply_rule=rule, books=accounting, blend_alpha=0.25)
     generator = torch.Generator().manual_seed(5)
 
     def draw(scale: float) -> torch.Tensor:

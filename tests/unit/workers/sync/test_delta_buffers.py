@@ -22,7 +22,7 @@ from isles.workers.tensors.inspection import describe
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 OWN = ContributionId("us-0", 0, "aaaaaaaa", 1)
-PATIENCE_SECONDS = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 def make_flat(model: nn.Module) -> FlatModel:
@@ -30,13 +30,13 @@ def make_flat(model: nn.Module) -> FlatModel:
     return FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1))
 
 
-class World:
-    """A learner's fragment, and a twin of it for which the arithmetic is done at once and as a whole."""
+class DeltaHarness:
+    """A learner's fragment, and a twin that follows the unchunked reference arithmetic."""
 
     def __init__(
         self,
         rule: ApplyRule = "rebase",
-        books: Books = "exact",
+        accounting: Books = "exact",
         dtype: torch.dtype = torch.float32,
         codec: str = "step1.5",
     ) -> None:
@@ -45,32 +45,32 @@ class World:
         model.register_parameter("empty", nn.Parameter(torch.empty(0, dtype=dtype)))
         self.flat, self.twin = make_flat(model), make_flat(copy.deepcopy(model))
         self.count = self.flat.num_values[0]
-        sync = SyncSettings(apply_rule=rule, books=books)
-        self.accounts = DeltaBuffers(self.flat, sync)
+        sync = SyncSettings(apply_rule=rule, books=accounting)
+        self.deltas = DeltaBuffers(self.flat, sync)
         anchor = self.flat.gather(0) + 0.01 * torch.randn(self.count)
-        self.accounts.open(0, anchor, version=3)
-        self.account: PendingDelta[torch.Tensor] = PendingDelta.under(sync, anchor.clone(), version=3)
+        self.deltas.open(0, anchor, version=3)
+        self.reference: PendingDelta[torch.Tensor] = PendingDelta.under(sync, anchor.clone(), version=3)
         self.payload = encode(codec, 0.01 * torch.randn(self.count))
 
     def advance(self, version: int, *, is_own: bool = False) -> None:
-        values = self.account.anchor + 0.1 * torch.randn(self.count)
+        values = self.reference.anchor + 0.1 * torch.randn(self.count)
         merged = (OWN, self.payload) if is_own else (None, None)
-        self.accounts.advance(0, version, values.clone(), *merged)
-        self.account.advance(version, values, decode(self.payload, num_values=self.count) if is_own else None)
+        self.deltas.advance(0, version, values.clone(), *merged)
+        self.reference.advance(version, values, decode(self.payload, num_values=self.count) if is_own else None)
 
     def follow(self, *, is_own: bool = False) -> None:
-        self.accounts.follow(0, is_own=is_own)
+        self.deltas.follow(0, is_own=is_own)
         theta = self.twin.gather(0)
-        change = self.account.follow(lambda: theta, is_own=is_own)
+        change = self.reference.follow(lambda: theta, is_own=is_own)
         if isinstance(change, Subtract):
             self.twin.subtract(0, self.twin.views(0, change.correction))
         elif change is not None:
             self.twin.scatter(0, change.values)
 
     def check(self) -> None:
-        """Both hold the same bits."""
+        """Check that both hold the same bits."""
         assert torch.equal(self.flat.gather(0), self.twin.gather(0))
-        check_equal(self.accounts.snapshots()[0], self.account)
+        check_equal(self.deltas.snapshots()[0], self.reference)
 
 
 def check_equal(one: PendingDelta[torch.Tensor], other: PendingDelta[torch.Tensor]) -> None:
@@ -88,132 +88,134 @@ def short_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("is_own", [False, True])
-@pytest.mark.parametrize("books", ["exact", "published"])
+@pytest.mark.parametrize("accounting", ["exact", "published"])
 @pytest.mark.parametrize("rule", RULES)
-def test_chunks_and_pieces_leave_no_trace(rule: ApplyRule, books: Books, is_own: bool, dtype: torch.dtype) -> None:
-    world = World(rule, books, dtype)
+def test_chunks_and_buckets_do_not_affect_the_result(
+    rule: ApplyRule, accounting: Books, is_own: bool, dtype: torch.dtype
+) -> None:
+    harness = DeltaHarness(rule, accounting, dtype)
     for version in (4, 5, 6):
-        world.accounts.borrow(OWN)
-        world.accounts.release(OWN)
-        world.advance(version, is_own=is_own)
-        world.follow(is_own=is_own)
-        world.check()
+        harness.deltas.borrow(OWN)
+        harness.deltas.release(OWN)
+        harness.advance(version, is_own=is_own)
+        harness.follow(is_own=is_own)
+        harness.check()
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int4", "step1", "step2"])
 def test_a_contribution_in_any_codec_is_subtracted(codec: str) -> None:
-    world = World(codec=codec)
-    world.accounts.borrow(OWN)
-    world.advance(4, is_own=True)
-    world.check()
+    harness = DeltaHarness(codec=codec)
+    harness.deltas.borrow(OWN)
+    harness.advance(4, is_own=True)
+    harness.check()
 
 
-def test_versions_that_come_before_the_parameters_may_change_are_followed_at_once() -> None:
-    world = World()
-    world.accounts.borrow(OWN)
-    world.advance(4)
-    world.advance(5, is_own=True)
-    world.advance(6)
-    world.follow(is_own=True)
-    world.follow()
-    world.check()
+def test_several_versions_are_followed_at_once() -> None:
+    harness = DeltaHarness()
+    harness.deltas.borrow(OWN)
+    harness.advance(4)
+    harness.advance(5, is_own=True)
+    harness.advance(6)
+    harness.follow(is_own=True)
+    harness.follow()
+    harness.check()
 
 
 def test_a_contribution_is_subtracted_once_and_only_if_it_is_open() -> None:
-    world = World()
-    world.accounts.borrow(OWN)
-    world.advance(4, is_own=True)
+    harness = DeltaHarness()
+    harness.deltas.borrow(OWN)
+    harness.advance(4, is_own=True)
     for version in (4, 5):  # the version again, for its row; and a newer one whose row still says "merged"
-        values = world.account.anchor.clone()
-        world.accounts.advance(0, version, values, OWN, world.payload)
-        world.account.advance(version, values)
-        world.check()
-    world.accounts.borrow(OWN)
-    world.accounts.reset(0)
-    world.accounts.advance(0, 6, world.account.anchor, OWN, world.payload)
-    assert torch.equal(world.accounts.snapshots()[0].contribution(world.flat.gather(0)), torch.zeros(world.count))
+        values = harness.reference.anchor.clone()
+        harness.deltas.advance(0, version, values, OWN, harness.payload)
+        harness.reference.advance(version, values)
+        harness.check()
+    harness.deltas.borrow(OWN)
+    harness.deltas.reset(0)
+    harness.deltas.advance(0, 6, harness.reference.anchor, OWN, harness.payload)
+    assert torch.equal(harness.deltas.snapshots()[0].contribution(harness.flat.gather(0)), torch.zeros(harness.count))
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_what_was_lent_never_changes(rule: ApplyRule) -> None:
-    world = World(rule)
-    world.advance(4)
-    world.follow(is_own=True)
-    lent, kept = world.accounts.borrow(OWN), world.accounts.snapshots()[0]
-    before = [copy.deepcopy(one) for one in (lent, kept)]
+def test_borrowed_delta_is_immutable(rule: ApplyRule) -> None:
+    harness = DeltaHarness(rule)
+    harness.advance(4)
+    harness.follow(is_own=True)
+    borrowed, kept = harness.deltas.borrow(OWN), harness.deltas.snapshots()[0]
+    before = [copy.deepcopy(one) for one in (borrowed, kept)]
     for version in (5, 6):
-        world.advance(version, is_own=version == 6)
-        world.follow(is_own=True)
-        world.accounts.release(OWN)
-    for one, other in zip((lent, kept), before, strict=True):
+        harness.advance(version, is_own=version == 6)
+        harness.follow(is_own=True)
+        harness.deltas.release(OWN)
+    for one, other in zip((borrowed, kept), before, strict=True):
         check_equal(one, other)
-    world.check()
+    harness.check()
 
 
-def test_a_version_that_waits_takes_the_memory_of_the_older_anchor() -> None:
-    world = World()
-    older = world.accounts.held[0].values
-    world.accounts.borrow(OWN)
-    world.accounts.release(OWN)
-    world.advance(4, is_own=True)
-    (account,) = world.accounts.snapshots().values()
-    assert account.residual is older
+def test_a_pending_version_reuses_the_old_anchors_memory() -> None:
+    harness = DeltaHarness()
+    older = harness.deltas.held[0].values
+    harness.deltas.borrow(OWN)
+    harness.deltas.release(OWN)
+    harness.advance(4, is_own=True)
+    (reference,) = harness.deltas.snapshots().values()
+    assert reference.residual is older
 
 
-def test_following_a_version_takes_no_memory() -> None:
-    world = World()
-    world.advance(4)
+def test_following_a_version_allocates_nothing() -> None:
+    harness = DeltaHarness()
+    harness.advance(4)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as seen:
-        world.accounts.follow(0, is_own=False)
+        harness.deltas.follow(0, is_own=False)
     assert sum(max(0, event.self_cpu_memory_usage) for event in seen.key_averages()) == 0
 
 
-def test_the_first_version_opens_an_account_and_a_reset_takes_it_as_it_is() -> None:
-    world = World("blend")
-    accounts = DeltaBuffers(world.flat, SyncSettings(apply_rule="blend"))
-    values = torch.ones(world.count)
-    accounts.advance(0, 9, values, None, None)
-    accounts.reset(0)
-    assert torch.equal(world.flat.gather(0), values)
-    assert accounts.held[0].version == 9
+def test_a_reset_adopts_the_first_version() -> None:
+    harness = DeltaHarness("blend")
+    deltas = DeltaBuffers(harness.flat, SyncSettings(apply_rule="blend"))
+    values = torch.ones(harness.count)
+    deltas.advance(0, 9, values, None, None)
+    deltas.reset(0)
+    assert torch.equal(harness.flat.gather(0), values)
+    assert deltas.held[0].version == 9
 
 
-def test_buffers_are_rebased_whatever_the_rule_of_the_run() -> None:
-    world = World("blend")
-    accounts = DeltaBuffers(world.flat, SyncSettings(apply_rule="blend"))
-    for fragment, count in enumerate(world.flat.num_values):
-        accounts.advance(fragment, 1, torch.ones(count), None, None)
-    assert [one.rule for one in accounts.snapshots().values()] == ["blend", "rebase"]
+def test_buffers_are_always_rebased() -> None:
+    harness = DeltaHarness("blend")
+    deltas = DeltaBuffers(harness.flat, SyncSettings(apply_rule="blend"))
+    for fragment, count in enumerate(harness.flat.num_values):
+        deltas.advance(fragment, 1, torch.ones(count), None, None)
+    assert [one.rule for one in deltas.snapshots().values()] == ["blend", "rebase"]
 
 
-def test_an_account_that_was_left_half_changed_is_known_to_be(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+def test_a_failed_update_marks_the_state_inconsistent(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = DeltaHarness()
 
     def fail(*_: Any, **__: Any) -> None:
         raise MemoryError
 
     monkeypatch.setattr("isles.workers.sync.delta_buffers.add_decoded", fail)
-    world.accounts.borrow(OWN)
+    harness.deltas.borrow(OWN)
     with pytest.raises(MemoryError):
-        world.advance(4, is_own=True)
-    assert world.accounts.is_inconsistent
+        harness.advance(4, is_own=True)
+    assert harness.deltas.is_inconsistent
 
 
-def test_a_thread_that_holds_an_account_for_ever_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_held_lock_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("isles.workers.sync.delta_buffers.WAIT_SECONDS", 0.01)
-    world = World()
+    harness = DeltaHarness()
     has_begun, may_end = threading.Event(), threading.Event()
 
     def hold() -> None:
-        with world.accounts._locks[0]:
+        with harness.deltas._locks[0]:
             has_begun.set()
-            may_end.wait(PATIENCE_SECONDS)
+            may_end.wait(TIMEOUT_SECONDS)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    assert has_begun.wait(PATIENCE_SECONDS)
+    assert has_begun.wait(TIMEOUT_SECONDS)
     with pytest.raises(UnreachableError, match=r"fragment 0 within 0\.01 s"):
-        world.accounts.follow(0, is_own=False)
+        harness.deltas.follow(0, is_own=False)
     may_end.set()
-    thread.join(PATIENCE_SECONDS)
-    world.accounts.follow(0, is_own=False)
+    thread.join(TIMEOUT_SECONDS)
+    harness.deltas.follow(0, is_own=False)

@@ -30,19 +30,19 @@ INTERVAL_STEPS = 4
 
 
 class OnePayload:
-    """A comm thread that encodes what it is handed, and says nothing to anybody."""
+    """A comm thread that encodes submitted deltas and sends nothing."""
 
     def __init__(self, payloads: dict[ContributionId, bytes]) -> None:
         self.mailbox = Mailbox()
         self.costs = CostMeter(1, shares_cpu=True)
         self.payloads = payloads
 
-    def submit(self, order: Any, *, is_urgent: bool = True) -> None:
-        if isinstance(order, Encode):
-            self.payloads[order.take.id] = encode("int8", order.delta.contribution(order.theta))
+    def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:
+        if isinstance(instruction, Encode):
+            self.payloads[instruction.take.id] = encode("int8", instruction.delta.contribution(instruction.theta))
 
 
-class Life:
+class Incarnation:
     """One incarnation of a learner, without its threads."""
 
     def __init__(self, rule: ApplyRule, incarnation: str, kept: Checkpoint | None = None) -> None:
@@ -52,7 +52,7 @@ class Life:
         self.manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
         self.flat = FlatModel(tensors, self.manifest)
         sync = SyncSettings(num_fragments=1, interval_steps=INTERVAL_STEPS, apply_rule=rule)
-        self.session = SyncStateMachine(
+        self.machine = SyncStateMachine(
             sync,
             "us-0",
             incarnation,
@@ -63,7 +63,7 @@ class Life:
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         clock, log = ManualClock(), SilentLogger()
         self.executor = SyncExecutor(
-            self.session, self.flat, optimizer, {}, should_stop=lambda: False, clock=clock, log=log
+            self.machine, self.flat, optimizer, {}, should_stop=lambda: False, clock=clock, log=log
         )
         comm_thread: Any = OnePayload({} if kept is None else dict(kept.payloads))
         self.executor.comm_thread = comm_thread
@@ -72,8 +72,8 @@ class Life:
     def welcome(self, version: int, row: Row | None = None) -> None:
         self.executor.dispatch(Welcomed([Head(fragment=0, version=version)], [] if row is None else [row]))
 
-    def hear(self, version: int, row: Row | None = None) -> None:
-        """The session is told of a version that its comm thread has taken in."""
+    def receive_version(self, version: int, row: Row | None = None) -> None:
+        """Report a version that the comm thread has received."""
         self.executor.dispatch(VersionArrived(0, version, row, tokens_total=version))
         self.executor.dispatch(Boundary())
 
@@ -82,7 +82,7 @@ class Life:
             self.model.weight += 0.01 * torch.randn(5, 6)
         self.executor.take_step(10, 1.0, {})
 
-    def cut(self, incarnation: str) -> Checkpoint:
+    def capture_checkpoint(self, incarnation: str) -> Checkpoint:
         self.executor._encoding.clear()
         checkpoint = self.executor.capture_checkpoint("us-0", incarnation, "toy", self.manifest.digest, 0)
         assert checkpoint is not None
@@ -90,41 +90,43 @@ class Life:
 
 
 @pytest.mark.parametrize("rule", ["rebase", "overwrite", "blend", "hybrid"])
-def test_a_learner_that_is_restarted_then_goes_on_as_one_that_was_not(rule: ApplyRule, tmp_path: Path) -> None:
-    life = Life(rule, "aaaaaaaa")
-    first = life.flat.gather(0)
-    life.executor.deltas.advance(0, 0, first.clone(), None, None)
-    life.welcome(0)
-    life.hear(0)
-    while not life.payloads:
-        life.step()
-    life.step()
-    ((own, payload),) = life.payloads.items()
+def test_a_restarted_learner_matches_an_uninterrupted_one(rule: ApplyRule, tmp_path: Path) -> None:
+    original = Incarnation(rule, "aaaaaaaa")
+    first = original.flat.gather(0)
+    original.executor.deltas.advance(0, 0, first.clone(), None, None)
+    original.welcome(0)
+    original.receive_version(0)
+    while not original.payloads:
+        original.step()
+    original.step()
+    ((own, payload),) = original.payloads.items()
     row = Row(id=own, state="merged", settled_in=1)
-    life.executor.deltas.advance(0, 1, first + 0.01, own, payload)
-    assert life.session.versions == {0: 0}
+    original.executor.deltas.advance(0, 1, first + 0.01, own, payload)
+    assert original.machine.versions == {0: 0}
 
-    write_checkpoint(tmp_path, life.cut("aaaaaaaa"))
+    write_checkpoint(tmp_path, original.capture_checkpoint("aaaaaaaa"))
     kept = read_checkpoint(
-        tmp_path, learner="us-0", run="toy", manifest_digest=life.manifest.digest, log=SilentLogger()
+        tmp_path, learner="us-0", run="toy", manifest_digest=original.manifest.digest, log=SilentLogger()
     )
     assert kept is not None
-    again = Life(rule, "bbbbbbbb", kept)
+    again = Incarnation(rule, "bbbbbbbb", kept)
     again.welcome(1, row)
     again.executor.restore(kept)
-    again.executor.deltas.advance(0, 1, first + 0.01, own, payload)  # its comm thread is told once more, for the row
+    again.executor.deltas.advance(
+        0, 1, first + 0.01, own, payload
+    )  # the comm thread receives the version again, for its row
 
-    for one in (life, again):
-        one.hear(1, row)
-        assert (one.session.versions, one.session.fragments[0].open, one.session.fragments[0].tokens) == (
+    for one in (original, again):
+        one.receive_version(1, row)
+        assert (one.machine.versions, one.machine.fragments[0].open, one.machine.fragments[0].tokens) == (
             {0: 1},
             None,
             10,
         )
-    assert torch.equal(life.flat.gather(0), again.flat.gather(0))
-    owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (life, again)]
+    assert torch.equal(original.flat.gather(0), again.flat.gather(0))
+    owed = [one.executor.deltas.snapshots()[0].contribution(one.flat.gather(0)) for one in (original, again)]
     assert torch.equal(*owed)
-    assert 0 < float(owed[0].abs().max()) < 0.1, "what was learned since the contribution, and its rounding"
+    assert 0 < float(owed[0].abs().max()) < 0.1, "the work since the contribution, and its quantisation error"
 
 
 def test_prefetched_versions_are_applied_first_but_never_before_a_reset():

@@ -19,7 +19,7 @@ def current(monkeypatch):
 
 
 @pytest.mark.parametrize(("name", "rank", "index"), [("CUDA:1", "2", 1), ("cuda", "2", 2), ("Auto", "", 3)])
-def test_an_index_wins_over_local_rank_and_that_over_slurm(name, rank, index, current, monkeypatch):
+def test_an_index_overrides_local_rank_which_overrides_slurm(name, rank, index, current, monkeypatch):
     monkeypatch.setenv("LOCAL_RANK", rank)
     monkeypatch.setenv("SLURM_LOCALID", "3")
     assert choose_device(name) == torch.device("cuda", index)

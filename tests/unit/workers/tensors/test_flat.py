@@ -37,7 +37,7 @@ def make_flat(model: nn.Module, num_fragments: int = 2) -> tuple[FlatModel, Mani
     return FlatModel(tensors, manifest), manifest
 
 
-def test_every_trainable_value_is_in_exactly_one_fragment_once() -> None:
+def test_every_trainable_value_is_in_exactly_one_fragment() -> None:
     model = Odd()
     flat, manifest = make_flat(model)
     trainable = {id(one): one for one in model.parameters() if one.requires_grad}
@@ -58,7 +58,7 @@ def test_gathered_values_are_the_flattened_tensors_in_manifest_order() -> None:
         assert torch.equal(flat.gather(fragment.fragment_id), expected)
 
 
-def test_scattered_values_are_gathered_again_and_the_layout_stays() -> None:
+def test_scatter_round_trips_and_keeps_the_layout() -> None:
     model = Odd()
     flat, _ = make_flat(model)
     for fragment, count in enumerate(flat.num_values):
@@ -72,7 +72,7 @@ def test_scattered_values_are_gathered_again_and_the_layout_stays() -> None:
     assert torch.equal(model.frozen, torch.ones(2))
 
 
-def test_values_are_gathered_into_a_buffer_that_was_given() -> None:
+def test_gather_fills_a_given_buffer() -> None:
     flat, _ = make_flat(Odd())
     buffer = torch.empty(flat.num_values[0])
     assert flat.gather(0, buffer) is buffer
@@ -82,12 +82,12 @@ def add(flat: FlatModel, fragment: int, values: torch.Tensor) -> None:
     flat.subtract(fragment, flat.views(fragment, -values))
 
 
-NARROW = [torch.bfloat16, torch.float16]
-"""Types that hold less than float32."""
+LOW_PRECISION = [torch.bfloat16, torch.float16]
+"""Dtypes with less precision than float32."""
 
 
-@pytest.mark.parametrize("dtype", [*NARROW, torch.float32, torch.float64])
-def test_what_is_scattered_and_added_is_gathered_to_the_last_bit(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("dtype", [*LOW_PRECISION, torch.float32, torch.float64])
+def test_scatter_and_add_are_gathered_exactly(dtype: torch.dtype) -> None:
     model = nn.Linear(8, 8, bias=False).to(dtype)
     flat, _ = make_flat(model, 1)
     values, increment = torch.randn(64), 1e-3 * torch.randn(64)
@@ -99,8 +99,8 @@ def test_what_is_scattered_and_added_is_gathered_to_the_last_bit(dtype: torch.dt
     assert torch.equal(model.weight.flatten(), (values + increment).to(dtype)) or dtype == torch.float64
 
 
-@pytest.mark.parametrize("dtype", NARROW)
-def test_many_tiny_updates_of_a_narrow_type_add_up(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("dtype", LOW_PRECISION)
+def test_tiny_updates_accumulate_in_low_precision(dtype: torch.dtype) -> None:
     model = nn.Linear(4, 4, bias=False).to(dtype)
     flat, _ = make_flat(model, 1)
     flat.scatter(0, torch.ones(16))
@@ -112,8 +112,8 @@ def test_many_tiny_updates_of_a_narrow_type_add_up(dtype: torch.dtype) -> None:
     assert torch.equal(model.weight.detach().float(), torch.full((4, 4), 2.0))
 
 
-@pytest.mark.parametrize("dtype", NARROW)
-def test_steps_of_the_inner_optimizer_and_updates_do_not_disturb_each_other(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("dtype", LOW_PRECISION)
+def test_inner_steps_and_outer_updates_both_persist(dtype: torch.dtype) -> None:
     model = nn.Linear(4, 4, bias=False).to(dtype)
     flat, _ = make_flat(model, 1)
     flat.scatter(0, torch.ones(16) + 2.0**-13)
@@ -124,7 +124,7 @@ def test_steps_of_the_inner_optimizer_and_updates_do_not_disturb_each_other(dtyp
     assert torch.equal(flat.gather(0), torch.ones(16) + 2.0**-13)
 
 
-def test_a_value_beyond_the_range_of_a_narrow_type_is_kept_although_the_model_computes_with_another() -> None:
+def test_a_value_beyond_the_dtype_range_is_kept() -> None:
     model = nn.Linear(1, 2, bias=False).to(torch.float16)
     flat, _ = make_flat(model, 1)
     flat.scatter(0, torch.tensor([1e6, -1e6]))
@@ -154,7 +154,7 @@ def test_a_counter_is_rounded_and_the_fraction_is_not_lost() -> None:
     assert (model.count.item(), flat.gather(1).tolist()) == (2, [2.25])
 
 
-def test_a_counter_beyond_what_a_single_counts_is_right_to_seven_digits() -> None:
+def test_a_large_counter_keeps_float32_precision() -> None:
     model, exact_max = Counting(), 2**24
     flat, _ = make_flat(model, 1)
     flat.scatter(1, torch.tensor([exact_max - 1.0]))
@@ -169,7 +169,7 @@ def test_a_counter_beyond_what_a_single_counts_is_right_to_seven_digits() -> Non
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.int8, torch.int16, torch.int32])
-def test_a_counter_stops_at_the_end_of_its_type(dtype: torch.dtype) -> None:
+def test_a_counter_saturates_at_its_dtype_limit(dtype: torch.dtype) -> None:
     model = Counting(dtype)
     flat, _ = make_flat(model, 1)
     flat.scatter(1, torch.tensor([1e12]))
@@ -178,7 +178,7 @@ def test_a_counter_stops_at_the_end_of_its_type(dtype: torch.dtype) -> None:
     assert flat.gather(1).tolist() == [torch.tensor(1e12).item()]
 
 
-def test_a_buffer_that_its_module_replaces_is_the_new_one() -> None:
+def test_a_replaced_buffer_is_followed() -> None:
     model = Counting()
     flat, _ = make_flat(model, 1)
     model.count = torch.tensor(7)
@@ -190,19 +190,19 @@ def test_a_buffer_that_its_module_replaces_is_the_new_one() -> None:
         flat.gather(1)
 
 
-@pytest.mark.parametrize("dtype", [*NARROW, torch.float32, torch.float64])
-def test_a_fragment_is_restored_to_the_last_bit(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("dtype", [*LOW_PRECISION, torch.float32, torch.float64])
+def test_a_fragment_is_restored_exactly(dtype: torch.dtype) -> None:
     first, second = (nn.Linear(4, 4, bias=False).to(dtype) for _ in range(2))
     flat, _ = make_flat(first, 1)
     flat.scatter(0, torch.randn(16))
     with torch.no_grad():
         first.weight += torch.randn(4, 4, dtype=torch.float64) / 64
-    lives, lags = flat.rounded(0)
-    assert bool(lives) == (dtype != torch.float32)
-    assert bool(lags) == (dtype in NARROW)
+    native, residuals = flat.rounded(0)
+    assert bool(native) == (dtype != torch.float32)
+    assert bool(residuals) == (dtype in LOW_PRECISION)
     other, _ = make_flat(second, 1)
     other.scatter(0, torch.randn(16))
-    other.restore(0, flat.gather(0), lives, lags)
+    other.restore(0, flat.gather(0), native, residuals)
     assert torch.equal(first.weight, second.weight)
     for one in (flat, other):
         add(one, 0, torch.full((16,), 1e-4))
@@ -225,31 +225,31 @@ RULES: list[ApplyRule] = ["rebase", "overwrite", "blend", "hybrid"]
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("dtype", [*NARROW, torch.float32, torch.float64])
-def test_no_rule_loses_work_of_a_narrow_model_to_rounding(dtype: torch.dtype, rule: ApplyRule) -> None:
+@pytest.mark.parametrize("dtype", [*LOW_PRECISION, torch.float32, torch.float64])
+def test_no_rule_loses_work_to_rounding(dtype: torch.dtype, rule: ApplyRule) -> None:
     generator = torch.Generator().manual_seed(3)
     model = nn.Linear(16, 16, bias=False).to(dtype)
     flat, _ = make_flat(model, 1)
-    account: PendingDelta[torch.Tensor] = PendingDelta(torch.randn(256, generator=generator), rule=rule)
-    flat.scatter(0, account.anchor)
+    pending: PendingDelta[torch.Tensor] = PendingDelta(torch.randn(256, generator=generator), rule=rule)
+    flat.scatter(0, pending.anchor)
     owed = torch.zeros(256, dtype=torch.float64)
     for turn in range(200):
         before = flat.gather(0).double()
         with torch.no_grad():
             model.weight += (torch.randn(16, 16, generator=generator) / 64).to(dtype)
-        owed += before - flat.gather(0).double()  # what the inner step did, its own rounding included
-        decoded = account.contribution(flat.gather(0)) * 0.75 if turn % 3 else None
-        newer = account.anchor + torch.randn(256, generator=generator) / 4096  # less than a bfloat16 sees
-        change = account.apply(turn + 1, newer, decoded, lambda: flat.gather(0))
+        owed += before - flat.gather(0).double()  # the inner step, including its rounding
+        decoded = pending.contribution(flat.gather(0)) * 0.75 if turn % 3 else None
+        newer = pending.anchor + torch.randn(256, generator=generator) / 4096  # below the resolution of bfloat16
+        change = pending.apply(turn + 1, newer, decoded, lambda: flat.gather(0))
         if isinstance(change, Subtract):
             flat.subtract(0, flat.views(0, change.correction))
         else:
             flat.scatter(0, change.values)
         owed -= 0.0 if decoded is None else decoded.double()
-        assert torch.allclose(account.contribution(flat.gather(0)).double(), owed, rtol=0, atol=2e-5 * (turn + 1) / 10)
+        assert torch.allclose(pending.contribution(flat.gather(0)).double(), owed, rtol=0, atol=2e-5 * (turn + 1) / 10)
 
 
-def test_a_float32_model_has_no_lag_and_its_values_are_copied_once() -> None:
+def test_a_float32_model_has_no_rounding_residual() -> None:
     model = nn.Linear(4, 4)
     flat, _ = make_flat(model)
     for fragment in (0, 1):
@@ -270,7 +270,7 @@ def test_a_fragment_with_nan_or_infinity_is_found() -> None:
     assert not flat.is_finite(1)
 
 
-def test_gradients_are_not_recorded_and_not_lost() -> None:
+def test_updates_keep_gradients_and_record_no_graph() -> None:
     model = nn.Linear(2, 2)
     flat, _ = make_flat(model)
     model(torch.ones(1, 2)).sum().backward()

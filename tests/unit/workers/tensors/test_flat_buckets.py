@@ -26,9 +26,9 @@ def make_flat(model: nn.Module) -> FlatModel:
     return FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 1))
 
 
-@pytest.mark.parametrize("piece_values", [1, 8, 30])
-def test_pieces_are_whole_tensors_and_cover_a_fragment_once(piece_values: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.tensors.flat.BUCKET_VALUES", piece_values)
+@pytest.mark.parametrize("bucket_values", [1, 8, 30])
+def test_buckets_hold_whole_tensors_and_cover_a_fragment(bucket_values: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("isles.workers.tensors.flat.BUCKET_VALUES", bucket_values)
     model = make_model(torch.float32)
     flat, tensors = make_flat(model), describe(model)
     manifest = Manifest.build(tensors.specs, tensors.aliases, 1)
@@ -38,6 +38,6 @@ def test_pieces_are_whole_tensors_and_cover_a_fragment_once(piece_values: int, m
         assert [bucket.values.start for bucket in buckets] == ends[:-1]
         assert ends[-1] == count
         assert set(ends[1:]) <= {one.stop for one in manifest.slices(fragment)}
-        assert all(bucket.values.stop - bucket.values.start >= piece_values for bucket in buckets[:-1])
+        assert all(bucket.values.stop - bucket.values.start >= bucket_values for bucket in buckets[:-1])
         found = torch.cat([flat.gather_bucket(bucket) for bucket in buckets])
         assert torch.equal(found, flat.gather(fragment))

@@ -52,11 +52,11 @@ class With(nn.Module):
     ],
     ids=lambda value: value if isinstance(value, str) else f"{value.dtype}-{tuple(value.shape)}",
 )
-def test_a_buffer_is_merged_by_what_it_is(buffer: torch.Tensor, role: str) -> None:
+def test_a_buffers_role_follows_its_dtype(buffer: torch.Tensor, role: str) -> None:
     assert roles(With(buffer=buffer))["buffer"] == role
 
 
-def test_a_buffer_that_is_not_persistent_is_no_part_of_the_model() -> None:
+def test_a_non_persistent_buffer_is_ignored() -> None:
     model = With()
     model.register_buffer("table", torch.ones(3), persistent=False)
     tensors = describe(model)
@@ -64,7 +64,7 @@ def test_a_buffer_that_is_not_persistent_is_no_part_of_the_model() -> None:
     assert tensors.buffers == {}
 
 
-def test_buffers_that_share_their_values_have_one_owner() -> None:
+def test_shared_buffers_have_one_owner() -> None:
     norm = nn.BatchNorm1d(3)
     model = nn.ModuleDict({"a": norm, "b": norm})
     tensors = describe(model)
@@ -72,7 +72,7 @@ def test_buffers_that_share_their_values_have_one_owner() -> None:
     assert sorted(tensors.buffers) == ["a.num_batches_tracked", "a.running_mean", "a.running_var"]
 
 
-def test_a_buffer_that_shows_a_parameter_belongs_to_it() -> None:
+def test_a_buffer_that_aliases_a_parameter_is_tied_to_it() -> None:
     model = With()
     model.register_buffer("shown", model.weight.data)
     tensors = describe(model)
@@ -80,7 +80,7 @@ def test_a_buffer_that_shows_a_parameter_belongs_to_it() -> None:
     assert tensors.buffers == {}
 
 
-def test_the_weights_of_embeddings_are_marked_even_when_a_head_is_tied_to_them() -> None:
+def test_tied_embeddings_keep_their_role() -> None:
     model = nn.ModuleDict({"body": nn.Embedding(5, 3), "bag": nn.EmbeddingBag(5, 3), "head": nn.Linear(3, 5)})
     model["head"].weight = model["body"].weight
     assert roles(model) == {"bag.weight": "embedding", "body.weight": "embedding", "head.bias": "parameter"}
@@ -89,13 +89,13 @@ def test_the_weights_of_embeddings_are_marked_even_when_a_head_is_tied_to_them()
     assert roles(model) == {"a_head.weight": "embedding"}
 
 
-def test_a_parametrised_weight_is_synchronised_as_what_is_really_trained() -> None:
+def test_a_parametrised_weight_synchronises_its_originals() -> None:
     model = nn.Linear(3, 3)
     parametrizations.weight_norm(model)
     assert set(roles(model)) == {"bias", "parametrizations.weight.original0", "parametrizations.weight.original1"}
 
 
-def test_frozen_values_are_told_apart_whatever_their_type_and_layout() -> None:
+def test_frozen_digests_cover_every_dtype_and_layout() -> None:
     def digest(values: torch.Tensor) -> str:
         model = With(frozen=nn.Parameter(values, requires_grad=False))
         return {spec.name: spec.values_digest for spec in describe(model).specs}["frozen"]
@@ -136,7 +136,7 @@ def half_tied() -> nn.Module:
 
 def quantised() -> nn.Module:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch says that such tensors will go
+        warnings.simplefilter("ignore")  # quantised tensors are deprecated in torch
         codes = torch.quantize_per_tensor(torch.ones(2), 0.1, 0, torch.qint8)
     return With(q=nn.Parameter(codes, requires_grad=False))
 
@@ -170,15 +170,13 @@ REFUSED: list[tuple[str, Callable[[], nn.Module], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("build", "sentence"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
-def test_what_cannot_be_synchronised_is_refused_by_name_with_what_to_do(
-    build: Callable[[], nn.Module], sentence: str
-) -> None:
-    with pytest.raises(ManifestError, match=sentence):
+@pytest.mark.parametrize(("build", "expected_text"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
+def test_an_unsupported_tensor_is_named_with_a_remedy(build: Callable[[], nn.Module], expected_text: str) -> None:
+    with pytest.raises(ManifestError, match=expected_text):
         describe(build())
 
 
-def test_frozen_parameters_may_lie_on_top_of_each_other() -> None:
+def test_frozen_parameters_may_overlap() -> None:
     model = overlapping()
     model.requires_grad_(False)
     model["c"] = nn.Linear(2, 2)
@@ -203,7 +201,7 @@ def test_an_optimizer_made_before_a_parametrisation_is_refused() -> None:
         check_optimizer(model, optimizer)
 
 
-def test_saved_buffers_come_back_whatever_their_type_or_shape() -> None:
+def test_saved_buffers_round_trip_in_any_dtype_or_shape() -> None:
     model = With(phase=torch.tensor([1 + 2j, 3j]), mask=torch.tensor([True]), cache=torch.ones(2))
     slots = {key: BufferSlot(model, key) for key in ("phase", "mask", "cache")}
     model.cache = torch.ones(3)
@@ -217,7 +215,7 @@ def test_saved_buffers_come_back_whatever_their_type_or_shape() -> None:
     assert BufferSlot(With(odd=torch.ones(2, 2).to_sparse()), "odd").saved() is None
 
 
-def test_a_buffer_that_is_gone_is_named() -> None:
+def test_a_removed_buffer_is_named() -> None:
     model = With(mean=torch.ones(1))
     slot = BufferSlot(model, "mean")
     model.register_buffer("mean", None)

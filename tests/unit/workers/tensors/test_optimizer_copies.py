@@ -17,7 +17,7 @@ ADDED = 1.0
 
 
 class ScheduleFree(Optimizer):
-    """The next step begins from `z`; the parameter is an average between that and all earlier ones."""
+    """Steps start from `z`, and the parameter is the running average of all `z`."""
 
     def __init__(self, parameters: Iterable[nn.Parameter], lr: float = 0.1) -> None:
         super().__init__(parameters, {"lr": lr, "k": 0})
@@ -53,7 +53,7 @@ class Lookahead(Optimizer):
 
 
 class MasterWeights(Optimizer):
-    """Keeps exact values of narrow parameters, flattened."""
+    """Keeps flattened float32 copies of low-precision parameters."""
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         super().__init__(parameters, {})
@@ -66,7 +66,7 @@ class MasterWeights(Optimizer):
 
 
 class Gains(Optimizer):
-    """A rate for each value, and a momentum with coupled weight decay: what might be taken for a copy."""
+    """Keeps per-value gains and a momentum with weight decay, which could be mistaken for copies."""
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         super().__init__(parameters, {})
@@ -82,7 +82,7 @@ class Gains(Optimizer):
 
 
 class LateLookahead(Optimizer):
-    """Begins its slow weights at the third step, and has nothing in their place until then."""
+    """Creates its slow weights at the third step. They are None until then."""
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         super().__init__(parameters, {"k": 0})
@@ -102,27 +102,27 @@ class LateLookahead(Optimizer):
 
 
 def make_model(dtype: torch.dtype = torch.float32) -> list[nn.Parameter]:
-    """With a bias of zeros, a norm of ones and a single number."""
+    """Create a weight, a bias of zeros, a norm of ones and a scalar."""
     torch.manual_seed(1)
     found = [torch.randn(8, 6), torch.zeros(8), torch.ones(8), torch.ones(1)]
     return [nn.Parameter(one.to(dtype)) for one in found]
 
 
 def step(optimizer: Optimizer, num_steps: int = 1, scale: float = 1.0) -> None:
-    """Gradients are the same wherever the parameters are, so only the optimizer can tell."""
+    """Step with constant gradients, so that only optimizer state can undo an update."""
     for _ in range(num_steps):
         for one in (one for group in optimizer.param_groups for one in group["params"]):
             one.grad = scale * torch.linspace(-1, 1, one.numel()).view(one.shape).to(one.dtype)
         optimizer.step()
 
 
-def add(shadows: OptimizerParamCopies, parameters: list[nn.Parameter], added: float = ADDED) -> None:
-    with shadows.following(parameters), torch.no_grad():
+def add(copies: OptimizerParamCopies, parameters: list[nn.Parameter], added: float = ADDED) -> None:
+    with copies.following(parameters), torch.no_grad():
         for one in parameters:
             one.add_(added)
 
 
-WITH_SHADOWS: dict[str, Callable[[list[nn.Parameter]], Optimizer]] = {
+WITH_COPIES: dict[str, Callable[[list[nn.Parameter]], Optimizer]] = {
     "schedule-free": ScheduleFree,
     "a wrapper with state of its own": lambda parameters: Lookahead(AdamW(parameters, weight_decay=0)),
     "a wrapper of another one": lambda parameters: Lookahead(ScheduleFree(parameters)),
@@ -132,19 +132,19 @@ WITH_SHADOWS: dict[str, Callable[[list[nn.Parameter]], Optimizer]] = {
 
 
 @pytest.mark.parametrize("first", [0, 1, 40])
-@pytest.mark.parametrize("name", WITH_SHADOWS)
-def test_what_is_added_to_parameters_is_not_taken_back_by_later_steps(name: str, first: int) -> None:
+@pytest.mark.parametrize("name", WITH_COPIES)
+def test_later_steps_do_not_undo_an_outer_update(name: str, first: int) -> None:
     dtype = torch.bfloat16 if name == "master weights" else torch.float32
     ends = []
     for added in (0.0, ADDED):
         parameters = make_model(dtype)
-        optimizer = WITH_SHADOWS[name](parameters)
-        shadows = OptimizerParamCopies(optimizer)
-        shadows.start()
+        optimizer = WITH_COPIES[name](parameters)
+        copies = OptimizerParamCopies(optimizer)
+        copies.start()
         step(optimizer, first)
-        add(shadows, parameters, added)
+        add(copies, parameters, added)
         step(optimizer, 20)
-        add(shadows, parameters, added)
+        add(copies, parameters, added)
         step(optimizer, 20)
         ends.append(torch.cat([one.detach().float().reshape(-1) for one in parameters]))
     assert ends[1] - ends[0] == pytest.approx(2 * ADDED, abs=0.04 if dtype == torch.bfloat16 else 1e-5)
@@ -153,58 +153,58 @@ def test_what_is_added_to_parameters_is_not_taken_back_by_later_steps(name: str,
 @pytest.mark.parametrize("num_steps", [0, 1, 300])
 @pytest.mark.parametrize("scale", [0.0, 1.0])
 @pytest.mark.parametrize("kind", [AdamW, Gains, lambda parameters: SGD(parameters, 1e-4, 0.9, weight_decay=0.1)])
-def test_the_state_of_other_optimizers_is_left_as_it_is(kind: Any, scale: float, num_steps: int) -> None:
+def test_other_optimizer_state_is_unchanged(kind: Any, scale: float, num_steps: int) -> None:
     parameters = make_model()
     optimizer: Optimizer = kind(parameters)
-    shadows = OptimizerParamCopies(optimizer)
-    shadows.start()
+    copies = OptimizerParamCopies(optimizer)
+    copies.start()
     step(optimizer, num_steps, scale)
     before = [(one, value.clone()) for kept in optimizer.state.values() for one, value in kept.items()]
-    add(shadows, parameters)
+    add(copies, parameters)
     after = [(one, value) for kept in optimizer.state.values() for one, value in kept.items()]
     assert all(old == new and torch.equal(was, now) for (old, was), (new, now) in zip(before, after, strict=True))
 
 
-def test_a_copy_that_has_drifted_away_is_still_known_after_a_restart() -> None:
+def test_a_drifted_copy_is_still_known_after_a_restart() -> None:
     parameters = make_model()
     optimizer = ScheduleFree(parameters)
-    shadows = OptimizerParamCopies(optimizer)
-    shadows.start()
+    copies = OptimizerParamCopies(optimizer)
+    copies.start()
     step(optimizer)
-    add(shadows, parameters)
-    assert shadows.is_copy_by_key == {"z": True}
+    add(copies, parameters)
+    assert copies.is_copy_by_key == {"z": True}
     z: Tensor = optimizer.state[parameters[0]]["z"]
     z.copy_(torch.randn(z.shape))
 
     again = OptimizerParamCopies(optimizer)
-    again.is_copy_by_key = dict(shadows.is_copy_by_key)
+    again.is_copy_by_key = dict(copies.is_copy_by_key)
     before = z.clone()
     add(again, parameters)
     assert z - before == pytest.approx(ADDED, abs=1e-6)
 
 
-def test_copies_of_what_was_not_finite_become_what_the_parameter_is_now() -> None:
+def test_non_finite_copies_are_reset_to_the_parameter() -> None:
     parameters = make_model()
     optimizer = Lookahead(AdamW(parameters))
-    shadows = OptimizerParamCopies(optimizer)
+    copies = OptimizerParamCopies(optimizer)
     step(optimizer)
-    spoiled = parameters[0]
+    corrupted = parameters[0]
     with torch.no_grad():
-        spoiled[0, 0] = torch.nan
-    with shadows.following(parameters), torch.no_grad():
-        spoiled.zero_()
-    shadows.forget(parameters)
+        corrupted[0, 0] = torch.nan
+    with copies.following(parameters), torch.no_grad():
+        corrupted.zero_()
+    copies.forget(parameters)
     assert not optimizer.inner.state
-    assert torch.equal(optimizer.state[spoiled]["slow"], torch.zeros(8, 6))
+    assert torch.equal(optimizer.state[corrupted]["slow"], torch.zeros(8, 6))
     step(optimizer, 3)
     assert all(bool(torch.isfinite(one).all()) for one in parameters)
 
 
-def test_an_optimizer_is_left_alone_in_the_end() -> None:
+def test_close_removes_the_optimizer_hooks() -> None:
     optimizer = ScheduleFree(make_model())
-    shadows = OptimizerParamCopies(optimizer)
-    shadows.start()
+    copies = OptimizerParamCopies(optimizer)
+    copies.start()
     assert optimizer._optimizer_step_post_hooks
-    shadows.close()
-    shadows.close()
+    copies.close()
+    copies.close()
     assert not optimizer._optimizer_step_post_hooks

@@ -27,14 +27,14 @@ WAIT_SECONDS = 60.0
 
 
 class IdleThread(SnapshotThread):
-    """One that has not come to its work yet."""
+    """A thread that never starts its jobs."""
 
     def hand(self, one: object) -> None:
         pass
 
 
 class Kit:
-    """A model of two fragments and one of buffers, with copies of it."""
+    """A model with two parameter fragments and a buffer fragment, and its snapshotter."""
 
     def __init__(self, thread: SnapshotThread | None = None, dtype: torch.dtype = torch.float32, **given: Any) -> None:
         torch.manual_seed(1)
@@ -47,11 +47,11 @@ class Kit:
         self.copies = Snapshotter(self.flat, self.optimizer, self.clock, thread)
         self.copies.start()
         self.threads: list[int] = []
-        """Those that ended a copy."""
+        """The threads that finished a snapshot."""
 
     def backward(self) -> None:
         self.model.zero_grad()
-        self.model(self.inputs).cos().sum().backward()  # whose gradient is not zero anywhere
+        self.model(self.inputs).cos().sum().backward()  # cos has a non-zero gradient here
 
     def step(self) -> None:
         self.backward()
@@ -60,7 +60,7 @@ class Kit:
     def take(
         self, fragment: int = 0, then: Callable[[], None] = lambda: None
     ) -> tuple[list[torch.Tensor], torch.Tensor]:
-        """Orders a copy; a list that it comes to, and what it has to hold."""
+        """Request a snapshot. Return the list that will receive it, and its expected values."""
         copies: list[torch.Tensor] = []
 
         def end(copy: torch.Tensor) -> None:
@@ -85,15 +85,15 @@ def make() -> Iterator[Callable[..., Kit]]:
         kit.copies.close()
 
 
-def is_late(kit: Kit, fragment: int = 0) -> bool:
-    """Whether a copy that is ordered now may be taken after the call; its thread must be idle."""
+def is_deferred(kit: Kit, fragment: int = 0) -> bool:
+    """Return whether a snapshot requested now is deferred. The thread must be idle."""
     kit.threads.clear()
     kit.take(fragment)
     return not kit.threads
 
 
 @pytest.mark.parametrize("has_begun", [True, False])
-def test_a_copy_holds_what_the_parameters_were_before_the_next_step(make: Callable[..., Kit], has_begun: bool) -> None:
+def test_a_snapshot_holds_the_parameters_before_the_next_step(make: Callable[..., Kit], has_begun: bool) -> None:
     kit = make(None if has_begun else IdleThread())
     kit.step()
     for _ in range(20):
@@ -106,7 +106,7 @@ def test_a_copy_holds_what_the_parameters_were_before_the_next_step(make: Callab
     assert has_begun or set(kit.threads) == {get_ident()}
 
 
-def test_a_step_waits_for_a_copy_that_is_under_way_and_the_wait_is_counted(make: Callable[..., Kit]) -> None:
+def test_a_step_waits_for_a_running_snapshot_and_counts_the_time(make: Callable[..., Kit]) -> None:
     class Waiting(ManualClock):
         def now(self) -> float:
             may_end.set()
@@ -114,23 +114,23 @@ def test_a_step_waits_for_a_copy_that_is_under_way_and_the_wait_is_counted(make:
             return super().now()
 
     begun, may_end = Event(), Event()
-    lives: list[torch.Tensor] = []
+    live_values: list[torch.Tensor] = []
 
     def end() -> None:
         begun.set()
         assert may_end.wait(WAIT_SECONDS)
-        lives.append(kit.flat.gather(0))
+        live_values.append(kit.flat.gather(0))
 
     kit = make(clock=Waiting())
     kit.step()
     _, expected = kit.take(then=end)
     assert begun.wait(WAIT_SECONDS)
     kit.step()
-    assert torch.equal(lives[0], expected)
+    assert torch.equal(live_values[0], expected)
     assert kit.copies.seconds_waited == 1.0
 
 
-def test_who_changes_parameters_otherwise_can_have_the_copies_finished_first(make: Callable[..., Kit]) -> None:
+def test_finish_completes_pending_snapshots(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
     kit.step()
     copies, expected = kit.take()
@@ -139,37 +139,37 @@ def test_who_changes_parameters_otherwise_can_have_the_copies_finished_first(mak
     assert torch.equal(copies[0], expected)
 
 
-def test_only_after_a_step_that_was_seen_to_wait_may_a_copy_be_late(make: Callable[..., Kit]) -> None:
+def test_deferral_needs_a_hooked_step_first(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
-    assert not is_late(kit)
+    assert not is_deferred(kit)
     kit.step()
-    assert is_late(kit)
-    assert not is_late(kit, 1)
+    assert is_deferred(kit)
+    assert not is_deferred(kit, 1)
 
 
-def test_buffers_and_what_another_optimizer_trains_are_copied_at_once(make: Callable[..., Kit]) -> None:
+def test_buffers_and_foreign_parameters_are_copied_at_once(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
     kit.step()
-    assert not is_late(kit, 2)
+    assert not is_deferred(kit, 2)
     names = [fragment.tensor_names for fragment in kit.flat.fragments]
     parameters = dict(kit.model.named_parameters())
     kit.copies.close()
     kit.copies = Snapshotter(kit.flat, SGD([parameters[name] for name in names[0]], lr=0.5), kit.clock, IdleThread())
     kit.copies.start()
     kit.copies._optimizers[0].step()
-    assert not is_late(kit, 1)
+    assert not is_deferred(kit, 1)
     kit.copies._optimizers[0].step()
-    assert is_late(kit, 0)
+    assert is_deferred(kit, 0)
 
 
-def test_with_several_optimizers_a_copy_is_deferred_only_if_all_wait_for_it(make):
+def test_deferral_needs_all_optimizers_hooked(make):
     kit = make(IdleThread())
     kit.copies.close()
     first, second = (SGD(part.parameters(), lr=0.5) for part in (kit.model[:1], kit.model[1:]))
     kit.copies = Snapshotter(kit.flat, [first, second], kit.clock, IdleThread())
     kit.copies.start()
     first.step()
-    assert not is_late(kit, 0)
+    assert not is_deferred(kit, 0)
     first.step()
     second.step()
     copies, expected = kit.take()
@@ -179,7 +179,7 @@ def test_with_several_optimizers_a_copy_is_deferred_only_if_all_wait_for_it(make
     assert torch.equal(copies[0], expected)
 
 
-def test_values_that_a_copy_alone_does_not_tell_are_read_at_once(make: Callable[..., Kit]) -> None:
+def test_low_precision_parameters_are_copied_at_once(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread(), dtype=torch.bfloat16)
     kit.step()
     copies, expected = kit.take()
@@ -187,7 +187,7 @@ def test_values_that_a_copy_alone_does_not_tell_are_read_at_once(make: Callable[
     assert torch.equal(copies[0], expected)
 
 
-def test_a_mere_wrapper_of_an_optimizer_is_served_at_once_and_the_wrapped_one_late(make: Callable[..., Kit]) -> None:
+def test_an_optimizer_wrapper_disables_deferral(make: Callable[..., Kit]) -> None:
     class Wrapper(Optimizer):
         def __init__(self, optimizer: Optimizer) -> None:
             self.optimizer = optimizer
@@ -199,11 +199,11 @@ def test_a_mere_wrapper_of_an_optimizer_is_served_at_once_and_the_wrapped_one_la
     inner = make(IdleThread())
     outside = make(IdleThread(), optimizer=Wrapper(inner.optimizer))
     outside.step()
-    assert not is_late(outside)
-    assert is_late(inner)
+    assert not is_deferred(outside)
+    assert is_deferred(inner)
 
 
-def test_a_step_with_a_closure_under_a_schedule_waits_too(make: Callable[..., Kit]) -> None:
+def test_a_step_with_a_closure_and_scheduler_waits(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
     schedule = torch.optim.lr_scheduler.StepLR(kit.optimizer, 1)
     for _ in range(3):
@@ -211,7 +211,7 @@ def test_a_step_with_a_closure_under_a_schedule_waits_too(make: Callable[..., Ki
         kit.optimizer.step(partial(_loss_of, kit))
         schedule.step()
         assert torch.equal(copies[0], expected)
-    assert is_late(kit)
+    assert is_deferred(kit)
 
 
 def _loss_of(kit: Kit) -> float:
@@ -219,7 +219,7 @@ def _loss_of(kit: Kit) -> float:
     return 0.0
 
 
-def test_a_step_that_a_scaler_leaves_out_leaves_the_copy_to_the_next_one(make: Callable[..., Kit]) -> None:
+def test_a_skipped_scaler_step_leaves_the_snapshot_pending(make: Callable[..., Kit]) -> None:
     kit, scaler = make(IdleThread()), torch.amp.GradScaler("cpu")
     kit.step()
     copies, expected = kit.take()
@@ -234,17 +234,17 @@ def test_a_step_that_a_scaler_leaves_out_leaves_the_copy_to_the_next_one(make: C
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch, by torch
-def test_a_compiled_step_runs_no_hook_so_copies_are_taken_at_once(make: Callable[..., Kit]) -> None:
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised inside torch
+def test_a_compiled_step_disables_deferral(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
     step = torch.compile(kit.optimizer.step, backend="eager")
     for _ in range(2):
         kit.backward()
         step()
-        assert not is_late(kit)
+        assert not is_deferred(kit)
 
 
-def test_what_a_copy_raised_is_raised_by_every_step_and_not_at_the_end(make: Callable[..., Kit]) -> None:
+def test_a_snapshot_error_is_raised_by_steps_but_not_by_close(make: Callable[..., Kit]) -> None:
     def fail() -> None:
         raise MemoryError("none left")
 
@@ -259,9 +259,7 @@ def test_what_a_copy_raised_is_raised_by_every_step_and_not_at_the_end(make: Cal
     kit.step()
 
 
-def test_a_copy_that_does_not_end_is_an_error_that_says_so(
-    make: Callable[..., Kit], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_hung_snapshot_times_out(make: Callable[..., Kit], monkeypatch: pytest.MonkeyPatch) -> None:
     begun, may_end = Event(), Event()
 
     def hang() -> None:
@@ -278,7 +276,7 @@ def test_a_copy_that_does_not_end_is_an_error_that_says_so(
     may_end.set()
 
 
-def test_a_copy_that_was_interrupted_is_taken_by_the_next_step(make: Callable[..., Kit]) -> None:
+def test_an_interrupted_snapshot_is_taken_by_the_next_step(make: Callable[..., Kit]) -> None:
     interrupts = [KeyboardInterrupt()]
 
     def interrupt() -> None:
@@ -297,7 +295,7 @@ def test_a_copy_that_was_interrupted_is_taken_by_the_next_step(make: Callable[..
 
 @pytest.mark.parametrize("is_closed", [False, True], ids=["next-step", "end"])
 @pytest.mark.parametrize("moment", ["begun", "taken"])
-def test_nobody_waits_for_a_copy_of_their_own_that_a_signal_interrupted(
+def test_a_signal_during_a_snapshot_causes_no_deadlock(
     moment: str, is_closed: bool, make: Callable[..., Kit], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CPython handles signals between any two instructions, also where nothing can be cleaned up."""
@@ -356,12 +354,12 @@ copies.finish()
 """
 
 
-def test_a_fork_of_the_process_waits_for_no_copy() -> None:
+def test_a_forked_child_waits_for_no_snapshot() -> None:
     result = subprocess.run([sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=50)
     assert result.stdout == "0 1\n", result.stderr
 
 
-def test_the_end_waits_for_the_copy_under_way_and_drops_the_others(make: Callable[..., Kit]) -> None:
+def test_close_waits_for_the_running_snapshot_and_drops_the_rest(make: Callable[..., Kit]) -> None:
     begun, may_end = Event(), Event()
 
     class Last(SnapshotJob):
@@ -387,7 +385,7 @@ def test_the_end_waits_for_the_copy_under_way_and_drops_the_others(make: Callabl
     assert len(copies) == 1
 
 
-def test_after_the_end_nothing_is_left_at_the_optimizer_and_nothing_is_late(make: Callable[..., Kit]) -> None:
+def test_close_removes_the_hooks_and_ends_deferral(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())
     kit.step()
     kit.take()
@@ -395,15 +393,15 @@ def test_after_the_end_nothing_is_left_at_the_optimizer_and_nothing_is_late(make
     kit.copies.close()
     kit.step()
     assert not kit.threads
-    assert not is_late(kit)
+    assert not is_deferred(kit)
 
 
 @pytest.mark.parametrize(("bytes_min", "is_closed"), [(0, False), (0, True), (1 << 20, False)])
-def test_memory_that_takes_long_to_give_back_is_given_back_beside_training(
+def test_large_buffers_are_freed_in_the_background(
     make: Callable[..., Kit], monkeypatch: pytest.MonkeyPatch, bytes_min: int, is_closed: bool
 ) -> None:
     class CachedVersion:
-        """Says which thread drops the last reference to it."""
+        """Records which thread drops the last reference to it."""
 
         def __del__(self) -> None:
             droppers.append(get_ident())
@@ -420,7 +418,7 @@ def test_memory_that_takes_long_to_give_back_is_given_back_beside_training(
     assert (droppers == [get_ident()]) == (bytes_min > 0 or is_closed)
 
 
-def test_the_thread_takes_what_it_was_handed_before_it_ends() -> None:
+def test_the_thread_finishes_its_queue_before_it_ends() -> None:
     thread, may_end, takers = SnapshotThread(), Event(), list[int]()
 
     def wait() -> None:
@@ -428,7 +426,7 @@ def test_the_thread_takes_what_it_was_handed_before_it_ends() -> None:
 
     copies = [SnapshotJob(wait), SnapshotJob(lambda: takers.append(get_ident())), SnapshotJob(lambda: takers.append(0))]
     assert copies[2].begin()
-    thread.hand(None)  # which is nothing to let go of, and no end
+    thread.hand(None)  # None is not a stop signal
     for copy in copies:
         thread.hand(copy)
     thread.end()

@@ -48,7 +48,7 @@ def start(broker: Any, task: SumTask | None = None, logger: Logger | None = None
     )
 
 
-def test_a_model_with_other_frozen_values_than_the_run_is_not_evaluated(broker: Any) -> None:
+def test_different_frozen_values_are_refused(broker: Any) -> None:
     model = broker.new_model()
     model.table = nn.Parameter(torch.ones(2), requires_grad=False)
     tensors = describe(model)
@@ -67,7 +67,7 @@ def publish_cycle(broker: Any) -> None:
     broker.publish(1, torch.zeros(12), tokens=30)
 
 
-def test_the_first_figure_is_that_of_version_0_even_if_the_run_has_gone_on(broker: Any) -> None:
+def test_version_0_is_always_evaluated_first(broker: Any) -> None:
     broker.publish(0, torch.zeros(15), tokens=10)
     task = SumTask()
     start(broker, task).poll()
@@ -89,7 +89,7 @@ def test_each_cycle_is_evaluated_with_its_versions_and_tokens(broker: Any) -> No
     assert logger.events().count("loss.evaluated") == 3
 
 
-def test_told_to_stop_it_evaluates_the_newest_versions_once_more_and_leaves(broker: Any) -> None:
+def test_finish_evaluates_the_newest_versions_and_leaves(broker: Any) -> None:
     evaluator = start(broker)
     evaluator.poll()
     broker.publish(0, torch.zeros(15), tokens=10)
@@ -100,7 +100,7 @@ def test_told_to_stop_it_evaluates_the_newest_versions_once_more_and_leaves(brok
     assert broker.count(Leave) == 1
 
 
-def test_told_to_stop_with_nothing_new_it_only_leaves(broker: Any) -> None:
+def test_finish_without_new_versions_only_leaves(broker: Any) -> None:
     evaluator = start(broker)
     evaluator.poll()
     evaluator.finish()
@@ -108,7 +108,7 @@ def test_told_to_stop_with_nothing_new_it_only_leaves(broker: Any) -> None:
     assert broker.count(Leave) == 1
 
 
-def test_a_restarted_evaluator_goes_on_from_the_figures_that_are_there(broker: Any) -> None:
+def test_a_restart_does_not_repeat_reported_evaluations(broker: Any) -> None:
     start(broker).poll()
     again = start(broker)
     again.poll()
@@ -116,7 +116,7 @@ def test_a_restarted_evaluator_goes_on_from_the_figures_that_are_there(broker: A
     assert [report.versions for report in broker.reports] == [{0: 0, 1: 0}]
 
 
-def test_a_broker_that_is_away_is_waited_for_and_said_once(broker: Any) -> None:
+def test_a_lost_broker_is_awaited_and_logged_once(broker: Any) -> None:
     logger = ListLogger()
     evaluator = start(broker, logger=logger)
     evaluator.poll()
@@ -130,8 +130,8 @@ def test_a_broker_that_is_away_is_waited_for_and_said_once(broker: Any) -> None:
     assert broker.reports[-1].versions == {0: 1, 1: 1}
 
 
-@pytest.mark.parametrize("when", ["between two looks", "while it evaluates"])
-def test_an_evaluator_whose_key_is_revoked_ends_with_the_brokers_sentence(broker: Any, when: str) -> None:
+@pytest.mark.parametrize("when", ["between two polls", "while it evaluates"])
+def test_revocation_stops_the_evaluator_with_the_reason(broker: Any, when: str) -> None:
     class RevokingTask(SumTask):
         def validation_loss(self, model: nn.Module) -> float:
             if self.losses:
@@ -141,14 +141,14 @@ def test_an_evaluator_whose_key_is_revoked_ends_with_the_brokers_sentence(broker
     evaluator = start(broker, RevokingTask() if when == "while it evaluates" else None)
     evaluator.poll()
     publish_cycle(broker)
-    if when == "between two looks":
+    if when == "between two polls":
         broker.denial = "the key of operator evaluator was revoked"
     with pytest.raises(RefusedError, match="the key of operator evaluator was revoked") as found:
         evaluator.run()
     assert found.value.exit_code == 3
 
 
-def test_it_ends_in_time_when_the_broker_is_gone_for_good(broker: Any) -> None:
+def test_finish_times_out_without_a_broker(broker: Any) -> None:
     evaluator = start(broker, final_timeout_seconds=30.0)
     evaluator.poll()
     broker.is_silent = True
@@ -157,7 +157,7 @@ def test_it_ends_in_time_when_the_broker_is_gone_for_good(broker: Any) -> None:
     assert broker.clock.now() - before < 40.0
 
 
-def test_a_figure_that_the_broker_did_not_hear_is_reported_again(broker: Any) -> None:
+def test_an_unacknowledged_report_is_repeated(broker: Any) -> None:
     class SilencingTask(SumTask):
         def validation_loss(self, model: nn.Module) -> float:
             broker.is_silent = True
@@ -173,7 +173,7 @@ def test_a_figure_that_the_broker_did_not_hear_is_reported_again(broker: Any) ->
     assert len(task.losses) == 1
 
 
-def test_a_loss_that_is_not_finite_is_logged_and_reported_under_its_own_name(broker: Any) -> None:
+def test_a_non_finite_loss_has_its_own_metric(broker: Any) -> None:
     class NanTask(SumTask):
         def validation_loss(self, model: nn.Module) -> float:
             return math.nan

@@ -20,7 +20,7 @@ def test_an_evaluation_is_due_once_every_fragment_has_advanced() -> None:
     assert not schedule(every_cycles=2).is_due(11.0, is_finished=False)
 
 
-def test_validation_takes_at_most_its_fraction_of_the_time_until_the_run_is_finished():
+def test_validation_time_is_capped_until_the_run_finishes():
     one = schedule(time_fraction_max=0.05)
     one.note_evaluated({0: 4}, begun_at=100.0, busy_seconds=30.0)
     one.see({0: 5}, now=140.0)
@@ -29,7 +29,7 @@ def test_validation_takes_at_most_its_fraction_of_the_time_until_the_run_is_fini
     assert one.is_due(150.0, is_finished=True)
 
 
-def test_evaluations_begin_no_more_often_than_the_setting_says() -> None:
+def test_evaluations_respect_the_minimum_interval() -> None:
     one = schedule()
     one.note_evaluated({0: 4}, begun_at=10.0)
     one.see({0: 5}, now=11.0)
@@ -37,7 +37,7 @@ def test_evaluations_begin_no_more_often_than_the_setting_says() -> None:
     assert one.is_due(15.0, is_finished=False)
 
 
-def test_a_finished_run_is_evaluated_once_more_when_nothing_follows() -> None:
+def test_a_finished_run_is_evaluated_once_more_when_idle() -> None:
     one = schedule()
     one.note_evaluated({0: 4, 1: 4}, begun_at=0.0)
     one.see({0: 5, 1: 4}, now=10.0)
@@ -48,7 +48,7 @@ def test_a_finished_run_is_evaluated_once_more_when_nothing_follows() -> None:
     assert not one.is_due(100.0, is_finished=True)
 
 
-def test_buffers_that_never_change_do_not_hold_an_evaluation_up_and_newer_ones_are_not_forgotten() -> None:
+def test_buffers_neither_delay_nor_miss_an_evaluation() -> None:
     one = schedule(num_fragments=2)
     one.note_evaluated({0: 4, 1: 4, 2: 0}, begun_at=0.0)
     one.see({0: 5, 1: 5, 2: 0}, now=10.0)

@@ -14,7 +14,7 @@ from isles.workers.training.initial_weights import load_weights
 
 
 class Model(nn.Module):
-    """One of everything: tied, frozen, averaged, counted, a half-precision parameter, and a buffer of one's own."""
+    """Tied, frozen and half-precision parameters, and averaged, counted and local buffers."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Model(nn.Module):
 
 @pytest.fixture
 def given() -> dict[str, torch.Tensor]:
-    """All tensors of such a model, with other values than a new one has."""
+    """A state dict whose values differ from those of a new model."""
     model = Model(seed=2)
     assert model.norm.running_mean is not None
     model.norm.running_mean.add_(1.5)
@@ -53,13 +53,13 @@ def test_all_values_are_those_of_the_file(given: dict[str, torch.Tensor], tmp_pa
 
 
 @pytest.mark.parametrize("name", ["embedding.weight", "head.weight"])
-def test_a_tied_tensor_may_stand_under_either_name(name: str, given: dict[str, torch.Tensor], tmp_path: Path) -> None:
+def test_a_tied_tensor_may_use_either_name(name: str, given: dict[str, torch.Tensor], tmp_path: Path) -> None:
     del given[name]
     assert torch.equal(load(given, tmp_path).embedding.weight, Model(seed=2).embedding.weight)
 
 
 @pytest.mark.parametrize("name", ["fixed", "mask"])
-def test_what_no_learner_sends_may_be_left_out(name: str, given: dict[str, torch.Tensor], tmp_path: Path) -> None:
+def test_unsynchronised_tensors_may_be_omitted(name: str, given: dict[str, torch.Tensor], tmp_path: Path) -> None:
     del given[name]
     load(given, tmp_path)
 
@@ -111,7 +111,7 @@ def test_tied_tensors_with_different_values_are_named(given: dict[str, torch.Ten
         load(given, tmp_path)
 
 
-def test_a_file_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
+def test_a_missing_file_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="there is no file"):
         load_weights(Model(seed=1), tmp_path / "none.safetensors")
 

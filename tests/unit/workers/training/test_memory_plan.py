@@ -59,7 +59,7 @@ def stream_of(task):
 
 
 def measured_peak(task, plan, precision):
-    """The most bytes of tensors in a real second step, from the allocator's own record."""
+    """Measure the peak tensor bytes of a real second step with the profiler."""
     model = task.build_model(1).train()
     optimizer, stream = task.make_optimizer(model), stream_of(task)
     step = InnerStep(task, model, optimizer, WorkerSettings(precision=precision), plan)
@@ -109,7 +109,7 @@ def test_an_8b_lora_run_fits_beside_its_evaluator(llama_8b, capsys, gibibytes, f
     assert gpu["peak_bytes"] + gpu["parts"]["evaluator"] < gpu["total_bytes"] < 0.95 * gibibytes * GIB
 
 
-def test_a_run_that_cannot_fit_is_refused_before_its_weights_with_flags_that_fit(llama_8b, capsys):
+def test_a_run_that_cannot_fit_is_refused_with_flags_that_fit(llama_8b, capsys):
     assert run(["plan", "--model", llama_8b, "--gpu-memory=12GiB", "--json"]) == 1
     assert (
         "It would fit with: --lora-rank 16 --load-in-4bit in a new run"
@@ -139,7 +139,7 @@ def test_validation_under_autocast_keeps_no_cast_of_the_weights():
     assert memory.peak < 2 * 2 * 64 * 64
 
 
-def test_the_check_comes_before_the_weights_in_the_launcher_and_at_a_join(tiny_model, chat_file, tmp_path, capsys):
+def test_memory_is_checked_before_weights_are_loaded(tiny_model, chat_file, tmp_path, capsys):
     own = {"model": str(tiny_model()), "data": str(chat_file())}
     task = load_task("hf", own)
     record = RunRecord(
@@ -254,7 +254,7 @@ def test_bitsandbytes_is_refused_under_fsdp():
         ("cuda:1,cpu,cuda:1", "cuda:1", 1, (2, True)),
     ],
 )
-def test_a_worker_knows_who_shares_its_gpu(monkeypatch, workers, evaluator, index, expected):
+def test_a_worker_finds_the_other_users_of_its_gpu(monkeypatch, workers, evaluator, index, expected):
     monkeypatch.setattr("torch.cuda.is_available", lambda: True)
     monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
     environment = {"LOCAL_WORKER_DEVICES": workers, "LOCAL_EVALUATOR_DEVICE": evaluator}

@@ -46,12 +46,12 @@ def all_but(*names: str) -> AllowList:
 
 
 @dataclass
-class Behind(FakeClient):
-    """A client behind a relay, which passes on what it says."""
+class RelayedClient(FakeClient):
+    """A client whose messages a relay forwards."""
 
     relay: FakeClient = field(kw_only=True)
     signs_with: str = ""
-    """The name of its key; empty = it proves nothing."""
+    """The name of its key, or empty to send no proof."""
 
     @property
     def connection(self) -> bytes:
@@ -71,82 +71,86 @@ class Behind(FakeClient):
 
     def offer(self, contribution: Contribution) -> Offer:
         offer = Offer(contribution=contribution)
-        proved = Prover(KEYS[self.signs_with]).prove(offer, self.stage.router.state.store) if self.signs_with else offer
+        proved = (
+            Prover(KEYS[self.signs_with]).prove(offer, self.broker.router.state.store) if self.signs_with else offer
+        )
         assert isinstance(proved, Offer)
         return proved
 
 
 @pytest.fixture
-def empty_stage(settings: RoutingSettings) -> BrokerHarness:
+def empty_broker(settings: RoutingSettings) -> BrokerHarness:
     return BrokerHarness(settings, allowed=allow(*ROLES), verify=Verifier(HOME).verify)
 
 
-Come = Callable[..., FakeClient]
+JoinAs = Callable[..., FakeClient]
 
 
 @pytest.fixture
-def come(empty_stage: BrokerHarness) -> Come:
-    """Has the owner of a key say HELLO to the broker itself."""
+def join_as(empty_broker: BrokerHarness) -> JoinAs:
+    """Return a function that joins a key's owner directly at the broker."""
     numbers: Iterator[int] = count(1)
 
     def run(key: str, role: Role, name: str = "", incarnation: str = "") -> FakeClient:
         incarnation = incarnation or f"{next(numbers):016x}"
-        member = empty_stage.member(role, name or key, incarnation, key=KEYS[key].public)
-        assert isinstance(member.join(), Welcome)
-        return member
+        client = empty_broker.client(role, name or key, incarnation, key=KEYS[key].public)
+        assert isinstance(client.join(), Welcome)
+        return client
 
     return run
 
 
 @pytest.fixture
-def stage(empty_stage: BrokerHarness, come: Come, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
-    initialise(come("admin", "operator", "founder"))
-    return empty_stage
+def broker(
+    empty_broker: BrokerHarness, join_as: JoinAs, initialise: Callable[[FakeClient], Initialised]
+) -> BrokerHarness:
+    initialise(join_as("admin", "operator", "founder"))
+    return empty_broker
 
 
 @pytest.fixture
-def relay(stage: BrokerHarness, come: Come) -> FakeClient:
-    return come("relay-us", "relay")
+def relay(broker: BrokerHarness, join_as: JoinAs) -> FakeClient:
+    return join_as("relay-us", "relay")
 
 
-Behinds = Callable[..., Behind]
+MakeRelayed = Callable[..., RelayedClient]
 
 
 @pytest.fixture
-def behind() -> Behinds:
-    """Makes a client behind a relay."""
+def relayed() -> MakeRelayed:
+    """Return a function that creates a client behind a relay."""
 
     def run(
         relay: FakeClient, signs_with: str = "us-1", role: Role = "worker", name: str = "us-1", inc: str = A
-    ) -> Behind:
-        return Behind(relay.stage, role, name, inc, key=relay.key, relay=relay, signs_with=signs_with)
+    ) -> RelayedClient:
+        return RelayedClient(relay.broker, role, name, inc, key=relay.key, relay=relay, signs_with=signs_with)
 
     return run
 
 
 @pytest.fixture
-def worker(relay: FakeClient, behind: Behinds) -> Behind:
-    """The worker us-1, which came through the relay."""
-    member = behind(relay)
-    assert isinstance(member.join(region="us"), Welcome)
-    return member
+def worker(relay: FakeClient, relayed: MakeRelayed) -> RelayedClient:
+    """The worker us-1, joined through the relay."""
+    client = relayed(relay)
+    assert isinstance(client.join(region="us"), Welcome)
+    return client
 
 
 @pytest.fixture
 def keys() -> dict[str, ClientKey]:
-    """Name -> key; all of them are let in."""
+    """Name -> key. All of them are in the allow-list."""
     return KEYS
 
 
 @pytest.fixture
 def without() -> Callable[..., AllowList]:
-    """The allow-list less some names."""
+    """Return a function that builds the allow-list without some names."""
     return all_but
 
 
 @pytest.fixture
 def refusal() -> Callable[[Message, str], str]:
-    """The text of an error of this code."""
+    """Return a function that checks an error's code and returns its text."""
 
     def run(answer: Message, code: str) -> str:
         assert isinstance(answer, Error), answer
@@ -157,6 +161,6 @@ def refusal() -> Callable[[Message, str], str]:
 
 
 @pytest.fixture
-def session_of(empty_stage: BrokerHarness) -> Callable[[FakeClient], Any]:
-    """What the broker knows of a member's session."""
-    return lambda member: empty_stage.router.state.sessions.get(member.session)
+def session_of(empty_broker: BrokerHarness) -> Callable[[FakeClient], Any]:
+    """Return a function that looks up a client's session in the broker."""
+    return lambda client: empty_broker.router.state.sessions.get(client.session)

@@ -35,8 +35,8 @@ from isles.proto.messages import (
 )
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
-Behinds = Callable[..., Any]
-Come = Callable[..., FakeClient]
+MakeRelayed = Callable[..., Any]
+JoinAs = Callable[..., FakeClient]
 Contribute = Callable[..., Contribution]
 Payload = Callable[[FakeClient, int], bytes]
 Keys = dict[str, ClientKey]
@@ -46,44 +46,44 @@ SessionOf = Callable[[FakeClient], Any]
 A, B = "a1" * 8, "b2" * 8
 
 
-def test_a_relay_hands_over_what_a_learner_made(
-    stage: BrokerHarness,
+def test_a_relay_forwards_a_contribution(
+    broker: BrokerHarness,
     relay: FakeClient,
     worker: Any,
     contribute: Contribute,
     payload: Payload,
     merge: Any,
-    come: Come,
+    join_as: JoinAs,
 ) -> None:
     contribution = contribute(worker, 0)
     answer = relay.send(worker.offer(contribution), payload(worker, 0))
     assert answer.changed(request=0) == Accepted(id=contribution.id)
-    assert stage.hints[-1].learner == "us-1"
+    assert broker.notifications[-1].learner == "us-1"
     assert isinstance(relay.ask(worker.offer(contribution)), Accepted)
-    outer = come("outer-1", "outer")
+    outer = join_as("outer-1", "outer")
     outer.ask(Lease(fragments=(0, 1)))
     merge(outer, [contribution])
     assert isinstance(relay.ask(worker.offer(contribution)), Merged)
 
 
-def test_what_two_relays_hand_over_at_once_is_accepted_once(
-    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload, come: Come
+def test_an_offer_from_two_relays_is_accepted_once(
+    broker: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload, join_as: JoinAs
 ) -> None:
-    stage.is_disk_slow = True
+    broker.is_disk_slow = True
     contribution = contribute(worker, 0)
-    for each in (relay, come("relay-eu", "relay")):
+    for each in (relay, join_as("relay-eu", "relay")):
         each.send(worker.offer(contribution), payload(worker, 0))
-    stage.work()
-    assert [type(send.message) for send in stage.sent].count(Accepted) == 2
-    assert [log.event for log in stage.logs].count("contribution.accepted") == 1
+    broker.run_disk_io()
+    assert [type(send.message) for send in broker.sent].count(Accepted) == 2
+    assert [log.event for log in broker.logs].count("contribution.accepted") == 1
 
 
-def test_an_outbox_is_emptied_whether_or_not_its_learners_are_there(
-    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload
+def test_an_offer_is_accepted_while_its_learner_is_absent(
+    broker: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, payload: Payload
 ) -> None:
     offer = worker.offer(contribute(worker, 0))
-    stage.advance(1000)
-    stage.restart()
+    broker.advance(1000)
+    broker.restart()
     relay.join()
     assert isinstance(relay.send(offer, payload(worker, 0)), Accepted)
 
@@ -103,8 +103,8 @@ def test_an_outbox_is_emptied_whether_or_not_its_learners_are_there(
         lambda offer, _: offer.changed(contribution=offer.contribution.changed(base_version=1)),
     ],
 )
-def test_an_offer_that_its_learner_did_not_make_is_not_taken(
-    stage: BrokerHarness,
+def test_a_forged_offer_is_refused(
+    broker: BrokerHarness,
     relay: FakeClient,
     worker: Any,
     contribute: Contribute,
@@ -114,38 +114,43 @@ def test_an_offer_that_its_learner_did_not_make_is_not_taken(
     answer = relay.ask(forge(worker.offer(contribute(worker, 0)), keys))
     assert isinstance(answer, Error)
     assert answer.code == "broken-rule"
-    assert stage.router.state.index.row("us-1", 0) is None
-    assert not any(isinstance(one, AbandonUpload) for one in stage.waiting)
-    assert isinstance(relay.ask(RelayBeat()), RelayAlive), "its own session goes on"
+    assert broker.router.state.index.row("us-1", 0) is None
+    assert not any(isinstance(one, AbandonUpload) for one in broker.waiting)
+    assert isinstance(relay.ask(RelayBeat()), RelayAlive), "the relay's session is not affected"
 
 
-def test_a_relay_with_a_workers_key_makes_no_offer_for_the_learner_of_another(
-    stage: BrokerHarness, relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute, refusal: Refusal
+def test_an_offer_signed_by_another_key_is_refused(
+    broker: BrokerHarness,
+    relay: FakeClient,
+    worker: Any,
+    relayed: MakeRelayed,
+    contribute: Contribute,
+    refusal: Refusal,
 ) -> None:
-    thief = behind(relay, "eu-1", name="us-1", inc=A)
-    assert "belongs to another key" in refusal(relay.ask(thief.offer(contribute(worker, 0))), "broken-rule")
+    impostor = relayed(relay, "eu-1", name="us-1", inc=A)
+    assert "belongs to another key" in refusal(relay.ask(impostor.offer(contribute(worker, 0))), "broken-rule")
 
 
-def test_a_relay_invents_no_learner(
-    stage: BrokerHarness, relay: FakeClient, behind: Behinds, contribute: Contribute, refusal: Refusal
+def test_an_offer_of_an_unknown_learner_is_refused(
+    broker: BrokerHarness, relay: FakeClient, relayed: MakeRelayed, contribute: Contribute, refusal: Refusal
 ) -> None:
-    ghost = behind(relay, "us-1", name="us-9")
-    assert "never seen" in refusal(relay.ask(ghost.offer(contribute(ghost, 0))), "broken-rule")
-    assert {one.learner for one in stage.router.state.membership.infos()} == set()
+    unknown = relayed(relay, "us-1", name="us-9")
+    assert "never seen" in refusal(relay.ask(unknown.offer(contribute(unknown, 0))), "broken-rule")
+    assert {one.learner for one in broker.router.state.membership.infos()} == set()
 
 
-def test_an_offer_of_another_run_is_not_taken(
+def test_an_offer_for_another_store_is_refused(
     relay: FakeClient, worker: Any, contribute: Contribute, refusal: Refusal, keys: Keys
 ) -> None:
     offer = Prover(keys["us-1"]).prove(Offer(contribution=contribute(worker, 0)), "another store")
     assert "its proof is invalid" in refusal(relay.ask(offer), "broken-rule")
 
 
-def test_offers_of_an_incarnation_that_was_replaced_are_over(
-    stage: BrokerHarness,
+def test_offers_of_a_replaced_incarnation_are_refused(
+    broker: BrokerHarness,
     relay: FakeClient,
     worker: Any,
-    behind: Behinds,
+    relayed: MakeRelayed,
     contribute: Contribute,
     payload: Payload,
     refusal: Refusal,
@@ -153,40 +158,42 @@ def test_offers_of_an_incarnation_that_was_replaced_are_over(
     kept, sent = worker.offer(contribute(worker, 0)), worker.offer(contribute(worker, 0, fragment=1))
     grant = relay.ask(sent)
     assert isinstance(grant, Grant)
-    assert isinstance(behind(relay, inc=B).join(), Welcome)
+    assert isinstance(relayed(relay, inc=B).join(), Welcome)
     refusal(relay.ask(kept), "retired")
     data = payload(worker, 0)
     for offset in range(0, len(data), 4096):
-        said = relay.say(Chunk(transfer=grant.transfer, offset=offset), data[offset : offset + 4096], Channel.BULK)
-    refusal(said[-1].message, "retired")
+        message = relay.deliver(
+            Chunk(transfer=grant.transfer, offset=offset), data[offset : offset + 4096], Channel.BULK
+        )
+    refusal(message[-1].message, "retired")
     assert isinstance(relay.ask(RelayBeat()), RelayAlive)
 
 
-def test_offers_of_a_learner_in_quarantine_are_not_taken(
-    stage: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, refusal: Refusal
+def test_offers_of_a_quarantined_learner_are_refused(
+    broker: BrokerHarness, relay: FakeClient, worker: Any, contribute: Contribute, refusal: Refusal
 ) -> None:
     assert isinstance(relay.ask(worker.offer(contribute(worker, 0))), Grant)
-    with stage.index.transaction():
-        instructions = _begin(stage.router.state, "us-1", 3, "of its norm")
-    assert any(isinstance(one, AbandonUpload) for one in instructions), "what is under way is dropped"
+    with broker.index.transaction():
+        instructions = _begin(broker.router.state, "us-1", 3, "of its norm")
+    assert any(isinstance(one, AbandonUpload) for one in instructions), "the upload in flight is dropped"
     refusal(relay.ask(worker.offer(contribute(worker, 0))), "quarantined")
 
 
-def test_the_limit_of_offers_is_each_learners_own(
-    empty_stage: BrokerHarness, relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute
+def test_the_offer_limit_is_per_learner(
+    empty_broker: BrokerHarness, relay: FakeClient, worker: Any, relayed: MakeRelayed, contribute: Contribute
 ) -> None:
-    empty_stage.router.state.offers.per_minute_max = 3
-    other = behind(relay, "eu-1", name="eu-1")
+    empty_broker.router.state.offers.per_minute_max = 3
+    other = relayed(relay, "eu-1", name="eu-1")
     other.join()
     answers = [relay.ask(worker.offer(contribute(worker, 0))) for _ in range(4)]
     assert [type(one) for one in answers] == [Grant, Grant, Grant, RetryAfter]
     assert isinstance(relay.ask(other.offer(contribute(other, 0))), Grant)
 
 
-def test_two_learners_may_make_the_same_bytes(
-    relay: FakeClient, worker: Any, behind: Behinds, contribute: Contribute
+def test_two_learners_may_offer_identical_bytes(
+    relay: FakeClient, worker: Any, relayed: MakeRelayed, contribute: Contribute
 ) -> None:
-    other = behind(relay, "eu-1", name="eu-1")
+    other = relayed(relay, "eu-1", name="eu-1")
     other.join()
     data = b"the same" * 100
     offers = [one.offer(contribute(one, 0, data=data)) for one in (worker, other)]
@@ -195,18 +202,18 @@ def test_two_learners_may_make_the_same_bytes(
     assert [type(relay.send(offer, data)) for offer in offers] == [Accepted, Accepted]
 
 
-def test_a_relay_has_the_room_of_many(relay: FakeClient, worker: Any, stage: BrokerHarness) -> None:
-    settings = stage.settings
+def test_a_relay_has_a_higher_upload_limit(relay: FakeClient, worker: Any, broker: BrokerHarness) -> None:
+    settings = broker.settings
     num = settings.uploads_per_client_max + 1
     answers = [relay.ask(Upload(blob=blob_of(f"blob {number}".encode()))) for number in range(num)]
     assert {type(answer) for answer in answers} == {Grant}
 
 
-def test_what_init_refers_to_may_come_through_a_relay(
-    empty_stage: BrokerHarness, come: Come, first_init: Any, behind: Behinds
+def test_initial_parameters_may_come_through_a_relay(
+    empty_broker: BrokerHarness, join_as: JoinAs, first_init: Any, relayed: MakeRelayed
 ) -> None:
-    relay = come("relay-us", "relay")
-    worker = behind(relay)
+    relay = join_as("relay-us", "relay")
+    worker = relayed(relay)
     assert isinstance(worker.join(), Welcome)
     for number in range(2):
         data = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)[number]
@@ -220,23 +227,23 @@ def test_what_init_refers_to_may_come_through_a_relay(
 
 
 @pytest.fixture
-def open_stage(settings: RoutingSettings, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
+def keyless_broker(settings: RoutingSettings, initialise: Callable[[FakeClient], Initialised]) -> BrokerHarness:
     """A broker without keys, and a run at version 0."""
-    stage = BrokerHarness(settings)
-    founder = stage.member("operator", "founder")
-    founder.join()
-    initialise(founder)
-    return stage
+    broker = BrokerHarness(settings)
+    creator = broker.client("operator", "founder")
+    creator.join()
+    initialise(creator)
+    return broker
 
 
-def test_without_keys_everybody_behind_a_relay_is_believed(
-    open_stage: BrokerHarness, contribute: Contribute, payload: Payload, behind: Behinds
+def test_without_keys_relayed_clients_need_no_proof(
+    keyless_broker: BrokerHarness, contribute: Contribute, payload: Payload, relayed: MakeRelayed
 ) -> None:
-    relay = open_stage.member("relay", "relay-us", B)
+    relay = keyless_broker.client("relay", "relay-us", B)
     assert isinstance(relay.join(), Welcome)
-    worker = behind(relay, "", name="us-1", inc=A)
+    worker = relayed(relay, "", name="us-1", inc=A)
     assert isinstance(worker.join(), Welcome)
-    assert open_stage.router.state.sessions.get(worker.session).via == "relay-us"
+    assert keyless_broker.router.state.sessions.get(worker.session).via == "relay-us"
     assert isinstance(worker.ask(Progress()), Alive)
     assert isinstance(relay.send(worker.offer(contribute(worker, 0)), payload(worker, 0)), Accepted)
     alive = relay.ask(RelayBeat())
@@ -244,13 +251,13 @@ def test_without_keys_everybody_behind_a_relay_is_believed(
     assert (alive.keys_digest, alive.keys) == ("", None)
 
 
-def test_without_keys_a_learner_that_nobody_saw_offers_nothing(
-    open_stage: BrokerHarness, contribute: Contribute, refusal: Refusal, behind: Behinds
+def test_without_keys_an_unknown_learner_cannot_offer(
+    keyless_broker: BrokerHarness, contribute: Contribute, refusal: Refusal, relayed: MakeRelayed
 ) -> None:
-    relay = open_stage.member("relay", "relay-us", B)
+    relay = keyless_broker.client("relay", "relay-us", B)
     relay.join()
-    ghost = behind(relay, "", name="us-9", inc=A)
-    refusal(relay.ask(ghost.offer(contribute(ghost, 0))), "broken-rule")
-    newer = behind(relay, "", name="us-9", inc=B)
+    unknown = relayed(relay, "", name="us-9", inc=A)
+    refusal(relay.ask(unknown.offer(contribute(unknown, 0))), "broken-rule")
+    newer = relayed(relay, "", name="us-9", inc=B)
     newer.join()
-    refusal(relay.ask(ghost.offer(contribute(ghost, 0))), "retired")
+    refusal(relay.ask(unknown.offer(contribute(unknown, 0))), "retired")

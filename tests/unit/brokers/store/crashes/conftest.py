@@ -55,8 +55,8 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
 from support.broker_harness import blob_of
 from support.crash_states import (
-    Note,
-    Promised,
+    Acknowledged,
+    Operation,
     RecordingFiles,
     RecordingIndex,
 )
@@ -66,11 +66,11 @@ CHECKPOINTED = (2, 3, 6)
 REJECTED_AT, RESTART_AT, LAST = 3, 4, 8
 
 
-class Wire:
-    """A transport that notes what the broker says, and to which question."""
+class RecordingTransport:
+    """A transport that records each of the broker's replies with its request."""
 
-    def __init__(self, notes: list[Note]) -> None:
-        self.notes = notes
+    def __init__(self, trace: list[Operation]) -> None:
+        self.trace = trace
         self.arrivals: list[Arrival] = []
         self.answers: list[Message] = []
         self._asks: dict[tuple[bytes, int], Message] = {}
@@ -78,12 +78,12 @@ class Wire:
     def send(self, channel: Channel, connection: bytes, header: bytes, payload: Bytes | None = None) -> bool:
         message = unpack(header)
         if not isinstance(message, Credit):
-            self.notes.append(Promised((self._asks.get((connection, message.request)), message)))
+            self.trace.append(Acknowledged((self._asks.get((connection, message.request)), message)))
         self.answers.append(message)
         return True
 
     def publish(self, header: bytes) -> None:
-        self.notes.append(Promised((None, unpack(header))))
+        self.trace.append(Acknowledged((None, unpack(header))))
 
     def poll(self, timeout_seconds: float) -> list[Arrival]:
         arrivals, self.arrivals = self.arrivals, []
@@ -103,7 +103,7 @@ class Wire:
 
 
 class LateDisk(InlineDisk):
-    """Does what it is told one turn later, so that more has been decided meanwhile."""
+    """Performs each operation one iteration later, after the broker has made further decisions."""
 
     def __init__(self, blobs: Any, wake: Callable[[], None]) -> None:
         super().__init__(blobs, wake)
@@ -113,18 +113,18 @@ class LateDisk(InlineDisk):
         self._instructions.append(instruction)
 
     def completed(self) -> list[DiskEvent]:
-        orders, self._instructions = self._instructions, []
-        for order in orders:
-            super().submit(order)
+        instructions, self._instructions = self._instructions, []
+        for instruction in instructions:
+            super().submit(instruction)
         return super().completed()
 
 
 @dataclass
-class House:
-    """A broker on a real folder, turned by hand."""
+class ServiceHarness:
+    """A manually stepped broker on a real folder."""
 
     folder: Path
-    notes: list[Note] = field(default_factory=list)
+    trace: list[Operation] = field(default_factory=list)
     is_disk_late: bool = False
     clock: ManualClock = field(default_factory=ManualClock)
     num_asked: int = 0
@@ -136,19 +136,19 @@ class House:
         self.start()
 
     def start(self) -> None:
-        files = RecordingFiles(self.notes)
+        files = RecordingFiles(self.trace)
         files.make_folder(self.folder)
-        self.index = RecordingIndex(self.folder / INDEX_NAME, self.notes)
+        self.index = RecordingIndex(self.folder / INDEX_NAME, self.trace)
         self.blobs = FolderBlobs(self.folder / BLOBS_NAME, files, spare_bytes_max=SPARE_BYTES_MAX)
-        self.wire = Wire(self.notes)
-        disk = (LateDisk if self.is_disk_late else InlineDisk)(self.blobs, self.wire.wake)
+        self.transport = RecordingTransport(self.trace)
+        disk = (LateDisk if self.is_disk_late else InlineDisk)(self.blobs, self.transport.wake)
         store = Store(self.index, self.blobs)
-        self.broker = Broker(self.settings, self.wire, store, self.clock, ListLogger(), disk)
+        self.broker = Broker(self.settings, self.transport, store, self.clock, ListLogger(), disk)
         self.broker.start()
         self.sessions: dict[str, str] = {}
 
     def kill(self) -> None:
-        """The process is gone, with nothing tidied up."""
+        """Stop as a killed process does, without cleaning up."""
         self.index.close()
         for unfinished in self.blobs._partials.values():
             unfinished.file.close()
@@ -157,56 +157,56 @@ class House:
         self.clock.advance(seconds)
         self.broker.work(0.0)
 
-    def say(self, who: str, message: Message, payload: bytes | None = None) -> Message:
-        """Says one thing as a client of this name, once HELLO was said; the last answer but CREDIT."""
-        if who not in self.sessions and not isinstance(message, Hello):
-            role: Any = "outer" if who.startswith("outer") else "worker"
-            welcome = self.say(who, Hello(role=role, id=who, incarnation=incarnation(who)))
+    def request(self, name: str, message: Message, payload: bytes | None = None) -> Message:
+        """Send a message as client `name`, joining first if needed. Return the last reply other than CREDIT."""
+        if name not in self.sessions and not isinstance(message, Hello):
+            role: Any = "outer" if name.startswith("outer") else "worker"
+            welcome = self.request(name, Hello(role=role, id=name, incarnation=incarnation(name)))
             assert isinstance(welcome, Welcome)
-            self.sessions[who] = welcome.new_session
+            self.sessions[name] = welcome.new_session
         self.num_asked += 1
-        said = message.model_copy(update={"session": self.sessions.get(who, ""), "request": self.num_asked})
+        addressed = message.model_copy(update={"session": self.sessions.get(name, ""), "request": self.num_asked})
         channel = Channel.CONTROL if payload is None else Channel.BULK
-        self.wire.answers.clear()
-        self.wire.arrivals.append(Arrival(channel, who.encode(), pack(said), payload))
+        self.transport.answers.clear()
+        self.transport.arrivals.append(Arrival(channel, name.encode(), pack(addressed), payload))
         for _ in range(4):
             self.broker.work(0.0)
-        answers = [answer for answer in self.wire.answers if not isinstance(answer, Credit | Chunk)]
+        answers = [answer for answer in self.transport.answers if not isinstance(answer, Credit | Chunk)]
         return answers[-1] if answers else Credit(transfer=0, offset=0)
 
-    def send(self, who: str, message: Message, data: bytes, num_bytes: int | None = None) -> Message:
-        """Uploads, perhaps only so many bytes; the last answer."""
-        answer = self.say(who, message)
+    def send(self, name: str, message: Message, data: bytes, num_bytes: int | None = None) -> Message:
+        """Upload `data`, or only its first `num_bytes`. Return the last reply."""
+        answer = self.request(name, message)
         if not isinstance(answer, Grant):
             return answer
         last: Message = answer
         for offset in range(answer.offset, len(data) if num_bytes is None else num_bytes, CHUNK):
-            last = self.say(who, Chunk(transfer=answer.transfer, offset=offset), data[offset : offset + CHUNK])
+            last = self.request(name, Chunk(transfer=answer.transfer, offset=offset), data[offset : offset + CHUNK])
         return last
 
 
-def incarnation(who: str) -> str:
-    return who.encode().hex().ljust(16, "0")[-16:]
+def incarnation(name: str) -> str:
+    return name.encode().hex().ljust(16, "0")[-16:]
 
 
-# ------------------------------------------------------------------------------------------------------------ one life
+# -------------------------------------------------------------------------------------------------------- the workload
 
 
-def begin(house: House, record: RunRecord) -> None:
+def create_run(harness: ServiceHarness, record: RunRecord) -> None:
     first = [f"parameters {fragment} ".encode() * 500 for fragment in range(2)]
     for data in first:
-        assert isinstance(house.send("a", Upload(blob=blob_of(data)), data), Stored)
+        assert isinstance(harness.send("a", Upload(blob=blob_of(data)), data), Stored)
     infos = tuple(
         VersionInfo(fragment=fragment, version=0, parameters_digest="0" * 64, parameters=blob_of(data))
         for fragment, data in enumerate(first)
     )
-    assert isinstance(house.say("a", Init(run_record=record, versions=infos)), Initialised)
+    assert isinstance(harness.request("a", Init(run_record=record, versions=infos)), Initialised)
 
 
-def contribute(house: House, who: str, number: int, base: int, data: bytes | None = None) -> Contribution:
-    data = data or f"delta {number} of {who} ".encode() * 400
+def contribute(harness: ServiceHarness, name: str, number: int, base: int, data: bytes | None = None) -> Contribution:
+    data = data or f"delta {number} of {name} ".encode() * 400
     contribution = Contribution(
-        id=ContributionId(who, 0, incarnation(who), number),
+        id=ContributionId(name, 0, incarnation(name), number),
         base_version=base,
         blob=blob_of(data),
         codec="int4",
@@ -214,7 +214,7 @@ def contribute(house: House, who: str, number: int, base: int, data: bytes | Non
         steps=1,
         seconds=1.0,
     )
-    assert isinstance(house.send(who, Offer(contribution=contribution), data), Accepted)
+    assert isinstance(harness.send(name, Offer(contribution=contribution), data), Accepted)
     return contribution
 
 
@@ -244,102 +244,106 @@ def make_commit(contributions: tuple[Contribution, ...], epoch: int, base: int) 
     return commit, update
 
 
-def merge(house: House, epoch: int, base: int) -> Commit:
-    listing = house.say("outer-a", List(fragment=0))
+def merge(harness: ServiceHarness, epoch: int, base: int) -> Commit:
+    listing = harness.request("outer-a", List(fragment=0))
     assert isinstance(listing, Listing)
     commit, update = make_commit(listing.pending, epoch, base)
-    assert isinstance(house.send("outer-a", Upload(blob=blob_of(update)), update), Stored)
-    assert isinstance(house.say("outer-a", commit), Committed)
+    assert isinstance(harness.send("outer-a", Upload(blob=blob_of(update)), update), Stored)
+    assert isinstance(harness.request("outer-a", commit), Committed)
     return commit
 
 
-def checkpoint(house: House, epoch: int, version: int) -> Checkpoint:
+def checkpoint(harness: ServiceHarness, epoch: int, version: int) -> Checkpoint:
     parts = [f"{part} of version {version} ".encode() * 300 for part in ("parameters", "momentum", "remainder")]
     for data in parts:
-        assert isinstance(house.send("outer-a", Upload(blob=blob_of(data)), data), Stored)
+        assert isinstance(harness.send("outer-a", Upload(blob=blob_of(data)), data), Stored)
     parameters, momentum, remainder = map(blob_of, parts)
     message = Checkpoint(
         fragment=0, epoch=epoch, version=version, parameters=parameters, momentum=momentum, remainder=remainder
     )
-    assert isinstance(house.say("outer-a", message), Done)
+    assert isinstance(harness.request("outer-a", message), Done)
     return message
 
 
-def lease(house: House) -> int:
-    house.wait(house.settings.outer_lease_seconds + 0.1)
-    leased = house.say("outer-a", Lease(fragments=(0, 1)))
+def lease(harness: ServiceHarness) -> int:
+    harness.wait(harness.settings.outer_lease_seconds + 0.1)
+    leased = harness.request("outer-a", Lease(fragments=(0, 1)))
     return int(leased.epochs[0])  # type: ignore[attr-defined]
 
 
-def live(house: House, record: RunRecord) -> None:
-    """Everything that a broker does to its store, some of it twice."""
-    begin(house, record)
-    epoch, first_delta = lease(house), b"delta 0 of a " * 400
+def run_workload(harness: ServiceHarness, record: RunRecord) -> None:
+    """Run a workload that covers every store operation, some of them twice."""
+    create_run(harness, record)
+    epoch, first_delta = lease(harness), b"delta 0 of a " * 400
     for base in range(LAST):
-        contribute(house, "a", base, base, first_delta if base == LAST - 1 else None)
-        other = contribute(house, "b", base, base)
+        contribute(harness, "a", base, base, first_delta if base == LAST - 1 else None)
+        other = contribute(harness, "b", base, base)
         if base == REJECTED_AT:
             rejection = Rejection(id=other.id, reason="not finite")
-            assert isinstance(house.say("outer-a", Settle(fragment=0, epoch=epoch, rejections=(rejection,))), Settled)
-        commit = merge(house, epoch, base)
+            assert isinstance(
+                harness.request("outer-a", Settle(fragment=0, epoch=epoch, rejections=(rejection,))), Settled
+            )
+        commit = merge(harness, epoch, base)
         if base + 1 in CHECKPOINTED:
-            message = checkpoint(house, epoch, base + 1)
-        house.wait(0.6)
+            message = checkpoint(harness, epoch, base + 1)
+        harness.wait(0.6)
         if base == RESTART_AT:
             spare = b"spare " * 1000
-            house.send("b", Upload(blob=blob_of(b"half" * 3000)), b"half" * 3000, num_bytes=CHUNK)
-            assert isinstance(house.send("b", Upload(blob=blob_of(spare)), spare), Stored)
-            house.kill()
-            house.start()
-            assert isinstance(house.say("outer-a", commit), Committed)
-            assert isinstance(house.say("outer-a", message), Done)
-            house.wait(5.0)
-            assert blob_of(spare).digest not in house.index.digests()
-            assert isinstance(house.send("b", Upload(blob=blob_of(spare)), spare), Stored)
-            epoch = lease(house)
+            harness.send("b", Upload(blob=blob_of(b"half" * 3000)), b"half" * 3000, num_bytes=CHUNK)
+            assert isinstance(harness.send("b", Upload(blob=blob_of(spare)), spare), Stored)
+            harness.kill()
+            harness.start()
+            assert isinstance(harness.request("outer-a", commit), Committed)
+            assert isinstance(harness.request("outer-a", message), Done)
+            harness.wait(5.0)
+            assert blob_of(spare).digest not in harness.index.digests()
+            assert isinstance(harness.send("b", Upload(blob=blob_of(spare)), spare), Stored)
+            epoch = lease(harness)
 
 
-def recorded(folder: Path, *, record: RunRecord, is_disk_late: bool = False) -> list[Note]:
-    house = House(folder, is_disk_late=is_disk_late)
-    live(house, record)
-    house.kill()
-    return house.notes
+def recorded(folder: Path, *, record: RunRecord, is_disk_late: bool = False) -> list[Operation]:
+    harness = ServiceHarness(folder, is_disk_late=is_disk_late)
+    run_workload(harness, record)
+    harness.kill()
+    return harness.trace
 
 
 @pytest.fixture
-def record_life(record: RunRecord) -> Callable[..., list[Note]]:
-    """Lives once in a folder; the notes."""
+def record_trace(record: RunRecord) -> Callable[..., list[Operation]]:
+    """Return a function that runs the workload in a folder and returns its trace."""
     return partial(recorded, record=record)
 
 
 @pytest.fixture(scope="module")
-def lives(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Callable[..., list[Note]], bool], list[Note]]:
-    """The notes of one life, recorded once."""
-    made: dict[bool, list[Note]] = {}
+def traces(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Callable[[Callable[..., list[Operation]], bool], list[Operation]]:
+    """Return a function that records the workload's trace once and caches it."""
+    made: dict[bool, list[Operation]] = {}
 
-    def get(record_life: Callable[..., list[Note]], is_disk_late: bool) -> list[Note]:
+    def get(record_trace: Callable[..., list[Operation]], is_disk_late: bool) -> list[Operation]:
         if is_disk_late not in made:
-            made[is_disk_late] = record_life(tmp_path_factory.mktemp("life"), is_disk_late=is_disk_late)
+            made[is_disk_late] = record_trace(tmp_path_factory.mktemp("workload"), is_disk_late=is_disk_late)
         return made[is_disk_late]
 
     return get
 
 
 @pytest.fixture
-def go_on() -> Callable[[Path], tuple[int, int]]:
-    """Starts a broker on what a crash left and works with it; the head before and after."""
+def resume() -> Callable[[Path], tuple[int, int]]:
+    """Return a function that commits one round in a crashed folder, and returns the head before and after."""
 
     def run(folder: Path) -> tuple[int, int]:
-        house = House(folder)
-        before = house.index.head_version(0)
+        harness = ServiceHarness(folder)
+        before = harness.index.head_version(0)
         assert before is not None
-        contribute(house, "late", 0, before)
-        epoch = lease(house)
-        merge(house, epoch, before)
-        checkpoint(house, epoch, before + 1)
-        after = house.index.head_version(0)
+        contribute(harness, "late", 0, before)
+        epoch = lease(harness)
+        merge(harness, epoch, before)
+        checkpoint(harness, epoch, before + 1)
+        after = harness.index.head_version(0)
         assert after is not None
-        house.kill()
+        harness.kill()
         return before, after
 
     return run

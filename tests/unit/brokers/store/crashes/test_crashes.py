@@ -38,15 +38,12 @@ from isles.proto.messages import (
 )
 from support.broker_harness import blob_of
 from support.crash_states import (
-    Committed as IndexCommitted,
-)
-from support.crash_states import (
+    Acknowledged,
     CrashedDisk,
+    CrashMode,
     Deleted,
-    Fate,
     FolderSynced,
-    Note,
-    Promised,
+    Operation,
     RecordingFiles,
     RecordingIndex,
     Renamed,
@@ -54,64 +51,67 @@ from support.crash_states import (
     Synced,
     crash,
 )
+from support.crash_states import (
+    Committed as IndexCommitted,
+)
 
 BLOCKS = 12
-FATES: tuple[Fate, ...] = ("all of it", "what was synced", 1, 2)
+CRASH_MODES: tuple[CrashMode, ...] = ("process crash", "power failure", 1, 2)
 REJECTED = ("b", 3)
 """Learner and number of the contribution that is rejected."""
 SPARE = blob_of(b"spare " * 1000)
 """Stored, and never referred to."""
-Life = Callable[..., list[Note]]
-Lives = Callable[[Life, bool], list[Note]]
+RecordTrace = Callable[..., list[Operation]]
+Traces = Callable[[RecordTrace, bool], list[Operation]]
 
-# ------------------------------------------------------------------------------------------------------------- the law
+# ------------------------------------------------------------------------------------------------------- the invariant
 
 
 def check(folder: Path, disk: CrashedDisk) -> None:
-    """The store opens, keeps every promise, and sweeps away only what nothing refers to."""
-    disk.put_into(folder / INDEX_NAME, folder / BLOBS_NAME)
+    """Check that the store opens, has all acknowledged data, and sweeps only unreferenced files."""
+    disk.write_to(folder / INDEX_NAME, folder / BLOBS_NAME)
     store = Store.open(folder)
     try:
         known = store.index.digests()
         store.sweep()
         left = {path.name for path in (folder / BLOBS_NAME).iterdir()}
-        assert left == disk.files.keys() & known, "the sweep takes what is unknown, and only that"
+        assert left == disk.files.keys() & known, "the sweep deletes exactly the unknown files"
         for digest in known:
             blob = store.index.blob(digest)
             assert blob is not None
             store.blobs.read(blob, 0, blob.size_bytes)
         needed = needed_by_head(store)
         assert needed <= known, "something referred to is missing"
-        check_promises(store, disk.promises)
+        check_acknowledged(store, disk.acknowledgements)
     finally:
         store.close()
 
 
 def needed_by_head(store: Store) -> set[str]:
-    """What a new outer, a new learner and the next round need, and the origin of the run."""
+    """Return the digests of version 0 and of all that a new outer, a new learner or the next round needs."""
     index, blobs = store.index, set[BlobRef]()
     for fragment in (head.fragment for head in retention.heads(index)):
         blobs.update(row.contribution.blob for row in index.pending(fragment))
         head = index.head_version(fragment)
         assert head is not None
-        origin, begin = index.version(fragment, 0), retention.newest_checkpoint(index, fragment, head, set())
+        origin, create_run = index.version(fragment, 0), retention.newest_checkpoint(index, fragment, head, set())
         assert origin is not None
-        assert begin is not None
-        blobs.update([*retention.state_blobs(origin), *retention.state_blobs(begin)])
-        later = index.versions(fragment, begin.version + 1, 256, HEADER_BYTES_MAX)
-        assert [info.version for info in later] == list(range(begin.version + 1, head + 1))
+        assert create_run is not None
+        blobs.update([*retention.state_blobs(origin), *retention.state_blobs(create_run)])
+        later = index.versions(fragment, create_run.version + 1, 256, HEADER_BYTES_MAX)
+        assert [info.version for info in later] == list(range(create_run.version + 1, head + 1))
         for info in later:
             assert info.update is not None
             assert info.recipe is not None
             blobs.add(info.update)
             blobs.update(BlobRef(digest=one.digest, size_bytes=one.size_bytes) for one in info.recipe.ingredients)
-        way = retention.version_reply(index, fragment, None, None)
-        assert isinstance(way, VersionReply)
-        blobs.update(way.updates)
+        chain = retention.version_reply(index, fragment, None, None)
+        assert isinstance(chain, VersionReply)
+        blobs.update(chain.updates)
     return {blob.digest for blob in blobs}
 
 
-def check_promises(store: Store, promises: list[Any]) -> None:
+def check_acknowledged(store: Store, acknowledgements: list[Any]) -> None:
     index = store.index
     merged = {
         one.id: info.version
@@ -119,7 +119,7 @@ def check_promises(store: Store, promises: list[Any]) -> None:
         for one in (info.recipe.ingredients if info.recipe else ())
     }
     unused: set[str] = set()
-    for ask, answer in promises:
+    for ask, answer in acknowledgements:
         match ask, answer:
             case _, Stored(digest=digest):
                 unused.add(digest)
@@ -146,7 +146,7 @@ def check_promises(store: Store, promises: list[Any]) -> None:
                 assert row is not None
                 assert row.id != rejection.id or row.state == "rejected"
                 assert rejection.id not in merged
-    # What was stored is there until a message that refers to it, or so long that nobody will.
+    # A stored blob is kept until a message refers to it or it expires.
     for digest in unused - {SPARE.digest}:
         assert index.blob(digest) is not None
 
@@ -168,47 +168,49 @@ def check_accepted(store: Store, accepted: ContributionId, merged: dict[Contribu
 
 @pytest.mark.parametrize("is_disk_late", [False, True], ids=["disk at once", "disk late"])
 @pytest.mark.parametrize("block", range(BLOCKS))
-def test_a_crash_at_any_point_loses_nothing_that_was_promised(
-    lives: Lives, record_life: Life, tmp_path: Path, block: int, is_disk_late: bool
+def test_a_crash_at_any_point_loses_no_acknowledged_data(
+    traces: Traces, record_trace: RecordTrace, tmp_path: Path, block: int, is_disk_late: bool
 ) -> None:
-    notes = lives(record_life, is_disk_late)
+    trace = traces(record_trace, is_disk_late)
     seen: set[str] = set()
-    for num_notes in range(block, len(notes) + 1, BLOCKS):
-        for fate in FATES:
-            disk = crash(notes[:num_notes], fate)
+    for num_operations in range(block, len(trace) + 1, BLOCKS):
+        for mode in CRASH_MODES:
+            disk = crash(trace[:num_operations], mode)
             if disk.digest not in seen:
                 seen.add(disk.digest)
                 try:
                     check(tmp_path / str(len(seen)), disk)
                 except (AssertionError, IslesError) as error:
-                    raise AssertionError(f"after {num_notes} of {len(notes)} notes, keeping {fate}: {error}") from error
+                    raise AssertionError(
+                        f"after {num_operations} of {len(trace)} notes, keeping {mode}: {error}"
+                    ) from error
 
 
-def test_a_life_has_everything_that_a_crash_can_spoil(lives: Lives, record_life: Life) -> None:
-    notes = lives(record_life, False)
-    kinds = {type(note) for note in notes}
-    assert {Synced, Renamed, FolderSynced, Deleted, Reopened, IndexCommitted, Promised} <= kinds
-    renamed = [note for note in notes if isinstance(note, Renamed)]
-    deleted = {note.name for note in notes if isinstance(note, Deleted)}
-    deleted |= {note.name for note in renamed if note.new_name.endswith(SPARE_SUFFIX)}
-    again = {note.new_name for note in renamed if not note.new_name.endswith(SPARE_SUFFIX)}
+def test_the_workload_covers_every_kind_of_store_operation(traces: Traces, record_trace: RecordTrace) -> None:
+    trace = traces(record_trace, False)
+    kinds = {type(operation) for operation in trace}
+    assert {Synced, Renamed, FolderSynced, Deleted, Reopened, IndexCommitted, Acknowledged} <= kinds
+    renamed = [operation for operation in trace if isinstance(operation, Renamed)]
+    deleted = {operation.name for operation in trace if isinstance(operation, Deleted)}
+    deleted |= {operation.name for operation in renamed if operation.new_name.endswith(SPARE_SUFFIX)}
+    again = {operation.new_name for operation in renamed if not operation.new_name.endswith(SPARE_SUFFIX)}
     assert deleted & again, "something is sent again that had been deleted"
     assert any(name.endswith(".tmp") for name in deleted), "the sweep at start finds a partial upload"
-    assert len(deleted) > 10, "retention lets payloads go"
+    assert len(deleted) > 10, "retention deletes payloads"
 
 
-def test_a_broker_goes_on_from_where_a_crash_has_left_it(
-    lives: Lives, record_life: Life, tmp_path: Path, go_on: Callable[[Path], tuple[int, int]]
+def test_a_broker_resumes_after_a_crash(
+    traces: Traces, record_trace: RecordTrace, tmp_path: Path, resume: Callable[[Path], tuple[int, int]]
 ) -> None:
-    notes = lives(record_life, False)
-    for num_notes in range(len(notes) // 3, len(notes), len(notes) // 16):
-        folder = tmp_path / str(num_notes)
-        crash(notes[:num_notes], "what was synced").put_into(folder / INDEX_NAME, folder / BLOBS_NAME)
-        before, after = go_on(folder)
+    trace = traces(record_trace, False)
+    for num_operations in range(len(trace) // 3, len(trace), len(trace) // 16):
+        folder = tmp_path / str(num_operations)
+        crash(trace[:num_operations], "power failure").write_to(folder / INDEX_NAME, folder / BLOBS_NAME)
+        before, after = resume(folder)
         assert after == before + 1
 
 
-# --------------------------------------------------------------------------------------------- a precaution left out
+# --------------------------------------------------------------------------------------------------------- mutations
 
 
 def without_syncing_files(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,12 +221,12 @@ def without_syncing_folders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RecordingFiles, "sync_folder", DiskFiles.sync_folder)
 
 
-def deleting_before_the_index_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def deleting_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     original = RecordingIndex.delete_blob
 
     def delete_blob(self: RecordingIndex, *digests: str) -> None:
-        assert self._notes is not None
-        self._notes.extend(map(Deleted, digests))
+        assert self._trace is not None
+        self._trace.extend(map(Deleted, digests))
         original(self, *digests)
 
     monkeypatch.setattr(RecordingIndex, "delete_blob", delete_blob)
@@ -240,41 +242,44 @@ def answering_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Broker, "work", work)
 
 
-def letting_payloads_go_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def pruning_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "keep_from", lambda index, fragment, head, **_: max(0, head - 2))
 
 
-PRECAUTIONS = [
+MUTATIONS = [
     without_syncing_files,
     without_syncing_folders,
-    deleting_before_the_index_says_so,
+    deleting_before_the_commit,
     answering_before_the_commit,
-    letting_payloads_go_at_once,
+    pruning_too_early,
 ]
 
 
-def lets_go(note: Note) -> bool:
-    """Whether something has just been deleted or become needless: most breaches are there, which saves looking on."""
-    match note:
-        case Deleted() | Promised(what=(_, Committed())):
+def frees_data(operation: Operation) -> bool:
+    """Return whether data was just deleted or made obsolete. Most violations occur there."""
+    match operation:
+        case Deleted() | Acknowledged(what=(_, Committed())):
             return True
     return False
 
 
-@pytest.mark.parametrize("leave_out", PRECAUTIONS, ids=lambda leave_out: leave_out.__name__)
-def test_the_law_breaks(
-    leave_out: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch, record_life: Life, tmp_path: Path
+@pytest.mark.parametrize("mutate", MUTATIONS, ids=lambda mutate: mutate.__name__)
+def test_each_mutation_violates_the_invariant(
+    mutate: Callable[[pytest.MonkeyPatch], None],
+    monkeypatch: pytest.MonkeyPatch,
+    record_trace: RecordTrace,
+    tmp_path: Path,
 ) -> None:
     with monkeypatch.context() as patch:
-        leave_out(patch)
-        notes = record_life(tmp_path / "life")
+        mutate(patch)
+        trace = record_trace(tmp_path / "workload")
 
-    moments = sorted(range(len(notes)), key=lambda num_notes: not lets_go(notes[num_notes - 1]))
+    moments = sorted(range(len(trace)), key=lambda num_operations: not frees_data(trace[num_operations - 1]))
 
-    def find_breach() -> None:
-        for num_notes in moments:
-            for fate in FATES[:2]:
-                check(tmp_path / f"{num_notes} {fate}", crash(notes[:num_notes], fate))
+    def find_violation() -> None:
+        for num_operations in moments:
+            for mode in CRASH_MODES[:2]:
+                check(tmp_path / f"{num_operations} {mode}", crash(trace[:num_operations], mode))
 
     with pytest.raises((AssertionError, IslesError)):
-        find_breach()
+        find_violation()

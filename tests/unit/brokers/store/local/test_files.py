@@ -13,12 +13,12 @@ import pytest
 from isles.brokers.store.local.files import SYNC_AHEAD_BYTES, DiskFiles
 
 PIECE = bytes(SYNC_AHEAD_BYTES // 4)
-PATIENCE_SECONDS = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
 @pytest.fixture
 def syncs(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[int]:
-    """The size of each file that was synced, in order; the sync itself fails, as on a broken disk."""
+    """The size of each synced file, in order. The sync itself fails, as on a broken disk."""
     seen: queue.Queue[int] = queue.Queue()
 
     def fsync(handle: int) -> None:
@@ -30,7 +30,7 @@ def syncs(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[int]:
 
 
 def wait_until_idle(files: DiskFiles) -> None:
-    assert files._may_sync_ahead.acquire(timeout=PATIENCE_SECONDS)
+    assert files._may_sync_ahead.acquire(timeout=TIMEOUT_SECONDS)
     files._may_sync_ahead.release()
 
 
@@ -40,54 +40,52 @@ def test_a_long_file_is_synced_while_it_is_written(tmp_path: Path, syncs: queue.
         for _ in range(4):
             assert syncs.empty()
             files.write(file, PIECE)
-        assert syncs.get(timeout=PATIENCE_SECONDS) == SYNC_AHEAD_BYTES
+        assert syncs.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
 
 
-def test_what_is_written_during_a_sync_is_synced_after_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_written_during_a_sync_is_synced_afterwards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     begun: queue.Queue[int] = queue.Queue()
     may_end = threading.Semaphore(0)
 
     def fsync(handle: int) -> None:
         begun.put(os.fstat(handle).st_size)
-        assert may_end.acquire(timeout=PATIENCE_SECONDS)
+        assert may_end.acquire(timeout=TIMEOUT_SECONDS)
 
     monkeypatch.setattr(os, "fsync", fsync)
     files = DiskFiles()
     with files.create(tmp_path / "long") as file:
         files.write(file, 4 * PIECE)
-        assert begun.get(timeout=PATIENCE_SECONDS) == SYNC_AHEAD_BYTES
+        assert begun.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
         files.write(file, 4 * PIECE)
         files.write(file, 5 * PIECE)
         may_end.release(2)
-        assert begun.get(timeout=PATIENCE_SECONDS) == 13 * len(PIECE)
+        assert begun.get(timeout=TIMEOUT_SECONDS) == 13 * len(PIECE)
         wait_until_idle(files)
     assert begun.empty()
 
 
-def test_a_sync_ahead_that_failed_is_tried_again_and_told_by_the_last_one(
-    tmp_path: Path, syncs: queue.Queue[int]
-) -> None:
+def test_a_failed_background_sync_is_retried_and_reported(tmp_path: Path, syncs: queue.Queue[int]) -> None:
     files = DiskFiles()
     with files.create(tmp_path / "long") as file:
         for number in range(1, 4):
             files.write(file, 4 * PIECE)
-            assert syncs.get(timeout=PATIENCE_SECONDS) == number * SYNC_AHEAD_BYTES
+            assert syncs.get(timeout=TIMEOUT_SECONDS) == number * SYNC_AHEAD_BYTES
             wait_until_idle(files)
         with pytest.raises(OSError, match="I/O error"):
             files.sync(file)
 
 
-def test_a_file_that_is_gone_meanwhile_is_no_matter(tmp_path: Path, syncs: queue.Queue[int]) -> None:
+def test_a_deleted_file_does_not_stop_background_syncing(tmp_path: Path, syncs: queue.Queue[int]) -> None:
     files = DiskFiles()
     with files.create(tmp_path / "given-up") as file:
         files.delete(tmp_path / "given-up")
         files.write(file, 4 * PIECE)
     with files.create(tmp_path / "next") as file:
         files.write(file, 4 * PIECE)
-        assert syncs.get(timeout=PATIENCE_SECONDS) == SYNC_AHEAD_BYTES
+        assert syncs.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
 
 
-def test_a_long_file_is_written_all_the_same_where_no_thread_can_be_started(
+def test_a_write_succeeds_if_no_thread_can_be_started(
     tmp_path: Path, syncs: queue.Queue[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_: threading.Thread) -> None:
@@ -100,7 +98,7 @@ def test_a_long_file_is_written_all_the_same_where_no_thread_can_be_started(
             files.write(file, 4 * PIECE)
         files.write(file, 4 * PIECE)
         for number in (1, 2):
-            assert syncs.get(timeout=PATIENCE_SECONDS) == number * SYNC_AHEAD_BYTES
+            assert syncs.get(timeout=TIMEOUT_SECONDS) == number * SYNC_AHEAD_BYTES
 
 
 def test_syncing_ahead_leaves_no_descriptor_open(tmp_path: Path) -> None:

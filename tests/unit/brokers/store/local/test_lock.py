@@ -27,7 +27,7 @@ def test_a_folder_that_cannot_be_locked_is_not_blamed_on_another_broker(
     assert not isinstance(found.value, StoreLockedError)
 
 
-def test_a_folder_that_another_broker_holds_is_free_once_it_is_given_back(tmp_path: Path) -> None:
+def test_a_released_lock_can_be_taken_again(tmp_path: Path) -> None:
     held = StoreLock(tmp_path)
     with pytest.raises(StoreLockedError, match="another broker is using the store folder"):
         StoreLock(tmp_path)

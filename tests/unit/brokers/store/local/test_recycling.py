@@ -16,7 +16,7 @@ SPARE_BYTES_MAX = 3 * SIZE
 
 
 class SmallDisk(DiskFiles):
-    """Says what it has free as the test wants it."""
+    """A disk whose free space the test sets."""
 
     free = 1 << 40
 
@@ -43,15 +43,13 @@ def put(blobs: FolderBlobs, data: bytes) -> str:
     return blob.digest
 
 
-def spares(folder: Path) -> set[int]:
-    """The files that are kept, whatever their names."""
+def recycled_files(folder: Path) -> set[int]:
+    """Return the inode numbers of the files that are kept for reuse."""
     return {path.stat().st_ino for path in folder.iterdir() if len(path.name) < 64}
 
 
 @pytest.mark.parametrize("size", [SIZE // 2, SIZE - 1, SIZE, SIZE + 1, 2 * SIZE])
-def test_a_blob_is_written_over_a_deleted_one_and_has_nothing_of_it(
-    tmp_path: Path, blobs: FolderBlobs, size: int
-) -> None:
+def test_a_recycled_file_keeps_no_old_data(tmp_path: Path, blobs: FolderBlobs, size: int) -> None:
     first = put(blobs, b"a" * SIZE)
     number = (tmp_path / first).stat().st_ino
     blobs.delete(first)
@@ -62,38 +60,38 @@ def test_a_blob_is_written_over_a_deleted_one_and_has_nothing_of_it(
 
 
 @pytest.mark.parametrize("size", [101, SIZE // 2 - 1, 2 * SIZE + 1])
-def test_a_blob_of_quite_another_size_leaves_the_spare_to_others(tmp_path: Path, blobs: FolderBlobs, size: int) -> None:
+def test_a_blob_of_a_very_different_size_recycles_no_file(tmp_path: Path, blobs: FolderBlobs, size: int) -> None:
     blobs.delete(put(blobs, b"a" * SIZE))
-    kept = spares(tmp_path)
+    kept = recycled_files(tmp_path)
     put(blobs, b"b" * size)
     assert len(kept) == 1
-    assert spares(tmp_path) == kept
+    assert recycled_files(tmp_path) == kept
 
 
-def test_the_oldest_spares_make_room_for_newer_ones(tmp_path: Path, blobs: FolderBlobs) -> None:
+def test_the_oldest_recycled_files_are_evicted(tmp_path: Path, blobs: FolderBlobs) -> None:
     digests = [put(blobs, bytes([number]) * SIZE) for number in range(5)]
     numbers = [(tmp_path / digest).stat().st_ino for digest in digests]
     for digest in digests:
         blobs.delete(digest)
-    assert spares(tmp_path) == set(numbers[2:])
+    assert recycled_files(tmp_path) == set(numbers[2:])
 
 
-def test_a_file_that_is_larger_than_all_spares_may_be_is_deleted(tmp_path: Path, blobs: FolderBlobs) -> None:
+def test_a_file_above_the_recycling_limit_is_deleted(tmp_path: Path, blobs: FolderBlobs) -> None:
     blobs.delete(put(blobs, b"a" * (SPARE_BYTES_MAX + 1)))
     assert not list(tmp_path.iterdir())
 
 
-def test_a_disk_that_fills_up_gets_their_room_back(tmp_path: Path, blobs: FolderBlobs, files: SmallDisk) -> None:
+def test_low_disk_space_deletes_recycled_files(tmp_path: Path, blobs: FolderBlobs, files: SmallDisk) -> None:
     blobs.delete(put(blobs, b"a" * SIZE))
     files.free = 8 * SIZE
-    assert blobs.free_bytes() == 9 * SIZE, "a spare is room for others"
-    assert spares(tmp_path)
+    assert blobs.free_bytes() == 9 * SIZE, "recycled files count as free space"
+    assert recycled_files(tmp_path)
     files.free -= 1
     blobs.free_bytes()
     assert not list(tmp_path.iterdir())
 
 
-def test_spares_end_with_the_process_or_at_the_next_start(tmp_path: Path, blobs: FolderBlobs) -> None:
+def test_recycled_files_are_deleted_at_close_or_the_next_start(tmp_path: Path, blobs: FolderBlobs) -> None:
     blobs.delete(put(blobs, b"a" * SIZE))
     blobs.close()
     assert not list(tmp_path.iterdir())
@@ -102,14 +100,14 @@ def test_spares_end_with_the_process_or_at_the_next_start(tmp_path: Path, blobs:
     assert not list(tmp_path.iterdir())
 
 
-def test_a_spare_that_somebody_has_deleted_is_not_missed(tmp_path: Path, blobs: FolderBlobs) -> None:
+def test_a_missing_recycled_file_is_tolerated(tmp_path: Path, blobs: FolderBlobs) -> None:
     blobs.delete(put(blobs, b"a" * SIZE))
     for path in tmp_path.iterdir():
         path.unlink()
     put(blobs, b"b" * SIZE)
 
 
-def test_a_disk_that_takes_no_new_name_gets_the_file_deleted(
+def test_a_failed_rename_deletes_the_file(
     tmp_path: Path, blobs: FolderBlobs, files: SmallDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
@@ -122,11 +120,11 @@ def test_a_disk_that_takes_no_new_name_gets_the_file_deleted(
     blobs.delete(digest)
     assert len(list(tmp_path.iterdir())) == 1
     blobs.write(2, 0, b"c" * SIZE, size_bytes=SIZE)
-    assert [path.name for path in tmp_path.iterdir()] == ["2.tmp"], "nor is a spare that cannot be used kept"
+    assert [path.name for path in tmp_path.iterdir()] == ["2.tmp"], "an unusable recycled file is deleted too"
     blobs.close()
 
 
-def test_who_could_find_an_old_name_again_keeps_no_spares(tmp_path: Path) -> None:
+def test_recycling_is_off_by_default(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
     blobs.delete(put(blobs, b"a" * SIZE))
     assert not list(tmp_path.iterdir())

@@ -20,7 +20,7 @@ def index() -> SqliteIndex:
     return index
 
 
-def test_an_incarnation_that_was_found_to_be_current_is_retired_by_the_next_one(index: SqliteIndex) -> None:
+def test_a_new_incarnation_retires_the_current_one(index: SqliteIndex) -> None:
     assert retired(index) == []
     index.put_current_incarnation("worker", "l0", NEW)
     assert retired(index) == [OLD]
@@ -28,7 +28,7 @@ def test_an_incarnation_that_was_found_to_be_current_is_retired_by_the_next_one(
 
 
 def roll_back(index: SqliteIndex, incarnation: str) -> list[str]:
-    """Who was retired within a transaction that made an incarnation the current one, and came to nothing."""
+    """Make `incarnation` current in a transaction that fails. Return the incarnations retired within it."""
     found: list[str] = []
 
     def fail() -> None:
@@ -42,12 +42,12 @@ def roll_back(index: SqliteIndex, incarnation: str) -> list[str]:
     return found
 
 
-def test_nobody_is_retired_by_what_was_rolled_back(index: SqliteIndex) -> None:
+def test_a_rollback_retires_no_incarnation(index: SqliteIndex) -> None:
     assert roll_back(index, NEW) == [OLD]
     assert retired(index) == []
 
 
-def test_what_was_read_in_a_transaction_that_was_rolled_back_is_not_remembered(index: SqliteIndex) -> None:
+def test_reads_in_a_rolled_back_transaction_are_not_cached(index: SqliteIndex) -> None:
     index.put_current_incarnation("worker", "l0", NEW)
     assert roll_back(index, OLD) == [NEW]
     assert retired(index) == [OLD]

@@ -31,20 +31,20 @@ from support.broker_harness import BrokerHarness, FakeClient
 GROWING = ("accepted", "answered", "incarnations", "learners", "reports", "rows", "versions", "work")
 """Tables that grow as long as a run lasts."""
 SHORT = ("checkpoints", "learners_awake", "learners_quarantined", "rows_pending", "versions_retained")
-"""Indexes of them that do not: what they hold leaves them again."""
+"""Indexes of those tables that stay small, because entries leave them again."""
 
 Make = Callable[..., Contribution]
 
 
 def scans_of(index: SqliteIndex, act: Callable[[], object]) -> set[str]:
-    """What the statements of an act read from end to end of the growing tables, each with its plan."""
-    said: list[str] = []
-    index._db.set_trace_callback(said.append)
+    """Return the statements of `act` that scan a growing table, each with its query plan."""
+    statements: list[str] = []
+    index._db.set_trace_callback(statements.append)
     act()
     index._db.set_trace_callback(None)
     plans = {
         (sql, step[3])
-        for sql in dict.fromkeys(said)
+        for sql in dict.fromkeys(statements)
         if sql.startswith(("SELECT", "WITH", "INSERT", "UPDATE", "DELETE"))
         for step in index._all(f"EXPLAIN QUERY PLAN {sql}")
     }
@@ -53,8 +53,8 @@ def scans_of(index: SqliteIndex, act: Callable[[], object]) -> set[str]:
     return {f"{step}: {sql}" for sql, step in plans if long.match(step)}
 
 
-def test_no_message_makes_the_broker_read_a_growing_table_from_end_to_end(
-    stage: BrokerHarness,
+def test_no_message_scans_a_growing_table(
+    broker: BrokerHarness,
     worker: FakeClient,
     outer: FakeClient,
     offered: Make,
@@ -73,19 +73,19 @@ def test_no_message_makes_the_broker_read_a_growing_table_from_end_to_end(
         worker.ask(AskHistory(fragment=0, first=1, num_max=2))
         worker.ask(AskStatus())
         worker.ask(Progress(tokens=1, steps=1))
-        stage.advance(60.0)
-        newer = stage.member("worker", worker.id, "a2" * 8)
+        broker.advance(60.0)
+        newer = broker.client("worker", worker.id, "a2" * 8)
         newer.join()
         newer.ask(Leave())
-        stage.advance(ARCHIVE_SECONDS + 1.0)
-        stage.advance(60.0)
-        stage.restart()
+        broker.advance(ARCHIVE_SECONDS + 1.0)
+        broker.advance(60.0)
+        broker.restart()
 
-    assert scans_of(stage.index, talk) == set()
+    assert scans_of(broker.index, talk) == set()
 
 
 def steps_of(index: SqliteIndex, act: Callable[[], object]) -> int:
-    """How many instructions SQLite performs for an act."""
+    """Count the instructions that SQLite executes for `act`."""
     steps: list[None] = []
     index._db.set_progress_handler(lambda: steps.append(None), 1)
     act()
@@ -94,7 +94,7 @@ def steps_of(index: SqliteIndex, act: Callable[[], object]) -> int:
 
 
 def test_an_old_run_costs_no_more_than_a_young_one(
-    stage: BrokerHarness,
+    broker: BrokerHarness,
     worker: FakeClient,
     outer: FakeClient,
     advance: Callable[[int, int], None],
@@ -106,16 +106,16 @@ def test_an_old_run_costs_no_more_than_a_young_one(
             checkpoint(outer, version + 4)
 
     def costs(head: int) -> dict[str, int]:
-        stage.advance(stage.settings.flush_seconds)  # and blobs that were let go are deleted
+        broker.advance(broker.settings.flush_seconds)  # and pruned blobs are deleted
         acts: dict[str, Callable[[], object]] = {
-            "HELLO": lambda: stage.member("worker", worker.id, worker.incarnation).join(),
+            "HELLO": lambda: broker.client("worker", worker.id, worker.incarnation).join(),
             "ASK_HEADS": lambda: worker.ask(AskHeads()),
             "ASK_VERSION": lambda: worker.ask(AskVersion(fragment=0)),
             "ASK_STATUS": lambda: worker.ask(AskStatus()),
             "LIST": lambda: outer.ask(List(fragment=0)),
             "OFFER and COMMIT": lambda: advance(head, head + 1),
         }
-        return {name: steps_of(stage.index, act) for name, act in acts.items()}
+        return {name: steps_of(broker.index, act) for name, act in acts.items()}
 
     grow(0, 16)
     young = costs(16)
@@ -124,8 +124,8 @@ def test_an_old_run_costs_no_more_than_a_young_one(
     assert costs(160) == young
 
 
-def test_learners_that_are_long_gone_cost_nothing(
-    stage: BrokerHarness,
+def test_archived_learners_cost_nothing(
+    broker: BrokerHarness,
     worker: FakeClient,
     outer: FakeClient,
     contribute: Make,
@@ -136,43 +136,43 @@ def test_learners_that_are_long_gone_cost_nothing(
     for limit, value in {"timeline.EVENTS_MAX": 10, "history.SAMPLES_MAX": 3, "history.RECENT_SAMPLES": 1}.items():
         monkeypatch.setattr(f"isles.brokers.monitoring.{limit}", value)
     for _ in range(3):
-        stage.advance(stage.settings.flush_seconds)
+        broker.advance(broker.settings.flush_seconds)
 
     def come_and_go(first: int, last: int) -> None:
         for number in range(first, last):
-            member = stage.member("worker", f"spot-{number}", f"{number:016x}")
-            member.join()
-            rejected = contribute(member, 1)
-            member.send(Offer(contribution=rejected), payload(member, 1))
+            client = broker.client("worker", f"spot-{number}", f"{number:016x}")
+            client.join()
+            rejected = contribute(client, 1)
+            client.send(Offer(contribution=rejected), payload(client, 1))
             outer.ask(Settle(fragment=0, epoch=1, rejections=(Rejection(id=rejected.id, reason="not finite"),)))
-            member.ask(Leave())
-        stage.advance(ARCHIVE_SECONDS + 1.0)
-        stage.advance(60.0)
-        for member in (worker, outer):
-            member.join()
+            client.ask(Leave())
+        broker.advance(ARCHIVE_SECONDS + 1.0)
+        broker.advance(60.0)
+        for client in (worker, outer):
+            client.join()
         outer.ask(Lease(fragments=(0, 1)))
 
     def costs() -> dict[str, int]:
         acts: dict[str, Callable[[], object]] = {
-            "HELLO": lambda: stage.member("worker", worker.id, worker.incarnation).join(),
+            "HELLO": lambda: broker.client("worker", worker.id, worker.incarnation).join(),
             "PROGRESS": lambda: worker.ask(Progress(tokens=1, steps=1)),
             "LIST": lambda: outer.ask(List(fragment=0)),
             "ASK_STATUS": lambda: worker.ask(AskStatus()),
-            "a tick": lambda: stage.advance(60.0),
-            "a start": stage.restart,
+            "a tick": lambda: broker.advance(60.0),
+            "a start": broker.restart,
         }
-        return {name: steps_of(stage.index, act) for name, act in acts.items()}
+        return {name: steps_of(broker.index, act) for name, act in acts.items()}
 
     come_and_go(0, 5)
     few = costs()
-    for member in (worker, outer):
-        member.join()
+    for client in (worker, outer):
+        client.join()
     outer.ask(Lease(fragments=(0, 1)))
     come_and_go(5, 60)
     assert costs() == few
 
 
-def test_heads_are_the_newest_versions_of_all_fragments_there_are() -> None:
+def test_heads_are_the_newest_version_of_each_fragment() -> None:
     draw = random.Random(1)
     for _ in range(50):
         index = SqliteIndex(IN_MEMORY)
@@ -185,7 +185,7 @@ def test_heads_are_the_newest_versions_of_all_fragments_there_are() -> None:
         index.close()
 
 
-def test_sums_are_those_of_all_versions_that_were_committed() -> None:
+def test_totals_cover_exactly_the_committed_versions() -> None:
     draw = random.Random(2)
     index = SqliteIndex(IN_MEMORY)
     assert index.sums() == RunTotals(0, 0, 0.0, 0, 0, 0)

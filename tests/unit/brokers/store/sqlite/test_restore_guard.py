@@ -15,18 +15,18 @@ from isles.proto.errors import UsageError
 
 def write(store: Store, value: bytes) -> None:
     with store.index.transaction():
-        store.index.put_value("tale", value)
+        store.index.put_value("key", value)
 
 
 def read(folder: Path) -> bytes | None:
     store = Store.open(folder)
-    value = store.index.value("tale")
+    value = store.index.value("key")
     store.close()
     return value
 
 
 def killed(folder: Path, value: bytes, copy: Path) -> Path:
-    """A copy of the store as a broker leaves it that is killed after writing `value`."""
+    """Copy the store as a broker leaves it when killed after writing `value`."""
     store = Store.open(folder)
     write(store, value)
     shutil.copytree(folder, copy)
@@ -36,23 +36,21 @@ def killed(folder: Path, value: bytes, copy: Path) -> Path:
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Path:
-    """Taken while no broker ran, as it should be."""
+    """A backup taken while no broker was running."""
     store = Store.open(tmp_path / "store")
     write(store, b"old")
     store.close()
     return Path(shutil.copytree(tmp_path / "store", tmp_path / "backup"))
 
 
-def test_what_a_killed_broker_left_is_opened_as_it_was(tmp_path: Path, backup: Path) -> None:
+def test_a_killed_brokers_store_reopens_unchanged(tmp_path: Path, backup: Path) -> None:
     left = killed(tmp_path / "store", b"new", tmp_path / "left")
     for _ in range(2):
         assert read(left) == b"new"
     assert not list(left.glob("open-*"))
 
 
-def test_a_copy_over_what_a_killed_broker_left_is_refused_until_the_old_log_is_gone(
-    tmp_path: Path, backup: Path
-) -> None:
+def test_a_backup_over_a_killed_store_is_refused_until_the_wal_is_deleted(tmp_path: Path, backup: Path) -> None:
     left = killed(tmp_path / "store", b"new", tmp_path / "left")
     shutil.copytree(backup, left, dirs_exist_ok=True)
     before = {path.name: path.read_bytes() for path in left.iterdir() if path.is_file()}
@@ -72,10 +70,10 @@ def test_a_whole_copy_of_a_killed_brokers_store_may_replace_another(tmp_path: Pa
     assert read(second) == b"first"
 
 
-def test_a_disk_without_room_for_the_mark_does_without_it(tmp_path: Path, backup: Path) -> None:
+def test_a_full_disk_opens_without_the_marker(tmp_path: Path, backup: Path) -> None:
     store = Store.open(backup)
     assert isinstance(store.index, SqliteIndex)
-    store.index._db.execute("PRAGMA query_only = ON")  # as good as full: every write is an OperationalError
+    store.index._db.execute("PRAGMA query_only = ON")  # like a full disk: every write is an OperationalError
     mark_open(backup / "index.sqlite", store.index)
     assert not list(backup.glob("open-*"))
     store.close()

@@ -24,32 +24,32 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 
-TURNS = 1500
-"""Turns of a few milliseconds until a test gives up; nothing passes because of it."""
-TURN_SECONDS = 0.005
-BOTH_WAYS = (Channel.CONTROL, Channel.BULK)
+POLLS_MAX = 1500
+"""Polls of a few milliseconds before a test fails. No test passes because of this limit."""
+POLL_SECONDS = 0.005
+DUPLEX_CHANNELS = (Channel.CONTROL, Channel.BULK)
 
 
-class House:
-    """A broker with keys, its allow-list, and clients; one thread turns them all."""
+class AuthHarness:
+    """A broker with keys, its allow-list and its clients, all polled by one thread."""
 
     def __init__(self) -> None:
         self.key = BrokerKey(**generate_pair().model_dump())
         self.allowed: AllowList = AllowList()
-        self.knows_whom_to_let_in = True
+        self.has_allow_list = True
         self.clients: list[ZmqClient] = []
         self.arrivals: list[Arrival] = []
         self.broker = self.start(self.key)
 
     def start(self, key: BrokerKey | None, ports: tuple[int, int, int] = (0, 0, 0)) -> ZmqBroker:
         self.is_open = key is None
-        return ZmqBroker("127.0.0.1", ports, key, self.lets_in)
+        return ZmqBroker("127.0.0.1", ports, key, self.is_allowed)
 
-    def lets_in(self, public: str) -> bool | None:
-        return self.allowed.find(public) is not None if self.knows_whom_to_let_in else None
+    def is_allowed(self, public: str) -> bool | None:
+        return self.allowed.find(public) is not None if self.has_allow_list else None
 
     def restart(self, key: BrokerKey | None) -> None:
-        """Another broker, or one without keys, at the same ports."""
+        """Restart the broker on the same ports, with another key or none."""
         ports = self.ports
         self.broker.close()
         self.broker = self.start(key, ports)
@@ -78,18 +78,18 @@ class House:
         self.clients.append(ZmqClient(address or self.broker.address, key))
         return self.clients[-1]
 
-    def turn(self) -> None:
-        self.arrivals += self.broker.poll(TURN_SECONDS)
+    def poll(self) -> None:
+        self.arrivals += self.broker.poll(POLL_SECONDS)
 
     def until(self, is_done: Callable[[], bool]) -> None:
-        for _ in range(TURNS):
+        for _ in range(POLLS_MAX):
             if is_done():
                 return
-            self.turn()
+            self.poll()
         pytest.fail("it never happened")
 
     def send(self, client: ZmqClient, channel: Channel = Channel.CONTROL) -> Arrival:
-        """Lets a message of a client arrive, with the key that it has by then."""
+        """Send a message from the client under its current key, and return the arrival."""
         self.arrivals.clear()
 
         def expected() -> str:
@@ -104,8 +104,8 @@ class House:
         self.until(has_arrived)
         return self.arrivals[0]
 
-    def hint(self, client: ZmqClient) -> None:
-        """Lets a hint reach a client."""
+    def notify(self, client: ZmqClient) -> None:
+        """Publish notifications until the client receives one."""
         heard: list[Arrival] = []
 
         def has_heard() -> bool:
@@ -116,10 +116,10 @@ class House:
         self.until(has_heard)
 
     def denial(self, client: ZmqClient) -> str:
-        """Waits for a denial, while the client tries to say something all the time."""
+        """Keep sending from the client until it is denied, and return the reason."""
 
         def is_denied() -> bool:
-            for channel in BOTH_WAYS:
+            for channel in DUPLEX_CHANNELS:
                 client.send(channel, b"let me in")
             client.poll(0.0)
             return client.denial is not None
@@ -130,8 +130,8 @@ class House:
 
 
 @pytest.fixture(autouse=True)
-def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything that is tried again is tried again soon."""
+def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten all retry delays."""
     monkeypatch.setattr(zmq_transport, "RECONNECT_MILLISECONDS", 20)
     monkeypatch.setattr(handshake, "SWITCH_SECONDS", 0.02)
     monkeypatch.setattr(handshake, "GIVEN_UP_SECONDS", 0.02)
@@ -139,8 +139,8 @@ def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def house() -> Iterator[House]:
-    made = House()
+def harness() -> Iterator[AuthHarness]:
+    made = AuthHarness()
     yield made
     for client in made.clients:
         client.close()
@@ -163,7 +163,7 @@ def stop(sockets: list[socket.socket], threads: list[threading.Thread]) -> None:
 
 @pytest.fixture
 def lone_forwarder() -> Iterator[Address]:
-    """Three ports where every connection is taken and closed, as a forwarder does whose broker is away."""
+    """Three ports that accept and close every connection, like a forwarder whose broker is down."""
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in Channel]
 
     def disconnect(listener: socket.socket) -> None:
@@ -181,8 +181,8 @@ def lone_forwarder() -> Iterator[Address]:
 
 
 @contextmanager
-def relaying(target: int, num_damaged: int) -> Iterator[int]:
-    """A port in front of another one; of the first connections it damages the greeting that comes back."""
+def corrupting_proxy(target: int, num_damaged: int) -> Iterator[int]:
+    """Proxy a port, and corrupt the returning greeting of the first `num_damaged` connections."""
     listener = socket.create_server(("127.0.0.1", 0))
     threads: list[threading.Thread] = []
     pairs: list[socket.socket] = []
@@ -217,6 +217,6 @@ def relaying(target: int, num_damaged: int) -> Iterator[int]:
 
 
 @pytest.fixture
-def relay() -> Callable[[int, int], AbstractContextManager[int]]:
-    """The port of a relay in front of a port, which damages so many connections before it lets all through."""
-    return relaying
+def proxy() -> Callable[[int, int], AbstractContextManager[int]]:
+    """Return a function that starts a TCP proxy, which corrupts its first connections."""
+    return corrupting_proxy

@@ -27,40 +27,40 @@ OLDER = ContributionId("us-0", 0, "bbbbbbbb", 7)
 OTHER = ContributionId("us-0", 0, "cccccccc", 7)
 
 
-def make_session(*, restored: list[FragmentSyncState] | None = None, **settings: Any) -> SyncStateMachine:
+def make_machine(*, restored: list[FragmentSyncState] | None = None, **settings: Any) -> SyncStateMachine:
     sync = SyncSettings(**{"num_fragments": 1, "interval_steps": 4, **settings})
     return SyncStateMachine(sync, "us-0", INCARNATION, restored=restored)
 
 
 def make_started(version: int = 0, **settings: Any) -> SyncStateMachine:
-    """A fresh learner that holds `version` of every fragment."""
-    session = make_session(**settings)
-    count = session.sync.num_fragments
-    session.handle(Welcomed([Head(fragment=fragment, version=version) for fragment in range(count)], []), 0.0)
+    """Create a fresh learner that holds `version` of every fragment."""
+    machine = make_machine(**settings)
+    count = machine.sync.num_fragments
+    machine.handle(Welcomed([Head(fragment=fragment, version=version) for fragment in range(count)], []), 0.0)
     for fragment in range(count):
-        session.handle(VersionArrived(fragment, version, None), 0.0)
-    session.handle(Boundary(), 0.0)
-    assert session.is_ready
-    return session
+        machine.handle(VersionArrived(fragment, version, None), 0.0)
+    machine.handle(Boundary(), 0.0)
+    assert machine.is_ready
+    return machine
 
 
-def take_step(session: SyncStateMachine, tokens: int = 10) -> list[Instruction]:
-    return session.handle(StepTaken(tokens, 0.5, {3: session.num_steps + 1}), 0.0)
+def take_step(machine: SyncStateMachine, tokens: int = 10) -> list[Instruction]:
+    return machine.handle(StepTaken(tokens, 0.5, {3: machine.num_steps + 1}), 0.0)
 
 
-def contribute(session: SyncStateMachine) -> SubmitDelta:
-    """Steps until the session takes an account, which encodes to something."""
+def contribute(machine: SyncStateMachine) -> SubmitDelta:
+    """Step until the state machine submits a delta, and report it as encoded and non-zero."""
     for _ in range(100):
-        for one in take_step(session):
+        for one in take_step(machine):
             if isinstance(one, SubmitDelta):
-                session.handle(PayloadEncoded(one.id), 0.0)
+                machine.handle(PayloadEncoded(one.id), 0.0)
                 return one
-    raise AssertionError("no account was taken")
+    raise AssertionError("no delta was submitted")
 
 
-def arrive(session: SyncStateMachine, version: int, row: Row | None, fragment: int = 0) -> list[Instruction]:
-    session.handle(VersionArrived(fragment, version, row, tokens_total=100 * version), 0.0)
-    return session.handle(Boundary(), 0.0)
+def arrive(machine: SyncStateMachine, version: int, row: Row | None, fragment: int = 0) -> list[Instruction]:
+    machine.handle(VersionArrived(fragment, version, row, tokens_total=100 * version), 0.0)
+    return machine.handle(Boundary(), 0.0)
 
 
 def row_of(named: ContributionId, state: str = "pending", settled_in: int | None = None, **fields: Any) -> Row:
@@ -71,7 +71,7 @@ def without_logs(instructions: list[Instruction]) -> list[Instruction]:
     return [one for one in instructions if not isinstance(one, Log)]
 
 
-def accounts(instructions: list[Instruction]) -> list[int]:
+def submitted(instructions: list[Instruction]) -> list[int]:
     return [one.fragment for one in instructions if isinstance(one, SubmitDelta)]
 
 
@@ -81,10 +81,10 @@ class Kit:
     INCARNATION = INCARNATION
     OLDER = OLDER
     OTHER = OTHER
-    accounts = staticmethod(accounts)
+    submitted = staticmethod(submitted)
     arrive = staticmethod(arrive)
     contribute = staticmethod(contribute)
-    make_session = staticmethod(make_session)
+    make_machine = staticmethod(make_machine)
     make_started = staticmethod(make_started)
     row_of = staticmethod(row_of)
     take_step = staticmethod(take_step)
@@ -93,5 +93,5 @@ class Kit:
 
 @pytest.fixture
 def kit() -> Kit:
-    """One learner's session, driven by hand."""
+    """Helpers that drive a learner's state machine."""
     return Kit()

@@ -9,10 +9,10 @@ import pytest
 
 @pytest.mark.parametrize("name", ["cursor", "num_steps", "interval_steps", "is_draining", "is_stopped"])
 def test_state_cannot_be_assigned(kit: Any, name: str) -> None:
-    session = kit.make_started()
-    value = getattr(session, name)
+    machine = kit.make_started()
+    value = getattr(machine, name)
     with pytest.raises(AttributeError):
-        setattr(session, name, value)
+        setattr(machine, name, value)
 
 
 def test_the_cursor_is_read_only(kit: Any) -> None:
@@ -21,15 +21,15 @@ def test_the_cursor_is_read_only(kit: Any) -> None:
 
 
 def test_a_released_shard_is_left_out_of_later_contributions(kit: Any) -> None:
-    session = kit.make_started()
-    session.count_step(10, 0.5, {1: 5, 2: 6})
-    session.release_shards([1, 9])
-    assert kit.contribute(session).cursor == {2: 6, 3: 4}
+    machine = kit.make_started()
+    machine.count_step(10, 0.5, {1: 5, 2: 6})
+    machine.release_shards([1, 9])
+    assert kit.contribute(machine).cursor == {2: 6, 3: 4}
 
 
 def test_a_held_contribution_is_made_at_the_first_step_after_the_hold(kit: Any) -> None:
-    session = kit.make_started()
-    session.hold_contributions(is_held=True)
-    assert not any(kit.take_step(session) for _ in range(10))
-    session.hold_contributions(is_held=False)
-    assert [one.steps for one in kit.take_step(session)] == [11]
+    machine = kit.make_started()
+    machine.hold_contributions(is_held=True)
+    assert not any(kit.take_step(machine) for _ in range(10))
+    machine.hold_contributions(is_held=False)
+    assert [one.steps for one in kit.take_step(machine)] == [11]
