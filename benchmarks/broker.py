@@ -70,14 +70,14 @@ from isles.proto.transport.dial import dial
 Answer = TypeVar("Answer", bound=Message)
 
 MIB: Final = 1 << 20
-SHARE_MIN: Final = 0.5
+RATIO_MIN: Final = 0.5
 BRIEF_MIB: Final = 64
 BRIEF_FACTOR: Final = 5
 """Repetition multiplier for payloads up to BRIEF_MIB, which take tens of milliseconds and so vary more."""
 MEMORY_BYTES_BASE: Final = 64 * MIB
 MEMORY_BYTES_PER_UPLOAD: Final = 8 * MIB
 ASK_SECONDS: Final = 300.0
-LOOK_SECONDS: Final = 0.05
+POLL_INTERVAL_SECONDS: Final = 0.05
 STOP_SECONDS: Final = 20.0
 TAIL_BYTES: Final = 8
 """Number of trailing bytes that make each of a learner's payloads unique."""
@@ -86,7 +86,7 @@ OPEN_EACH: Final[dict[int, tuple[int, ...]]] = {16: (1, 8, 32), 256: (1, 4)}
 
 
 @dataclass(frozen=True)
-class Served:
+class RunningBroker:
     """A running broker."""
 
     address: str
@@ -96,13 +96,13 @@ class Served:
     """Payload directory."""
 
     def key(self, name: str, role: KeyRole) -> Path | None:
-        """The key file of a new client, if there are keys."""
+        """Create a client key and return its file, or None if the broker has no keys."""
         return None if self.keys is None else self.keys.add(name, role, int(time.time()))
 
 
 @contextmanager
-def broker(folder: Path, *, has_keys: bool) -> Iterator[Served]:
-    """A broker with an empty store, and with keys or without."""
+def broker(folder: Path, *, has_keys: bool) -> Iterator[RunningBroker]:
+    """Run a broker with an empty store, with or without keys."""
     folder.mkdir(parents=True)
     keys = KeyFolder(folder / "keys") if has_keys else None
     own = ["--store", str(folder / "store"), "--port", "0", "--log-level", "warning", "--exit-with-parent"]
@@ -111,7 +111,7 @@ def broker(folder: Path, *, has_keys: bool) -> Iterator[Served]:
         own += ["--keys", str(keys.path)]
     child = ChildProcess(["broker", *own], output=folder / "broker.err", environment=child_environment(2))
     try:
-        yield Served(wait_for_address(folder, child), keys, child.pid, folder / "store" / BLOBS_NAME)
+        yield RunningBroker(wait_for_address(folder, child), keys, child.pid, folder / "store" / BLOBS_NAME)
         if child.poll() is not None:
             raise SystemExit(f"the broker ended with {child.poll()}: {tail(folder, 'broker')}")
     finally:
@@ -123,12 +123,12 @@ def broker(folder: Path, *, has_keys: bool) -> Iterator[Served]:
 class Client:
     """A broker client."""
 
-    def __init__(self, served: Served, role: KeyRole, name: str) -> None:
-        self._address = served.address
+    def __init__(self, running: RunningBroker, role: KeyRole, name: str) -> None:
+        self._address = running.address
         self._name, self._incarnation = name, secrets.token_hex(8)
         hello = Hello(role=role, id=name, incarnation=self._incarnation)
-        self._connection = Connection(hello, dial(served.address, served.key(name, role)), SystemClock())
-        self._connection.wait_for_welcome(ASK_SECONDS, address=served.address)
+        self._connection = Connection(hello, dial(running.address, running.key(name, role)), SystemClock())
+        self._connection.wait_for_welcome(ASK_SECONDS, address=running.address)
 
     def close(self) -> None:
         self._connection.close()
@@ -144,9 +144,9 @@ class Client:
 class Learner(Client):
     """Submits contributions with arbitrary contents to successive fragments."""
 
-    def __init__(self, served: Served, name: str, manifest: Manifest, payload: bytearray) -> None:
+    def __init__(self, running: RunningBroker, name: str, manifest: Manifest, payload: bytearray) -> None:
         """Create a learner that may overwrite the last TAIL_BYTES of `payload`."""
-        super().__init__(served, "worker", name)
+        super().__init__(running, "worker", name)
         self._manifest, self._payload = manifest, payload
         self._digest = begin_digest()
         self._digest.update(memoryview(payload)[:-TAIL_BYTES])
@@ -177,7 +177,7 @@ class Learner(Client):
         digest = self._digest.copy()
         digest.update(self._payload[-TAIL_BYTES:])
         number = len(self.sent)
-        books = Contribution(
+        metadata = Contribution(
             id=ContributionId(self._name, number, self._incarnation, number),
             base_version=0,
             blob=BlobRef(digest=digest.hexdigest(), size_bytes=len(self._payload)),
@@ -186,28 +186,28 @@ class Learner(Client):
             steps=1,
             seconds=1.0,
         )
-        self.sent.append(books)
-        self._ask(Offer(contribution=books), Accepted, self._payload)
+        self.sent.append(metadata)
+        self._ask(Offer(contribution=metadata), Accepted, self._payload)
 
 
 class Outer(Client):
-    """Merges nothing, so that the broker deletes what it was sent."""
+    """Rejects every contribution, so that the broker deletes its payload."""
 
-    def __init__(self, served: Served) -> None:
-        super().__init__(served, "outer", "outer")
-        self._blobs = served.blobs
+    def __init__(self, running: RunningBroker) -> None:
+        super().__init__(running, "outer", "outer")
+        self._blobs = running.blobs
 
     def discard(self, contribution: Contribution) -> None:
-        """Returns when the payload is deleted."""
+        """Reject a contribution, and wait until its payload is deleted."""
         fragment = contribution.id.fragment
         epoch = self._ask(Lease(fragments=(fragment,)), Leased).epochs[fragment]
-        rejection = Rejection(id=contribution.id, reason="nobody needs it", kind="lost")
+        rejection = Rejection(id=contribution.id, reason="discarded by the benchmark", kind="lost")
         self._ask(Settle(fragment=fragment, epoch=epoch, rejections=(rejection,)), Settled)
         deadline = time.monotonic() + ASK_SECONDS
         while (self._blobs / contribution.blob.digest).exists():
             if time.monotonic() > deadline:
                 raise SystemExit(f"the broker still keeps a rejected payload after {ASK_SECONDS:g} s")
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_INTERVAL_SECONDS)
 
 
 def manifest_of(payload_bytes: int, num_fragments: int) -> Manifest:
@@ -242,18 +242,18 @@ def compare(scratch: Path, arguments: argparse.Namespace, *, has_keys: bool) -> 
     for mebibytes in arguments.sizes:
         payload = payload_of(mebibytes * MIB, arguments.seed)
         num_pairs = arguments.pairs * (BRIEF_FACTOR if mebibytes <= BRIEF_MIB else 1)
-        with broker(scratch / f"{other.split()[1]}-{mebibytes}", has_keys=has_keys) as served:
-            learner = Learner(served, "one", manifest_of(len(payload), num_pairs + 1), payload)
+        with broker(scratch / f"{other.split()[1]}-{mebibytes}", has_keys=has_keys) as running:
+            learner = Learner(running, "one", manifest_of(len(payload), num_pairs + 1), payload)
             learner.start_run()
-            outer = None if arguments.keep else Outer(served)
-            begun = read_cost(served.pid)
+            outer = None if arguments.keep else Outer(running)
+            begun = read_cost(running.pid)
             if has_keys:
                 with CurvePipe(BrokerSettings().chunk_bytes) as pipe:
                     ratio = _ratio(learner, outer, lambda: pipe.move(payload), num_pairs)  # noqa: B023
             else:
                 path = scratch / "file"
                 ratio = _ratio(learner, outer, lambda: write_file(path, payload), num_pairs)  # noqa: B023
-            ended = read_cost(served.pid)
+            ended = read_cost(running.pid)
             learner.close()
             if outer is not None:
                 outer.close()
@@ -266,19 +266,19 @@ def compare(scratch: Path, arguments: argparse.Namespace, *, has_keys: bool) -> 
             f"{size / ratio.reference_seconds:>18.0f}{cpu:>17.2f}  {ratio}",
             flush=True,
         )
-        reached.append(ratio.median >= SHARE_MIN)
-    print(f"bar: {SHARE_MIN}; {'reached' if all(reached) else 'missed'}")
+        reached.append(ratio.median >= RATIO_MIN)
+    print(f"target: {RATIO_MIN}; {'reached' if all(reached) else 'missed'}")
     return all(reached)
 
 
 def _ratio(learner: Learner, outer: Outer | None, reference: Callable[[], object], num_pairs: int) -> Ratio:
-    def make_room() -> None:
+    def free_space() -> None:
         if outer is not None:
             outer.discard(learner.sent[-1])
             reference()  # after the wait, the first to run would be slower
 
     return speed_ratio(
-        learner.contribute, reference, num_pairs=num_pairs, clock=time.perf_counter, before_pair=make_room
+        learner.contribute, reference, num_pairs=num_pairs, clock=time.perf_counter, before_pair=free_space
     )
 
 
@@ -288,36 +288,36 @@ def _ratio(learner: Learner, outer: Outer | None, reference: Callable[[], object
 def compare_memory(scratch: Path, arguments: argparse.Namespace) -> bool:
     """Measure memory with one learner per concurrent upload, and return whether all targets are met."""
     print("\nmemory of the broker, in MiB")
-    print(f"{'fragment':<12}{'keys':<6}{'open':>5}{'idle':>8}{'peak':>8}{'more':>8}{'bar':>8}")
+    print(f"{'fragment':<12}{'keys':<6}{'open':>5}{'idle':>8}{'peak':>8}{'more':>8}{'target':>8}")
     reached = []
     for mebibytes in arguments.sizes:
         for has_keys in (False, True):
             for num_open in arguments.open or OPEN_EACH[mebibytes]:
                 folder = scratch / f"memory-{mebibytes}-{has_keys}-{num_open}"
                 idle, peak = _measure_memory(folder, mebibytes * MIB, num_open, arguments.seed, has_keys=has_keys)
-                bar = MEMORY_BYTES_BASE + MEMORY_BYTES_PER_UPLOAD * num_open
-                numbers = "".join(f"{number / MIB:>8.0f}" for number in (idle, peak, peak - idle, bar))
+                target = MEMORY_BYTES_BASE + MEMORY_BYTES_PER_UPLOAD * num_open
+                numbers = "".join(f"{number / MIB:>8.0f}" for number in (idle, peak, peak - idle, target))
                 print(f"{f'{mebibytes} MiB':<12}{'yes' if has_keys else 'no':<6}{num_open:>5}{numbers}", flush=True)
-                reached.append(peak - idle <= bar)
-    print(f"bar: 64 MiB and 8 MiB for each open upload; {'reached' if all(reached) else 'missed'}")
+                reached.append(peak - idle <= target)
+    print(f"target: 64 MiB and 8 MiB for each open upload; {'reached' if all(reached) else 'missed'}")
     return all(reached)
 
 
 def _measure_memory(folder: Path, size: int, num_open: int, seed: int, *, has_keys: bool) -> tuple[int, int]:
-    """The broker's memory before the first upload, and its peak after all of them, in bytes."""
+    """Return the broker's memory before the first upload and its peak after all of them, in bytes."""
     manifest = manifest_of(size, 2)
-    with broker(folder, has_keys=has_keys) as served:
+    with broker(folder, has_keys=has_keys) as running:
         learners = [
-            Learner(served, f"l{number}", manifest, payload_of(size, seed + number)) for number in range(num_open)
+            Learner(running, f"l{number}", manifest, payload_of(size, seed + number)) for number in range(num_open)
         ]
         learners[0].start_run()
-        idle = read_cost(served.pid)
+        idle = read_cost(running.pid)
         threads = [threading.Thread(target=learner.contribute) for learner in learners]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        after = read_cost(served.pid)
+        after = read_cost(running.pid)
         for learner in learners:
             learner.close()
     assert idle is not None

@@ -69,7 +69,7 @@ class Row(NamedTuple):
         return max(self.bits_of_few, self.bits) / self.entropy if self.entropy else float("inf")
 
     @property
-    def reaches_bars(self) -> bool:
+    def meets_targets(self) -> bool:
         """Whether the codec meets its targets. Only step codecs have targets."""
         if self.name in CODEC_NAMES:
             return True
@@ -96,7 +96,7 @@ class Fragment:
         """Run the baseline: a copy into preallocated memory."""
         np.copyto(self.target, self.delta)
 
-    def copy_anew(self) -> None:
+    def copy_to_new_memory(self) -> None:
         """Copy into newly allocated memory, which costs about twice as much."""
         self.delta.copy()
 
@@ -134,8 +134,8 @@ def entropy_bits(name: str, payload: bytes, num_values: int) -> float | None:
     else:
         return None
     levels = np.rint(values / np.repeat(units, block_values)[:num_values]).astype(np.int64)
-    shares = np.unique(levels, return_counts=True)[1] / levels.size
-    return float(-(shares * np.log2(shares)).sum())
+    frequencies = np.unique(levels, return_counts=True)[1] / levels.size
+    return float(-(frequencies * np.log2(frequencies)).sum())
 
 
 def relative_error(values: Vector, decoded: Vector) -> float:
@@ -144,7 +144,7 @@ def relative_error(values: Vector, decoded: Vector) -> float:
 
 
 def show(row: Row) -> None:
-    """One line of the table."""
+    """Print one row of the table."""
     entropy, over = (f"{row.entropy:.3f}", f"{row.over_entropy:.3f}") if row.entropy else ("", "")
     print(
         f"| {row.name} | {entropy} | {row.bits_of_few:.3f} | {row.bits:.3f} | {over} | {row.error:.4f} | "
@@ -164,12 +164,12 @@ def compare(arguments: argparse.Namespace) -> bool:
         if arguments.only in name:
             row = fragment.measure(name, arguments.pairs)
             show(row)
-            is_reached &= row.reaches_bars
-    anew = speed_ratio(fragment.copy_anew, fragment.copy, num_pairs=arguments.pairs)
-    print(f"\na copy into memory of its own: {anew} of the measure, which takes {anew.reference_seconds:.4f} s")
+            is_reached &= row.meets_targets
+    allocating = speed_ratio(fragment.copy_to_new_memory, fragment.copy, num_pairs=arguments.pairs)
+    print(f"\ncopy to new memory: {allocating} of the baseline ({allocating.reference_seconds:.4f} s)")
     print(
-        f"bars for step codecs: bits {BITS_OVER_ENTROPY_MAX} of the entropy, encode {ENCODE_RATIO_MIN}, decode and add "
-        f"{DECODE_RATIO_MIN}: {'reached' if is_reached else 'missed'}"
+        f"targets for step codecs: bits {BITS_OVER_ENTROPY_MAX} of the entropy, encode {ENCODE_RATIO_MIN}, "
+        f"decode and add {DECODE_RATIO_MIN}: {'reached' if is_reached else 'missed'}"
     )
     return is_reached
 

@@ -33,7 +33,7 @@ import msgpack
 
 from benchmarks.measure.browser import open_browser, wait_for
 from benchmarks.measure.host import announce
-from benchmarks.scale.crowd import BEAT_SECONDS, Crowd, Member
+from benchmarks.scale.pool import HEARTBEAT_SECONDS, LearnerPool, SyntheticLearner
 from benchmarks.scale.processes import read_cost
 from benchmarks.scale.synthetic import make_manifest, start_run
 from isles.brokers.monitoring.history import SAMPLES_MAX
@@ -48,7 +48,7 @@ CHECK_SECONDS: Final = 0.05
 METRICS: Final = ("loss", "learning_rate", *(f"metric_{number}" for number in range(METRICS_MAX - 2)))
 
 
-class Fleet(Crowd):
+class ReportingPool(LearnerPool):
     """Learners that report metrics until their name is in `dead`."""
 
     def __init__(self, address: str, num_members: int) -> None:
@@ -58,11 +58,11 @@ class Fleet(Crowd):
 
     def run(self) -> None:
         while not self.stop.wait(CHECK_SECONDS):
-            list(self.turn(0.0))
+            list(self.poll(0.0))
 
-    def _beat(self, member: Member, now: float) -> None:  # type: ignore[override]
-        if now >= member.beat_at and member.connection.client.session and member.name not in self.dead:
-            member.beat_at = now + BEAT_SECONDS
+    def _heartbeat(self, member: SyntheticLearner, now: float) -> None:  # type: ignore[override]
+        if now >= member.heartbeat_at and member.connection.client.session and member.name not in self.dead:
+            member.heartbeat_at = now + HEARTBEAT_SECONDS
             member.steps += 1
             report = LearnerReport(device="synthetic", metrics={name: random.gauss(2, 0.1) for name in METRICS})
             member.connection.client.forget(lambda ask: isinstance(ask, Progress))
@@ -103,26 +103,28 @@ def running(*arguments: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def start_fleet(stack: ExitStack, store: Path, num_learners: int) -> Fleet:
+def start_pool(stack: ExitStack, store: Path, num_learners: int) -> ReportingPool:
     deadline = time.monotonic() + START_SECONDS
     while not (store / "address").exists() and time.monotonic() < deadline:
         time.sleep(CHECK_SECONDS)
-    fleet = stack.enter_context(closing(Fleet((store / "address").read_text(encoding="ascii").strip(), num_learners)))
-    fleet.join(START_SECONDS)
-    start_run(fleet, make_manifest(65_536, 4), seed=1, quorum=1)
-    thread = threading.Thread(target=fleet.run)
+    pool = stack.enter_context(
+        closing(ReportingPool((store / "address").read_text(encoding="ascii").strip(), num_learners))
+    )
+    pool.join(START_SECONDS)
+    start_run(pool, make_manifest(65_536, 4), seed=1, quorum=1)
+    thread = threading.Thread(target=pool.run)
     thread.start()
     stack.callback(thread.join, START_SECONDS)
-    stack.callback(fleet.stop.set)
-    return fleet
+    stack.callback(pool.stop.set)
+    return pool
 
 
-def measure_page(url: str, fleet: Fleet, repeats: int) -> None:
+def measure_page(url: str, pool: ReportingPool, repeats: int) -> None:
     listed, drawn, noticed = [], [], []
     with open_browser() as browser:
         browser.get(url)
         wait_for(browser, "[data-learner]")  # the dashboard has read the history
-        for member in fleet.members[:repeats]:
+        for member in pool.members[:repeats]:
             browser.get("about:blank")
             browser.execute_cdp_cmd("Network.clearBrowserCache", {})
             began = time.monotonic()
@@ -132,9 +134,9 @@ def measure_page(url: str, fleet: Fleet, repeats: int) -> None:
             wait_for(browser, "#loss-charts .card:last-child .js-line", every_seconds=CHECK_SECONDS)
             drawn.append(time.monotonic() - began)
             time.sleep(2 + random.random())  # lets the other charts finish, and varies the phase of the polls
-            fleet.dead.add(member.name)
+            pool.dead.add(member.name)
             wait_for(browser, f'[data-learner="{member.name}"]', "silent", every_seconds=CHECK_SECONDS)
-            noticed.append(fleet.clock.now() - (member.beat_at - BEAT_SECONDS))
+            noticed.append(pool.clock.now() - (member.heartbeat_at - HEARTBEAT_SECONDS))
     print(f"{'seconds':<30}{'median':>8}{'worst':>8}{'target':>8}")
     for name, values, target in (
         ("page load: learners", listed, 2),
@@ -146,7 +148,7 @@ def measure_page(url: str, fleet: Fleet, repeats: int) -> None:
 
 async def view(url: str, num_viewers: int, seconds: float) -> None:
     """Poll the state, and the history every fourth time. Only one viewer decodes the replies, to spare the CPU."""
-    deadline, revision, turn = time.monotonic() + seconds, 0, 0
+    deadline, revision, num_polls = time.monotonic() + seconds, 0, 0
     async with aiohttp.ClientSession(url, raise_for_status=True) as session:
 
         async def fetch(path: str) -> None:
@@ -155,8 +157,8 @@ async def view(url: str, num_viewers: int, seconds: float) -> None:
 
         while time.monotonic() < deadline:
             async with session.get(f"api/state?after={revision}") as response:
-                revision, turn = (await response.json())["revision"], turn + 1
-            paths = ["api/state"] * (num_viewers - 1) + ["api/history"] * (num_viewers if turn % 4 == 0 else 0)
+                revision, num_polls = (await response.json())["revision"], num_polls + 1
+            paths = ["api/state"] * (num_viewers - 1) + ["api/history"] * (num_viewers if num_polls % 4 == 0 else 0)
             await asyncio.gather(*map(fetch, paths))
 
 
@@ -164,14 +166,14 @@ def measure_viewers(url: str, pids: Sequence[int], num_viewers: int, seconds: fl
     def cpu_seconds() -> list[float]:
         return [cost.cpu_seconds for cost in map(read_cost, pids) if cost]
 
-    shares = []
+    cores = []
     for count in (1, num_viewers):
         before, began = cpu_seconds(), time.monotonic()
         asyncio.run(view(url, count, seconds))
         elapsed = time.monotonic() - began
-        shares.append([(new - old) / elapsed for old, new in zip(before, cpu_seconds(), strict=True)])
-    print(f"\n{'share of a core, by viewers':<30}{1:>8}{num_viewers:>8}{'ratio':>8}")
-    for name, one, many in zip(("broker", "dashboard"), *shares, strict=True):
+        cores.append([(new - old) / elapsed for old, new in zip(before, cpu_seconds(), strict=True)])
+    print(f"\n{'cores, by viewers':<30}{1:>8}{num_viewers:>8}{'ratio':>8}")
+    for name, one, many in zip(("broker", "dashboard"), *cores, strict=True):
         print(f"{name:<30}{one:>8.3f}{many:>8.3f}{many / one if one else float('nan'):>8.2f}")
 
 
@@ -187,11 +189,11 @@ def main() -> None:
         store = Path(scratch, "store")
         store_a_week(store, arguments.learners)
         broker = stack.enter_context(running("broker", f"--store={store}", "--port=0", f"--log-file={scratch}/log"))
-        fleet = start_fleet(stack, store, arguments.learners)
-        dashboard = stack.enter_context(running("dashboard", f"--broker={fleet.address}", "--port=0"))
+        pool = start_pool(stack, store, arguments.learners)
+        dashboard = stack.enter_context(running("dashboard", f"--broker={pool.address}", "--port=0"))
         assert dashboard.stdout is not None
         url = dashboard.stdout.readline().split()[-1]
-        measure_page(url, fleet, arguments.repeats)
+        measure_page(url, pool, arguments.repeats)
         measure_viewers(url, (broker.pid, dashboard.pid), arguments.viewers, arguments.seconds)
 
 

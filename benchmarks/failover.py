@@ -4,7 +4,7 @@
 
 failover  seconds from a signal to the active broker until the standby has accepted a contribution that a connected
           learner offered at that moment
-uploads   encrypted contributions, from OFFER to ACCEPTED, in turns to a shared and an embedded store
+uploads   encrypted contributions, from OFFER to ACCEPTED, alternately to a shared and an embedded store
 
 PostgreSQL and SeaweedFS must be installed. They run on this machine and share its cores and disk with the brokers,
 which use default settings. Exits with 0 if both targets are met, otherwise 1. --short is a smoke test.
@@ -27,7 +27,7 @@ from typing import Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from benchmarks.broker import MIB, SHARE_MIN, Learner, Served, broker, manifest_of, payload_of
+from benchmarks.broker import MIB, RATIO_MIN, Learner, RunningBroker, broker, manifest_of, payload_of
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import speed_ratio
 from isles.ops.admin.key_dir import KeyFolder
@@ -38,10 +38,10 @@ FAILOVER_SECONDS_MAX: Final = 10.0
 FAULTS: Final = {"stopped": signal.SIGTERM, "killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 
 
-def start(pair: BrokerPair) -> Served:
+def start(pair: BrokerPair) -> RunningBroker:
     for name in "ab":
         pair.start_broker(name)
-    return Served(pair.address, KeyFolder(pair.keys.path, pair.index), pair.brokers["a"].pid, pair.folder)
+    return RunningBroker(pair.address, KeyFolder(pair.keys.path, pair.index), pair.brokers["a"].pid, pair.folder)
 
 
 def measure_failover(pair: BrokerPair, repeats: int) -> bool:
@@ -72,9 +72,9 @@ def measure_uploads(pair: BrokerPair, mebibytes: int, num_learners: int, num_pai
     manifest = manifest_of(size, num_pairs + 1)
     with ExitStack() as stack, ThreadPoolExecutor(num_learners) as pool:
 
-        def uploads(served: Served) -> Callable[[], object]:
+        def uploads(running: RunningBroker) -> Callable[[], object]:
             learners = [
-                stack.enter_context(closing(Learner(served, f"l{number}", manifest, payload_of(size, number))))
+                stack.enter_context(closing(Learner(running, f"l{number}", manifest, payload_of(size, number))))
                 for number in range(num_learners)
             ]
             learners[0].start_run()
@@ -85,7 +85,7 @@ def measure_uploads(pair: BrokerPair, mebibytes: int, num_learners: int, num_pai
     megabytes = num_learners * size / 1e6
     speeds = f"{megabytes / ratio.seconds:>13.0f}{megabytes / ratio.reference_seconds:>15.0f}"
     print(f"{f'{mebibytes} MiB':<10}{num_learners:>9}{speeds}  {ratio}", flush=True)
-    return ratio.median >= SHARE_MIN
+    return ratio.median >= RATIO_MIN
 
 
 def main() -> int:
@@ -109,7 +109,7 @@ def main() -> int:
             for mebibytes, num_learners in loads:
                 with new_pair() as pair:
                     is_reached &= measure_uploads(pair, mebibytes, num_learners, repeats)
-    print(f"targets: {FAILOVER_SECONDS_MAX:g} s and a ratio of {SHARE_MIN}; {'reached' if is_reached else 'missed'}")
+    print(f"targets: {FAILOVER_SECONDS_MAX:g} s and a ratio of {RATIO_MIN}; {'reached' if is_reached else 'missed'}")
     return 0 if is_reached or arguments.short else 1
 
 

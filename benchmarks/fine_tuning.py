@@ -47,9 +47,14 @@ def plain_rate(options: argparse.Namespace) -> float:
 
 def worker_rate(options: argparse.Namespace) -> float:
     with tempfile.TemporaryDirectory() as folder:
-        flags = [f"--{name.replace('_', '-')}={value}" for name, value in vars(options).items() if name != "steps"]
+        flags = [
+            f"--{name.replace('_', '-')}={value}"
+            for name, value in vars(options).items()
+            if name not in ("steps", "set")
+        ]
+        flags += [f"--set={assignment}" for assignment in options.set]
         flags += [f"--tokens={options.steps * options.batch_size * options.context}", "--workers=us=1", "--device=cpu"]
-        flags += ["--no-has-evaluator", "--set=worker.threads=1", "--set=worker.log_every_seconds=0.001"]
+        flags += ["--no-evaluator", "--set=worker.threads=1", "--set=worker.log_every_seconds=0.001"]
         isles = Path(sys.executable).with_name("isles")
         subprocess.run([isles, "up", folder, *flags], check=True, stdout=subprocess.DEVNULL)
         events = map(json.loads, Path(folder, "logs", "us-0.jsonl").read_text().splitlines())
@@ -68,7 +73,8 @@ def main() -> None:
     parser.add_argument("--lora-rank", type=int, default=8)
     parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--batch-size", type=int, default=2)
-    parser.add_argument("--steps", type=int, default=40, help="steps of the worker; H is a tenth of it")
+    parser.add_argument("--steps", type=int, default=40, help="steps of the worker")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a setting")
     options = parser.parse_args()
     announce()
     torch.set_num_threads(1)

@@ -2,7 +2,7 @@
 
     .venv/bin/python -P benchmarks/goodput.py [FOLDER] [--short]
 
-FOLDER is the output of `benchmarks/campaign.py --keep FOLDER`: the same training with and without faults, and both
+FOLDER is the output of `benchmarks/faults.py --keep FOLDER`: the same training with and without faults, and both
 reports. Without FOLDER, that benchmark runs first, which takes half an hour, or two minutes as a --short smoke test.
 
 The prediction uses the fault schedule, the run's settings and the median worker restart times (separately for single
@@ -49,7 +49,7 @@ LENGTHS_TRIED = 8
 
 
 def read(folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The report of a run, and its settings."""
+    """Read a run's fault report and settings."""
     report = json.loads((folder / "chaos.json").read_text(encoding="utf-8"))
     settings = tomllib.loads((folder / "config.toml").read_text(encoding="utf-8"))
     return report, settings | {"sync": sync_of(folder)}
@@ -59,10 +59,10 @@ def sync_of(folder: Path) -> dict[str, Any]:
     """Read the sync settings from the store. The model has fixed ones, so automatic choices are averaged."""
     with open_history(folder, None, READ_TIMEOUT_SECONDS) as reader:
         sync = reader.record.sync.model_dump(mode="json")
-        recipes = [info.recipe for info in pages(reader, 0, 0) if info.recipe]
-    if intervals := [one.interval_steps for one in recipes if one.interval_steps]:
+        records = [info.recipe for info in pages(reader, 0, 0) if info.recipe]
+    if intervals := [one.interval_steps for one in records if one.interval_steps]:
         sync["interval_steps"] = round(mean(intervals))
-    if windows := [one.grace_seconds for one in recipes if AUTO_GRACE in one.features]:
+    if windows := [one.grace_seconds for one in records if AUTO_GRACE in one.features]:
         sync["grace_min_seconds"] = sync["grace_max_seconds"] = median(windows)
     return sync
 
@@ -73,7 +73,7 @@ def workers_of(settings: dict[str, Any]) -> list[str]:
 
 
 def relaunch_seconds(report: dict[str, Any], names: Sequence[str]) -> dict[str, float]:
-    """Kind of death -> median seconds from it until a process of these trains, or serves, again."""
+    """Return the median seconds until the named processes work again, by kind of kill."""
     found: dict[str, list[float]] = {"kill": [], "kill-all": []}
     for restart in report["restarts"]:
         deaths = [
@@ -103,7 +103,7 @@ def stops_of(report: dict[str, Any], workers: Sequence[str], began: float) -> tu
             before = [
                 n for n, one in enumerate(stops) if one.learner == learner and one.start <= at < one.start + one.seconds
             ]
-            if fault["kind"] == "freeze" and before:  # it was being relaunched: that takes so much longer
+            if fault["kind"] == "freeze" and before:  # a freeze extends a restart
                 one = stops[before[-1]]
                 stops[before[-1]] = Stop(learner, one.start, one.seconds + fault["seconds"], one.loses_memory)
             elif fault["kind"] == "freeze":
@@ -151,12 +151,12 @@ def scenario_of(settings: dict[str, Any], num_workers: int, seconds: float) -> S
     )
 
 
-def predict(report: dict[str, Any], settings: dict[str, Any], calm_seconds: float) -> tuple[Outcome, float]:
+def predict(report: dict[str, Any], settings: dict[str, Any], baseline_seconds: float) -> tuple[Outcome, float]:
     """Simulate the run and the time it needs for the work that takes `calm_seconds` without faults."""
     workers = workers_of(settings)
     began = min(fault["began_unix"] for fault in report["faults"]) - report["plan"]["fault"][0]["at"]
     stops, outages = stops_of(report, workers, began), broker_outages(report, began)
-    seconds = calm_seconds
+    seconds = baseline_seconds
     outcome = None
     for _ in range(LENGTHS_TRIED):
         scenario = scenario_of(settings, len(workers), seconds)
@@ -170,48 +170,48 @@ def predict(report: dict[str, Any], settings: dict[str, Any], calm_seconds: floa
             broker_outages=outages[outages[:, 0] < seconds],
         )
         outcome = GoodputSimulator(scenario, trace, "decoupled").run()
-        seconds = calm_seconds / outcome.goodput
+        seconds = baseline_seconds / outcome.goodput
     assert outcome is not None
     return outcome, seconds
 
 
 def compare(folder: Path) -> int:
-    calm, _ = read(folder / "calm")
-    disturbed, settings = read(folder / "disturbed")
+    baseline, _ = read(folder / "calm")
+    faulted, settings = read(folder / "disturbed")
     summary = json.loads((folder / "disturbed" / "summary.json").read_text(encoding="utf-8"))
-    calm_seconds = summary["tokens_merged"] / calm["goodput"]["whole"]
-    outcome, seconds = predict(disturbed, settings, calm_seconds)
-    measured = disturbed["goodput"]["whole"] / calm["goodput"]["whole"]
+    baseline_seconds = summary["tokens_merged"] / baseline["goodput"]["whole"]
+    outcome, seconds = predict(faulted, settings, baseline_seconds)
+    measured = faulted["goodput"]["whole"] / baseline["goodput"]["whole"]
     difference = 100 * (outcome.goodput - measured)
-    happened = [fault for fault in disturbed["faults"] if not fault["failure"]]
+    happened = [fault for fault in faulted["faults"] if not fault["failure"]]
     workers = workers_of(settings)
-    relaunch = relaunch_seconds(disturbed, workers)
-    print(f"{len(happened)} faults; a worker trains again {relaunch['kill']:.1f} s after its own death, "
-          f"{relaunch['kill-all']:.1f} s after that of all")  # fmt: skip
+    relaunch = relaunch_seconds(faulted, workers)
+    print(f"{len(happened)} faults; a worker trains again {relaunch['kill']:.1f} s after it is killed, "
+          f"{relaunch['kill-all']:.1f} s after all processes are killed")  # fmt: skip
     print(f"{'':<28}{'predicted':>12}{'measured':>12}")
-    print(f"{'goodput, share of the calm':<28}{outcome.goodput:>12.3f}{measured:>12.3f}")
+    print(f"{'relative goodput':<28}{outcome.goodput:>12.3f}{measured:>12.3f}")
     assert outcome.rounds is not None
     participation = summary["participation_mean"] / len(workers)
     print(f"{'participation':<28}{outcome.rounds.participation:>12.3f}{participation:>12.3f}")
-    trained_seconds = summary["tokens_merged"] / disturbed["goodput"]["whole"]
+    trained_seconds = summary["tokens_merged"] / faulted["goodput"]["whole"]
     per_hour = 3600 * summary["rounds_committed"] / trained_seconds
-    print(f"{'rounds in an hour':<28}{outcome.rounds.per_hour:>12.0f}{per_hour:>12.0f}")
+    print(f"{'rounds per hour':<28}{outcome.rounds.per_hour:>12.0f}{per_hour:>12.0f}")
     print(f"{'seconds of training':<28}{seconds:>12.0f}{trained_seconds:>12.0f}")
-    print(f"{'work lost with a memory':<28}{outcome.lost:>12.4f}")
+    print(f"{'work lost in kills':<28}{outcome.lost:>12.4f}")
     print(f"predicted - measured: {difference:+.1f} points; at most {POINTS_MAX:g} are allowed")
     return 0 if abs(difference) <= POINTS_MAX else 1
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path, nargs="?", help="output folder of campaign.py; if omitted, run it first")
-    parser.add_argument("--short", action="store_true", help="smoke test: a short campaign")
+    parser.add_argument("folder", type=Path, nargs="?", help="output folder of faults.py; if omitted, run it first")
+    parser.add_argument("--short", action="store_true", help="smoke test: a short run")
     arguments = parser.parse_args()
     announce()
     if arguments.folder is not None:
         return compare(arguments.folder)
     with tempfile.TemporaryDirectory() as temporary:
-        command = [sys.executable, "-P", str(Path(__file__).with_name("campaign.py")), "--keep", temporary]
+        command = [sys.executable, "-P", str(Path(__file__).with_name("faults.py")), "--keep", temporary]
         subprocess.run([*command, *(["--short"] if arguments.short else [])], check=False)
         code = compare(Path(temporary))
         return 0 if arguments.short else code

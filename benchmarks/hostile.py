@@ -10,15 +10,15 @@ One learner trains normally but submits:
     scaled x100          its delta times 100
     not finite           NaN
     random               noise with the same norm
-    claims               its delta, reported as 10^12 tokens
-    flipped and claims   its negated delta, reported as 10^12 tokens
+    false tokens         its delta, reported as 10^12 tokens
+    false and flipped    its negated delta, reported as 10^12 tokens
     frequent             its negated delta, as often as it can
 
 or, with the largest norm and weight that pass the default screening and eight times its tokens:
 
-    boldest              partly opposed noise
+    opposed noise        partly opposed noise
     concentrated         a change of one value per tensor, always the same
-    undoing              a step back toward the initial parameters
+    reverting            a step back toward the initial parameters
 
 The metric is the final validation loss of the global parameters in nats per byte, compared with that of eight honest
 learners under the first defence. All rows have the same initial parameters, data and budget, which false tokens use up.
@@ -47,7 +47,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.cases import EVEN, TASK
-from benchmarks.convergence.world import Learner, Open, World
+from benchmarks.convergence.simulator import Learner, Open, Simulator
 from benchmarks.measure.host import announce
 from isles.outer.merge.numpy_backend import screen_payload
 from isles.outer.merge.rules import l2_norm
@@ -82,7 +82,7 @@ LOSS_RATIO_MAX: Final = 1.05
 NUM_LEARNERS: Final = 8
 HOSTILE: Final = "l3"
 """The malicious learner, which is neither the fastest nor the slowest."""
-CLAIMED_TOKENS: Final = 10**12
+FALSE_TOKENS: Final = 10**12
 BEGUN_UNIX: Final = 1e9
 SHORT_TASK: Final = {"layers": 1, "width": 32, "context": 32, "batch_size": 2, "validation_windows": 16}
 
@@ -93,12 +93,12 @@ DEFENCES: Final = {
     "none": Limits(0.0, 0.0, 0.0, 0.0, 1.0),
 }
 """Name -> screening limits. `bounded` adds `sync.bounded_influence`."""
-SIMPLE: Final = ("sign-flipped", "scaled x100", "not finite", "random", "claims", "flipped and claims", "frequent")
-CAREFUL: Final = ("boldest", "concentrated", "undoing")
+SIMPLE: Final = ("sign-flipped", "scaled x100", "not finite", "random", "false tokens", "false and flipped", "frequent")
+WITHIN_LIMITS: Final = ("opposed noise", "concentrated", "reverting")
 HARMLESS: Final = ("honest", "absent")
 
 
-class HostileWorld(World):
+class HostileSimulator(Simulator):
     """A simulation with one malicious learner and an outer that screens contributions."""
 
     def __init__(self, task: Task, *, attack: str, defence: str, num_steps: int, seed: int, spread: float) -> None:
@@ -127,60 +127,62 @@ class HostileWorld(World):
 
     # ------------------------------------------------------------------------------------------------------ a learner
 
-    def on_step(self, now: float, learner: Learner, life: int) -> None:
+    def on_step(self, now: float, learner: Learner, incarnation: int) -> None:
         if learner.name == HOSTILE and self.attack == "frequent":
-            learner.cues.update(self.fragments)
-        super().on_step(now, learner, life)
+            learner.requested.update(self.fragments)
+        super().on_step(now, learner, incarnation)
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         """Return the contribution as the outer receives it. The attacker's local state stays honest."""
         honest = super().contribute(learner, fragment)
-        books = honest.contribution
-        self.true_tokens[books.id] = books.tokens
+        metadata = honest.contribution
+        self.true_tokens[metadata.id] = metadata.tokens
         if learner.name != HOSTILE or self.attack in HARMLESS:
             return honest
         if self.attack == "not finite":
-            self.forged[books.id] = not_finite(books.codec, honest.decoded.size)
+            self.forged[metadata.id] = not_finite(metadata.codec, honest.decoded.size)
             return honest
         delta = self.attacked(honest.decoded, fragment)
-        if self.attack in CAREFUL:
+        if self.attack in WITHIN_LIMITS:
             delta = with_norm(delta, GROWTH_MAX * DEFAULT_LIMITS.clip_factor * l2_norm(honest.decoded))
-            books = books.changed(steps=16 * books.steps, tokens=8 * books.tokens, seconds=8 * books.seconds)
-        if "claims" in self.attack:
-            books = books.changed(tokens=CLAIMED_TOKENS)
-        payload = self.forged[books.id] = encode(books.codec, delta)
-        return Open(books, decode(payload, num_values=delta.size))
+            metadata = metadata.changed(
+                steps=16 * metadata.steps, tokens=8 * metadata.tokens, seconds=8 * metadata.seconds
+            )
+        if "false" in self.attack:
+            metadata = metadata.changed(tokens=FALSE_TOKENS)
+        payload = self.forged[metadata.id] = encode(metadata.codec, delta)
+        return Open(metadata, decode(payload, num_values=delta.size))
 
     def attacked(self, delta: Vector, fragment: int) -> Vector:
         match self.attack:
-            case "sign-flipped" | "flipped and claims" | "frequent":
+            case "sign-flipped" | "false and flipped" | "frequent":
                 return -delta
             case "scaled x100":
                 return delta * np.float32(100)
             case "random":
                 return self.noise_like(delta)
-            case "boldest":
+            case "opposed noise":
                 return self.noise_like(delta) - np.float32(0.2) * delta
             case "concentrated":
                 spikes = np.zeros_like(delta)
                 spikes[[one.start for one in self.manifest.slices(fragment)]] = 1
                 return spikes
-            case "undoing":
+            case "reverting":
                 return self.states[fragment].parameters - self.initial[fragment]
         return delta
 
     def noise_like(self, delta: Vector) -> Vector:
-        """Noise of the same L2 norm."""
+        """Return noise with the same L2 norm."""
         return with_norm(self.noise.standard_normal(delta.size).astype(np.float32), l2_norm(delta))
 
     def discard(self, learner: Learner, fragment: int) -> None:
         """Reset a learner to the latest version after a rejection, as the protocol requires."""
         learner.opened.pop(fragment, None)
         version, values, _ = learner.arrived.pop(fragment, (learner.bases[fragment], None, False))
-        account = learner.accounts[fragment]
+        pending = learner.deltas[fragment]
         if values is not None:
-            account.advance(version, values)
-        learner.theta[fragment][:] = account.reset().values
+            pending.advance(version, values)
+        learner.theta[fragment][:] = pending.reset().values
         self.fleet.begin_again(learner.member)
         learner.bases[fragment], learner.steps[fragment] = version, 0
 
@@ -190,8 +192,8 @@ class HostileWorld(World):
         info = super().info_of(learner)
         if learner.name in self.dismissed:
             return info.changed(is_live=False)
-        is_liar = learner.name == HOSTILE and "claims" in self.attack
-        return info.changed(tokens_per_second=float(CLAIMED_TOKENS)) if is_liar else info
+        overstates = learner.name == HOSTILE and "false" in self.attack
+        return info.changed(tokens_per_second=float(FALSE_TOKENS)) if overstates else info
 
     def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:
         one, unix = self.rounds[fragment], BEGUN_UNIX + now
@@ -202,8 +204,8 @@ class HostileWorld(World):
             candidates = [known for known in candidates if known.contribution.id not in decision.faults]
         one.merge_at = None
         if candidates:
-            conduct = next_screening_stats(past, candidates, decision, version=one.version + 1, unix=unix)
-            decision = replace(decision, conduct=conduct)
+            stats = next_screening_stats(past, candidates, decision, version=one.version + 1, unix=unix)
+            decision = replace(decision, conduct=stats)
             if self.sync.bounded_influence:
                 head = VersionInfo(
                     fragment=fragment,
@@ -225,14 +227,14 @@ class HostileWorld(World):
         known, slices = by_name(list(map(self.info_of, self.learners))), self.manifest.slices(fragment)
         candidates, failed = [], []
         for opened in sorted(self.rounds[fragment].pending.values(), key=lambda opened: opened.contribution.id):
-            books = opened.contribution
-            forged = self.forged.pop(books.id, None)
-            if forged and screen_payload(books, forged, slices=slices, sync=self.sync).reason:
-                failed.append(books.id)
+            metadata = opened.contribution
+            forged = self.forged.pop(metadata.id, None)
+            if forged and screen_payload(metadata, forged, slices=slices, sync=self.sync).reason:
+                failed.append(metadata.id)
             else:
                 direction = sketch(opened.decoded) if self.limits.opposition_max < 1 else b""
-                weight = token_weight(books, known.get(books.id.learner))
-                candidates.append(Candidate(books, weight, l2_norm(opened.decoded), direction))
+                weight = token_weight(metadata, known.get(metadata.id.learner))
+                candidates.append(Candidate(metadata, weight, l2_norm(opened.decoded), direction))
         self.reject(fragment, failed)
         return candidates
 
@@ -269,15 +271,15 @@ def measure(attack: str, defence: str, task: Task, arguments: argparse.Namespace
     clipped: Counter[str] = Counter()
     rejected: Counter[str] = Counter()
     for seed in range(1, arguments.seeds + 1):
-        world = HostileWorld(
+        simulator = HostileSimulator(
             task, attack=attack, defence=defence, num_steps=arguments.steps, seed=seed, spread=arguments.spread
         )
         try:
-            losses.append(world.run())
+            losses.append(simulator.run())
         except (NonFiniteError, RangeError):
             losses.append(math.inf)
-        clipped += world.clipped
-        rejected += world.rejected
+        clipped += simulator.clipped
+        rejected += simulator.rejected
     hostile = [0 if attack in HARMLESS else total[HOSTILE] for total in (clipped, rejected)]
     others = [clipped.total() - hostile[0], rejected.total() - hostile[1]]
     each, seconds = " ".join(f"{loss:.3f}" for loss in losses), time.process_time() - begun
@@ -302,19 +304,23 @@ def main() -> int:
     print(f"{NUM_LEARNERS} learners, {arguments.steps} inner steps, seeds 1..{arguments.seeds}\n")
     print("| one of eight is | defence | loss | change | each seed | clipped, rejected | of the others | CPU seconds |")
     print("|---" * 8 + "|")
-    attacks = [name for name in ("absent", *SIMPLE, *CAREFUL) if any(text in name for text in arguments.only or [""])]
-    honest_loss, is_kept = 0.0, True
+    attacks = [
+        name for name in ("absent", *SIMPLE, *WITHIN_LIMITS) if any(text in name for text in arguments.only or [""])
+    ]
+    honest_loss, is_met = 0.0, True
     for attack in ("honest", *attacks):
         for defence in arguments.defence or ("default", "bounded"):
             loss, is_untouched, cells = measure(attack, defence, task, arguments)
             honest_loss = honest_loss or loss
             print(f"| {attack} | {defence} | {loss:.3f} | {loss / honest_loss - 1:+.1%} | {cells} |", flush=True)
             if defence == "bounded":
-                is_kept &= is_untouched and loss <= LOSS_RATIO_MAX * honest_loss
-            elif defence == "default" and attack not in CAREFUL:
-                is_kept &= is_untouched
-    print(f"\nnothing honest touched, and bounded attacks within {LOSS_RATIO_MAX - 1:.0%}: {is_kept}")
-    return 0 if is_kept or arguments.short else 1
+                is_met &= is_untouched and loss <= LOSS_RATIO_MAX * honest_loss
+            elif defence == "default" and attack not in WITHIN_LIMITS:
+                is_met &= is_untouched
+    print(
+        f"\nno honest contribution clipped or rejected, and bounded attacks within {LOSS_RATIO_MAX - 1:.0%}: {is_met}"
+    )
+    return 0 if is_met or arguments.short else 1
 
 
 if __name__ == "__main__":

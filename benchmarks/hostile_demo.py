@@ -69,8 +69,8 @@ MERGED: Final = frozenset({"sign-flipped", "random"})
 LOSS_RATIO_MAX: Final = 1.03
 
 WORKERS: Final = "us=4,eu=3"
-EIGHTH: Final = "eu-3"
-EIGHTH_REGION: Final = "eu"
+EXTERNAL_ID: Final = "eu-3"
+EXTERNAL_REGION: Final = "eu"
 NUM_WORKERS: Final = 8
 
 SHORT_WORKERS: Final = "us=2,eu=2"
@@ -82,7 +82,7 @@ SHORT: Final = (
 )  # fmt: skip
 SHORT_TOKENS: Final = 40_000
 
-AGAIN_SECONDS: Final = 30.0
+RESTART_SECONDS: Final = 30.0
 """Delay before the attacker restarts, equal to the longest restart backoff of `isles up`."""
 POLL_SECONDS: Final = 0.1
 STOP_SECONDS: Final = 10.0
@@ -94,13 +94,13 @@ REASONS: Final = {
     "reported tokens": "claim",
     "not finite": "finite",
 }
-"""Words of a rejection's reason -> its kind."""
+"""Text in a rejection reason -> its kind."""
 
 
-# --------------------------------------------------------------------------------------------- the eighth's own process
+# --------------------------------------------------------------------------------------------- the attacker's process
 
 
-class Liar:
+class Attacker:
     """Replaces the `CommThread`'s codec calls to send forged deltas while the learner subtracts the honest ones."""
 
     def __init__(self, attack: str, seed: int) -> None:
@@ -111,15 +111,15 @@ class Liar:
         self._honest: dict[str, bytes] = {}
         """Digest of a payload that was sent -> the honest one."""
 
-    def encode_delta(self, order: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
+    def encode_delta(self, command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
         """Encode a forged delta. Has the signature of the encoder in `isles.workers.comm.delta_encoding`."""
         import torch
 
         from isles.workers.comm.delta_encoding import Encoded, encode_delta
         from isles.workers.sync.delta import PendingDelta
 
-        unmerged = order.delta.contribution(order.theta)  # before `order.theta` is overwritten with it
-        honest = encode_delta(order, flat, sync)
+        unmerged = command.delta.contribution(command.theta)  # before `command.theta` is overwritten with it
+        honest = encode_delta(command, flat, sync)
         if honest is None or self._attack == HONEST:
             return honest
         sent: Encoded | None
@@ -131,9 +131,11 @@ class Liar:
             blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
             sent = Encoded(honest.contribution.model_copy(update={"blob": blob}), payload)
         else:
-            lie = self._spoiled(unmerged)
-            sent = encode_delta(replace(order, delta=PendingDelta(lie), theta=torch.zeros_like(lie)), flat, sync)
-        assert sent is not None, "what is not zero cannot be made zero by any of these"
+            forged = self._forge(unmerged)
+            sent = encode_delta(
+                replace(command, delta=PendingDelta(forged), theta=torch.zeros_like(forged)), flat, sync
+            )
+        assert sent is not None, "no attack turns a non-zero delta into zero"
         self._honest[digest_of(sent.payload)] = honest.payload
         return sent
 
@@ -152,7 +154,7 @@ class Liar:
         ):
             yield
 
-    def _spoiled(self, unmerged: torch.Tensor) -> torch.Tensor:
+    def _forge(self, unmerged: torch.Tensor) -> torch.Tensor:
         """Return the forged delta, float32 [num_values]."""
         import torch
 
@@ -166,11 +168,15 @@ class Liar:
         return noise * length
 
 
+Liar = Attacker
+"""Deprecated alias."""
+
+
 def work(attack: str, seed: int, words: list[str]) -> int:
     """Run a worker that performs `attack`. `words` are the arguments of `isles worker`."""
     from isles.ops.cli.main import run
 
-    with Liar(attack, seed).installed():
+    with Attacker(attack, seed).installed():
         return run(words)
 
 
@@ -185,9 +191,9 @@ class Outcome:
     tokens: dict[str, float]
     """Learner -> merged tokens, mean over the fragments."""
     rejected: Counter[str] = field(default_factory=Counter)
-    """Kind -> contributions of the eighth."""
+    """Rejected contributions of the external worker, by kind."""
     num_clipped: int = 0
-    """Contributions of the eighth."""
+    """Clipped contributions of the external worker."""
     num_others_rejected: int = 0
     is_quarantined: bool = False
     num_starts: int = 0
@@ -198,26 +204,27 @@ class Outcome:
         return float(self.summary["val_loss_last"])
 
 
-class Eighth:
+class ExternalWorker:
     """The eighth worker's process, which runs outside `isles up` and is restarted when it exits."""
 
     def __init__(self, folder: RunFolder, attack: str, seed: int) -> None:
         own = [
             "worker", "--config", str(folder.config), "--key", str(client_file(folder.keys, "worker")),
-            "--id", EIGHTH, "--region", EIGHTH_REGION, "--log-file", str(folder.log(EIGHTH)), "--exit-with-parent",
+            "--id", EXTERNAL_ID, "--region", EXTERNAL_REGION, "--log-file", str(folder.log(EXTERNAL_ID)),
+            "--exit-with-parent",
         ]  # fmt: skip
         self._command = [sys.executable, "-P", __file__, "--as-worker", attack, "--seed", str(seed), *own]
-        self._output = folder.errors(EIGHTH)
+        self._output = folder.errors(EXTERNAL_ID)
         self._process: subprocess.Popen[bytes] | None = None
         self._start_at: float | None = 0.0
 
-    def look(self, now: float) -> None:
-        """Starts it, if it is due."""
+    def poll(self, now: float) -> None:
+        """Start or restart the process if that is due."""
         if self._process is not None and (code := self._process.poll()) is not None:
             self._process = None
-            self._start_at = None if code == 0 else now + AGAIN_SECONDS
+            self._start_at = None if code == 0 else now + RESTART_SECONDS
             if code not in (0, QuarantinedError.exit_code):
-                print(f"the eighth worker ended with {code}: see {self._output}", file=sys.stderr)
+                print(f"the eighth worker exited with {code}: see {self._output}", file=sys.stderr)
         if self._process is None and self._start_at is not None and now >= self._start_at:
             with self._output.open("ab") as output:
                 self._process = subprocess.Popen(
@@ -250,13 +257,13 @@ def outcome(attack: str, path: Path, arguments: argparse.Namespace) -> Outcome:
 def budget(attack: str, arguments: argparse.Namespace) -> int:
     """Return the budget in merged tokens that gives equal honest work."""
     num_workers = SHORT_NUM_WORKERS if arguments.short else NUM_WORKERS
-    share = num_workers / (num_workers - 1) if attack in MERGED else 1.0
+    factor = num_workers / (num_workers - 1) if attack in MERGED else 1.0
     tokens: int = arguments.tokens
-    return round(tokens * share)
+    return round(tokens * factor)
 
 
 def train(attack: str, folder: RunFolder, arguments: argparse.Namespace) -> None:
-    """One run, from the start of its processes to their end."""
+    """Start the processes of one run, and wait until they end."""
     assignments = SHORT if arguments.short else ()
     command = isles_command(
         "up", "--run-dir", str(folder.path), "--workers", SHORT_WORKERS if arguments.short else WORKERS,
@@ -265,18 +272,18 @@ def train(attack: str, folder: RunFolder, arguments: argparse.Namespace) -> None
         *(part for assignment in (*assignments, *arguments.set) for part in ("--set", assignment)), "--json",
     )  # fmt: skip
     environment = child_environment(NUM_WORKERS)  # sized for all eight workers
-    eighth = Eighth(folder, attack, arguments.seed)
+    external = ExternalWorker(folder, attack, arguments.seed)
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment) as up:
         try:
-            _watch(up, folder, None if attack == ABSENT else eighth)
+            _watch(up, folder, None if attack == ABSENT else external)
         finally:
-            eighth.close()
+            external.close()
             up.terminate()
     if up.returncode != 0:
         raise SystemExit(f"{' '.join(command)} ended with {up.returncode}")
 
 
-def _watch(up: subprocess.Popen[bytes], folder: RunFolder, eighth: Eighth | None) -> None:
+def _watch(up: subprocess.Popen[bytes], folder: RunFolder, external: ExternalWorker | None) -> None:
     """Start the eighth worker with the others and wait for the run to end."""
     log, is_begun = LogReader(folder.log("up")), False
     deadline = time.monotonic() + RUN_SECONDS_MAX
@@ -285,38 +292,38 @@ def _watch(up: subprocess.Popen[bytes], folder: RunFolder, eighth: Eighth | None
             raise SystemExit(f"the run of {folder.path} did not end within {RUN_SECONDS_MAX:g} s")
         started = (line.get("child") for line in log.read() if line["event"] == "child.started")
         is_begun = is_begun or "us-0" in started
-        if eighth is not None and is_begun:
-            eighth.look(time.monotonic())
+        if external is not None and is_begun:
+            external.poll(time.monotonic())
         time.sleep(POLL_SECONDS)
 
 
 def read_outcome(folder: RunFolder) -> Outcome:
-    starts = (line for line in LogReader(folder.log(EIGHTH)).read() if line["event"] == "process.started")
+    starts = (line for line in LogReader(folder.log(EXTERNAL_ID)).read() if line["event"] == "process.started")
     found = Outcome(folder.read_summary() or {}, merged_tokens(folder.store), num_starts=sum(1 for _ in starts))
     for line in LogReader(folder.log("broker")).read():
         if line["event"] == "contribution.rejected":
-            if line["learner"] == EIGHTH:
+            if line["learner"] == EXTERNAL_ID:
                 found.rejected[kind_of(str(line["reason"]))] += 1
             else:
                 found.num_others_rejected += 1
-        found.is_quarantined |= line["event"] == "learner.quarantined" and line["learner"] == EIGHTH
+        found.is_quarantined |= line["event"] == "learner.quarantined" and line["learner"] == EXTERNAL_ID
     clipped = (line for line in LogReader(folder.log("outer")).read() if line["event"] == "contribution.clipped")
-    found.num_clipped = sum(line["learner"] == EIGHTH for line in clipped)
+    found.num_clipped = sum(line["learner"] == EXTERNAL_ID for line in clipped)
     return found
 
 
 def merged_tokens(store: Path) -> dict[str, float]:
-    """Learner -> merged tokens, mean over the fragments, from the recipes of all versions."""
-    tape = StoreHistoryReader(store)
+    """Return each learner's merged tokens from the merge records, averaged over the fragments."""
+    history = StoreHistoryReader(store)
     try:
-        fragments = [head.fragment for head in tape.heads()]
+        fragments = [head.fragment for head in history.heads()]
         total: Counter[str] = Counter()
         for fragment in fragments:
-            for info in pages(tape, fragment, 0):
+            for info in pages(history, fragment, 0):
                 for one in info.recipe.ingredients if info.recipe is not None else ():
                     total[one.id.learner] += one.tokens
     finally:
-        tape.close()
+        history.close()
     return {learner: tokens / len(fragments) for learner, tokens in total.items()}
 
 
@@ -328,7 +335,7 @@ def kind_of(reason: str) -> str:
 # ------------------------------------------------------------------------------------------------------------ the table
 
 HEADING: Final = """
-| the eighth | loss | beside eight | beside seven | merged tokens, of the others | rejected of it | clipped | rejected of others | seconds |
+| attack | loss | against 8 honest | against 7 honest | merged tokens, honest | attacker rejected | clipped | honest rejected | seconds |
 |---|---|---|---|---|---|---|---|---|"""  # noqa: E501
 
 
@@ -336,7 +343,7 @@ def show(attack: str, found: Outcome, references: Mapping[str, Outcome]) -> None
     changes = [f"{found.loss / references[name].loss - 1:+.1%}" if name in references else "" for name in REFERENCES]
     kinds = ", ".join(f"{kind} {count}" for kind, count in sorted(found.rejected.items())) or "0"
     kinds += f"; quarantined, started {found.num_starts} times" if found.is_quarantined else ""
-    others = sum(tokens for learner, tokens in found.tokens.items() if learner != EIGHTH)
+    others = sum(tokens for learner, tokens in found.tokens.items() if learner != EXTERNAL_ID)
     participants = found.summary["participation_mean"]
     print(
         f"| {attack} | {found.loss:.4f} | {' | '.join(changes)} | {found.summary['tokens_merged']:,}, {others:,.0f} "
@@ -378,7 +385,7 @@ def main() -> int:
         return work(arguments.as_worker, arguments.seed, arguments.words)
     announce()
     print(HEADING, flush=True)
-    is_kept = True
+    is_met = True
     references: dict[str, Outcome] = {}
     with scratch(arguments.keep) as folder:
         for attack in (*REFERENCES, *(name for name in ATTACKS if arguments.only in name)):
@@ -387,9 +394,9 @@ def main() -> int:
             if attack in REFERENCES:
                 references[attack] = found
             is_near = attack in REFERENCES or found.loss <= LOSS_RATIO_MAX * references[HONEST].loss
-            is_kept &= is_near and not found.num_others_rejected
-    print(f"\nall within {LOSS_RATIO_MAX - 1:.0%}, and nothing of the others rejected: {is_kept}")
-    return 0 if is_kept or arguments.short else 1
+            is_met &= is_near and not found.num_others_rejected
+    print(f"\nall within {LOSS_RATIO_MAX - 1:.0%}, and nothing of the others rejected: {is_met}")
+    return 0 if is_met or arguments.short else 1
 
 
 if __name__ == "__main__":

@@ -1,183 +1,147 @@
-"""Compare the codec and the outer's merge path with those of release 2d94610, with default settings.
+"""Measure the codec and the outer's merge path on one core and on two, with `step1.5` and `rda`.
 
     .venv/bin/python -P benchmarks/kernels.py [--values 64000000] [--contributions 8] [--repeats 6] [--short]
-
-The release is read from git. It takes turns with this tree on one core and on two, on the same Gaussian values.
 
     encode delta      anchor - theta, quantise, pack and compress, as a learner does
     encode, decode    the codec alone, as for an update; decoding writes to existing memory
     decode and add    decompress, unpack and subtract from a vector, as a learner does with its merged contribution
     outer round       screen all payloads, merge them, step, encode the update and compute the digests of the commit;
-                      without network or disk. `uncached` finds no room for decoded payloads in the payload cache
+                      without network or disk. `uncached` has no space for decoded payloads in the payload cache
     encode state      fp32, as for version 0 and each of the three parts of a checkpoint
 
-Times are seconds per 10^9 values, and ratios are medians over the repeats. On a virtual machine, page faults can
-double single times, so the last column compares the best time on one core and on two. Needs Linux and two cores.
+Times are seconds per 10^9 Gaussian values, and ratios are medians over the repeats. On a virtual machine, page faults
+can double single times, so the last column compares the best time on one core and on two. Needs Linux and two cores.
 """
 
 from __future__ import annotations
 
 import argparse
-import io
 import os
 import statistics
-import subprocess
 import sys
-import tarfile
-import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
+import torch
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # for `benchmarks`; last, so that it hides no release
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
-from benchmarks.measure.host import FOLDER, announce
+from benchmarks.measure.host import announce
+from isles.outer.merge.backends import open_backend
+from isles.outer.optim.nesterov import FragmentState
+from isles.proto.codec import decode, encode, torch_codec
+from isles.proto.codec.dispatch import encode_contribution
+from isles.proto.digests import digest_of
+from isles.proto.ids import ContributionId
+from isles.proto.manifest import TensorSlice
+from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
+from isles.proto.run_record import FEATURES, SyncSettings
 
-RELEASE: Final = "2d94610"
 NUM_TENSORS: Final = 16
-ROWS: Final = (
-    "encode delta",
-    "encode",
-    "decode",
-    "decode and add",
-    "outer round",
-    "outer round uncached",
-    "outer round of one",
-    "encode state",
-    "decode state",
+SYNC: Final = SyncSettings(preset="decoupled")
+CONTRIBUTION: Final = Contribution(
+    id=ContributionId("l000", 0, "ab" * 8, 1),
+    base_version=0,
+    blob=BlobRef(digest="0" * 64, size_bytes=1),
+    codec=SYNC.codec_up,
+    tokens=1,
+    steps=1,
+    seconds=1.0,
 )
+"""Screening uses this only to name the sender of an invalid payload."""
 
 
 class Workload:
-    """One method per row, for whichever version of isles this process imports."""
+    """A fragment's state and one round's payloads."""
 
-    def __init__(self, arguments: argparse.Namespace) -> None:
-        import torch
-
-        torch.set_num_threads(1)
-        self.is_release, self.size = arguments.serve == RELEASE, arguments.values
-        self.codec, self.torch_codec = self.module("proto.codec"), self.module("proto.codec.torch_codec")
-        self.sync = self.module("proto.run_record", "proto.agreement").SyncSettings()
-        vectors = np.random.default_rng(1).standard_normal((4, self.size), np.float32)
+    def __init__(self, num_values: int, num_contributions: int) -> None:
+        vectors = np.random.default_rng(1).standard_normal((4, num_values), np.float32)
         vectors *= np.float32(1e-3)
-        self.state = self.module("outer.optim.nesterov", "outer.optimizer").FragmentState(*vectors[:3])
+        self.state = FragmentState(*vectors[:3])
         self.values, self.out = vectors[0], vectors[3]
-        self.anchor, self.theta = torch.from_numpy(self.values), torch.from_numpy(self.out)
-        deltas = (np.roll(self.out, 1001 * number) for number in range(arguments.contributions))
-        self.payloads = [self.codec.encode(self.sync.codec_up, delta) for delta in deltas]
-        self.checkpoint = b""
-        width, tensor = self.size // NUM_TENSORS, self.module("proto.manifest").TensorSlice
-        slices = [tensor(f"w{start}", start, start + width, (width,)) for start in range(0, self.size, width)]
-        backends = self.module("outer.merge.backends", "outer.tensors")
-        self.backend = (backends.TensorArithmetic if self.is_release else backends.open_backend)(slices, self.sync)
+        self.payloads = [encode(SYNC.codec_up, np.roll(self.out, 1001 * one)) for one in range(num_contributions)]
+        width = num_values // NUM_TENSORS
+        slices = [TensorSlice(f"w{start}", start, start + width, (width,)) for start in range(0, num_values, width)]
+        self.backend = open_backend(slices, SYNC)
 
-    def module(self, name: str, released: str = "") -> Any:
-        return import_module(f"isles.{released if released and self.is_release else name}")
-
-    def encode_delta(self) -> None:
-        encoding = self.module("workers.comm.delta_encoding", "workers.encoding")
-        if self.is_release:
-            fill = partial(encoding.contribution_in, self.theta, encoding.Account(self.anchor), self.theta)
-            encoding.encode_with_stats(self.sync.codec_up, self.theta, fill)
-        else:
-            encoding.encode_contribution(self.sync.codec_up, self.out, self.values)
-
-    def encode(self) -> None:
-        self.codec.encode(self.sync.codec_down, self.values)
-
-    def decode(self) -> None:
-        self.codec.decode(self.payloads[0], num_values=self.size, out=self.out)
-
-    def decode_and_add(self) -> None:
-        if self.is_release:
-            for start, part in self.torch_codec.decode_parts(self.payloads[0], num_values=self.size):
-                self.theta[start : start + part.numel()] -= part
-        else:
-            self.torch_codec.add_decoded(self.payloads[0], self.theta, sign=-1)
+    def rows(self) -> dict[str, Callable[[], object]]:
+        """Return the operation to time for each row name."""
+        payload, checkpoint = self.payloads[0], self.backend.encode_part(self.values)
+        return {
+            "encode delta": partial(encode_contribution, SYNC.codec_up, self.out, self.values),
+            "encode": partial(encode, SYNC.codec_down, self.values),
+            "decode": partial(decode, payload, num_values=self.out.size, out=self.out),
+            "decode and add": partial(torch_codec.add_decoded, payload, torch.from_numpy(self.out), sign=-1),
+            "outer round": self.outer_round,
+            "outer round uncached": partial(self.outer_round, is_cached=False),
+            "outer round of one": partial(self.outer_round, 1),
+            "encode state": partial(self.backend.encode_part, self.values),
+            "decode state": partial(self.backend.decode_part, checkpoint),
+        }
 
     def outer_round(self, count: int | None = None, *, is_cached: bool = True) -> None:
-        inputs = self.payloads[:count]
+        """Screen and merge the first `count` payloads, or all of them, and compute the new version."""
+        payloads = self.payloads[:count]
         with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:  # as in the service
-            screenings = list(pool.map(partial(self.backend.screen, None), inputs))
-        if is_cached and not self.is_release:
-            inputs = [found.decoded or payload for found, payload in zip(screenings, inputs, strict=True)]
+            screenings = list(pool.map(partial(self.backend.screen, CONTRIBUTION), payloads))
+        inputs = [
+            (found.decoded if is_cached else None) or payload
+            for found, payload in zip(screenings, payloads, strict=True)
+        ]
         del screenings
-        merge = self.backend.start_merge(self.recipe(len(inputs)), self.sync)
+        merge = self.backend.start_merge(merge_record(len(inputs)), SYNC)
         for first in range(0, len(inputs), 2):
             merge.add(*inputs[first : first + 2])
-        self.module("proto.digests").digest_of(merge.finish(self.state).update)
-
-    def outer_round_uncached(self) -> None:
-        self.outer_round(is_cached=False)
-
-    def outer_round_of_one(self) -> None:
-        self.outer_round(1)
-
-    def encode_state(self) -> None:
-        self.checkpoint = self.backend.encode_part(self.values)
-
-    def decode_state(self) -> None:
-        if not self.checkpoint:
-            self.encode_state()
-        self.backend.decode_part(self.checkpoint)
-
-    def recipe(self, count: int) -> Any:
-        messages, name = self.module("proto.messages"), self.module("proto.ids").ContributionId
-        merge_input = partial(messages.MergeInput, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=1.0)
-        return messages.MergeRecord(
-            ingredients=tuple(merge_input(id=name(f"l{number:03}", 0, "ab" * 8, 1)) for number in range(count)),
-            fraction=1.0,
-            merge_rule=self.sync.merge_rule,
-            settings_digest=self.sync.digest,
-            **({} if self.is_release else {"features": self.module("proto.run_record").FEATURES}),
-        )
+        result = merge.finish(self.state)
+        if isinstance(result, str):
+            raise SystemExit(f"the outer step failed: {result}")
+        digest_of(result.update)
 
 
-def serve(arguments: argparse.Namespace) -> None:
-    """Answer each line `METHOD CORES` with the CPU time of all threads and the wall time."""
-    workload, cores = Workload(arguments), sorted(os.sched_getaffinity(0))
-    for line in sys.stdin:
-        method, num_cores = line.split()
-        os.sched_setaffinity(0, cores[: int(num_cores)])
-        cpu, wall = time.process_time(), time.perf_counter()
-        getattr(workload, method)()
-        print(time.process_time() - cpu, time.perf_counter() - wall, flush=True)
-
-
-def start(version: str, **variables: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-P", __file__, *sys.argv[1:], "--serve", version]
-    return subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=os.environ | variables
+def merge_record(count: int) -> MergeRecord:
+    """Build the record of a full round of `count` equal contributions."""
+    merge_input = partial(MergeInput, digest="0" * 64, base_version=0, tokens=1, steps=1, weight=1.0)
+    return MergeRecord(
+        ingredients=tuple(merge_input(id=ContributionId(f"l{one:03}", 0, "ab" * 8, 1)) for one in range(count)),
+        fraction=1.0,
+        merge_rule=SYNC.merge_rule,
+        settings_digest=SYNC.digest,
+        features=FEATURES,
     )
 
 
-def measure(process: subprocess.Popen[str], row: str, num_cores: int) -> list[float]:
-    assert process.stdout is not None
-    print(row.replace(" ", "_"), num_cores, file=process.stdin, flush=True)
-    return [float(word) for word in process.stdout.readline().split()] or sys.exit(f"measuring {row!r} failed")
+def measure(call: Callable[[], object], cores: list[int]) -> tuple[float, float]:
+    """Return the CPU time of all threads and the wall time of one call on these cores."""
+    os.sched_setaffinity(0, cores)
+    cpu, wall = time.process_time(), time.perf_counter()
+    call()
+    return time.process_time() - cpu, time.perf_counter() - wall
 
 
-def compare(arguments: argparse.Namespace, release: subprocess.Popen[str], tree: subprocess.Popen[str]) -> None:
+def compare(arguments: argparse.Namespace) -> None:
+    """Print the table."""
+    cores = sorted(os.sched_getaffinity(0))
     print(f"{arguments.values} values, {arguments.contributions} contributions, {arguments.repeats} repeats\n")
-    print(
-        f"| | {RELEASE}, CPU | one core, CPU | two cores, wall | CPU ratio | two cores against one | their best times |"
-    )
-    print("|---|---|---|---|---|---|---|")
-    for row in (row for row in ROWS if arguments.only in row):
-        turns = ((release, 1), (tree, 1), (tree, 2))
+    print("| | one core, CPU | two cores, wall | two cores against one | their best times |\n|---|---|---|---|---|")
+    for name, call in Workload(arguments.values, arguments.contributions).rows().items():
+        if arguments.only not in name:
+            continue
         times = []
         for repeat in range(1 + arguments.repeats):
             order = 1 if repeat % 2 else -1  # memory that was just freed is cheaper to allocate
-            times.append([measure(process, row, cores) for process, cores in turns[::order]][::order])
-        (old, _), (cpu, wall), (_, both) = np.moveaxis(np.array(times[1:]), 0, -1) * 1e9 / arguments.values
-        cells = [f"{statistics.median(seconds):.2f}" for seconds in (old, cpu, both)]
-        cells += [f"{statistics.median(one):.2f} ({min(one):.2f}-{max(one):.2f})" for one in (old / cpu, wall / both)]
-        print(f"| {row} | {' | '.join(cells)} | {min(wall) / min(both):.2f} |", flush=True)
+            times.append([measure(call, cores[:count]) for count in (1, 2)[::order]][::order])
+        (cpu, wall), (_, both) = np.moveaxis(np.array(times[1:]), 0, -1) * 1e9 / arguments.values
+        gain = wall / both
+        print(
+            f"| {name} | {statistics.median(cpu):.2f} | {statistics.median(both):.2f} | "
+            f"{statistics.median(gain):.2f} ({min(gain):.2f}-{max(gain):.2f}) | {min(wall) / min(both):.2f} |",
+            flush=True,
+        )
 
 
 def main() -> None:
@@ -187,21 +151,13 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=6, help="measurements after one warm-up")
     parser.add_argument("--only", default="", help="select rows by name substring")
     parser.add_argument("--short", action="store_true", help="smoke test: a fragment too small for the kernels")
-    parser.add_argument("--serve", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.short:
         arguments.values, arguments.repeats = 160_000, 1
     arguments.values -= arguments.values % NUM_TENSORS
-    if arguments.serve:
-        serve(arguments)
-        return
     announce()
-    with tempfile.TemporaryDirectory() as folder:
-        with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["git", "archive", RELEASE], cwd=FOLDER))) as tar:
-            tar.extractall(Path(folder, "isles"), filter="data")
-        Path(folder, "isles", "__init__.py").touch()
-        with start(RELEASE, PYTHONPATH=folder) as release, start("tree") as tree:
-            compare(arguments, release, tree)
+    torch.set_num_threads(1)
+    compare(arguments)
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ from benchmarks.scale.processes import Watch, broker_and_outer, read_cost
 from isles.ops.launcher.child_process import child_environment
 
 COPIES: Final = {"rebase": 1, "overwrite": 2, "blend": 2, "hybrid": 2}
-"""Apply rule -> copies of the model that it may take, beside NUM_FRAGMENTS_MORE fragments."""
+"""Apply rule -> model copies that it may use, in addition to NUM_FRAGMENTS_MORE fragments."""
 NUM_FRAGMENTS_MORE: Final = 2
 NUM_FRAGMENTS: Final = 4
 INTERVAL_STEPS: Final = 12
@@ -47,7 +47,7 @@ MIB: Final = 1 << 20
 
 
 def train(arguments: argparse.Namespace) -> None:
-    """The measured process: prints its peak, and how many values the model and its largest fragment have."""
+    """Run the measured process. Print its peak memory and the sizes of the model and its largest fragment."""
     import os
 
     import torch
@@ -71,7 +71,12 @@ def train(arguments: argparse.Namespace) -> None:
             broker=arguments.broker,
             learner="one",
             sync=SyncSettings.model_validate(
-                {"apply_rule": arguments.rule, "interval_steps": INTERVAL_STEPS, "num_fragments": NUM_FRAGMENTS}
+                {
+                    "preset": arguments.preset,
+                    "apply_rule": arguments.rule,
+                    "interval_steps": INTERVAL_STEPS,
+                    "num_fragments": NUM_FRAGMENTS,
+                }
             ),
             budget=Budget(rounds=10**6),
             seed=arguments.seed,
@@ -100,13 +105,24 @@ def train(arguments: argparse.Namespace) -> None:
 
 
 def run(arguments: argparse.Namespace, rule: str, broker: str) -> dict[str, Any]:
-    command = [sys.executable, "-P", __file__, "--train", "--rule", rule, "--broker", broker]
+    command = [
+        sys.executable,
+        "-P",
+        __file__,
+        "--train",
+        "--rule",
+        rule,
+        "--broker",
+        broker,
+        "--preset",
+        arguments.preset,
+    ]
     command += ["--layers", str(arguments.layers), "--width", str(arguments.width), "--seed", str(arguments.seed)]
     result = subprocess.run(
         command, stdout=subprocess.PIPE, text=True, check=False, timeout=2 * RUN_SECONDS_MAX, env=child_environment(2)
     )
     if result.returncode != 0:
-        raise SystemExit(f"the training process ended with {result.returncode}: its own message stands above")
+        raise SystemExit(f"the training process ended with {result.returncode}; see its message above")
     found: dict[str, Any] = json.loads(result.stdout)
     return found
 
@@ -118,19 +134,19 @@ def compare(arguments: argparse.Namespace, scratch: Path) -> bool:
         f"{bare['values']} parameters in {NUM_FRAGMENTS} fragments, {copy / MIB:.0f} MiB a copy, seed {arguments.seed}"
     )
     print(f"bare: peak {bare['peak'] / MIB:.0f} MiB\n")
-    print(f"{'rule':<12}{'steps':>6}{'peak MiB':>10}{'more MiB':>10}{'copies':>8}{'bar MiB':>9}{'copies':>8}")
+    print(f"{'rule':<12}{'steps':>6}{'peak MiB':>10}{'more MiB':>10}{'copies':>8}{'max MiB':>9}{'copies':>8}")
     is_reached = True
     for rule in arguments.rules:
         with Watch() as watch, broker_and_outer(scratch / rule, watch) as broker:
             found = run(arguments, rule, broker)
         more = found["peak"] - bare["peak"]
-        bar = COPIES[rule] * copy + NUM_FRAGMENTS_MORE * 4 * found["fragment"]
+        target = COPIES[rule] * copy + NUM_FRAGMENTS_MORE * 4 * found["fragment"]
         print(
             f"{rule:<12}{found['steps']:>6}{found['peak'] / MIB:>10.0f}{more / MIB:>10.0f}{more / copy:>8.2f}"
-            f"{bar / MIB:>9.0f}{bar / copy:>8.2f}",
+            f"{target / MIB:>9.0f}{target / copy:>8.2f}",
             flush=True,
         )
-        is_reached &= more <= bar
+        is_reached &= more <= target
     print(f"\n{'reached' if is_reached else 'missed'}")
     return is_reached
 
@@ -141,6 +157,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--layers", type=int, default=57, help="square layers of the model")
     parser.add_argument("--width", type=int, default=1024, help="layer width")
     parser.add_argument("--rules", nargs="+", choices=tuple(COPIES), default=list(COPIES), help="apply rules")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--short", action="store_true", help="smoke test: a small model")
     parser.add_argument("--train", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--rule", default="", help=argparse.SUPPRESS)

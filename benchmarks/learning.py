@@ -46,7 +46,7 @@ SHORT_TASK = {"layers": 1, "width": 32, "context": 64, "batch_size": 4, "validat
 
 
 def train(workers: str, tokens: int, arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    """One run of `isles up`; returns its summary."""
+    """Run `isles up` once and return its summary."""
     task = SHORT_TASK if arguments.short else {}
     command = isles_command(
         "up", "--run-dir", str(folder), "--workers", workers, "--tokens", str(tokens), "--seed", str(arguments.seed),
@@ -76,7 +76,7 @@ def compare_losses(arguments: argparse.Namespace, scratch: Path) -> bool:
             f"{row['fraction_mean']:>10.2f}{row['wall_seconds']:>9.1f}{row['val_loss_last']:>8.4f}"
         )
     gain = rows["one worker"]["val_loss_last"] - rows["four workers"]["val_loss_last"]
-    print(f"four workers are ahead by {gain:.4f} nats per byte (bar: {LOSS_GAIN_MIN})")
+    print(f"four workers are ahead by {gain:.4f} nats per byte (target: {LOSS_GAIN_MIN})")
     return bool(gain >= LOSS_GAIN_MIN)
 
 
@@ -85,7 +85,7 @@ def compare_losses(arguments: argparse.Namespace, scratch: Path) -> bool:
 
 @contextmanager
 def broker_and_outer(folder: Path) -> Iterator[str]:
-    """A broker with an empty store and an outer, on the last core; gives the broker's address."""
+    """Run a broker with an empty store and an outer on the last core. Yield the broker's address."""
     folder.mkdir(parents=True)
     address = choose_address("")
     last_core = {max(os.sched_getaffinity(0))} if hasattr(os, "sched_getaffinity") else set()
@@ -109,7 +109,7 @@ def broker_and_outer(folder: Path) -> Iterator[str]:
 
 
 def measure(arguments: argparse.Namespace) -> None:
-    """The measured process: prints tokens per second after the warm-up, and what `step` took of it."""
+    """Run the measured process. Print its tokens per second after warm-up, and the time spent in `step`."""
     import torch
 
     from isles.proto.run_record import Budget
@@ -177,7 +177,7 @@ def compare_speeds(arguments: argparse.Namespace, scratch: Path) -> bool:
             f"{isles['blocked']:>11.2%}{isles['versions']:>10}"
         )
     ratio = statistics.median(ratios)
-    print(f"with isles the loop keeps {ratio:.3f} of its speed, median of the pairs (bar: {SPEED_RATIO_MIN})")
+    print(f"with isles the loop keeps {ratio:.3f} of its speed, median of the pairs (target: {SPEED_RATIO_MIN})")
     return ratio >= SPEED_RATIO_MIN
 
 

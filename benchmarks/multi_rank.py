@@ -70,7 +70,7 @@ def build(arguments: argparse.Namespace, form: str) -> tuple[Callable[[], None],
         optimizer,
         broker=arguments.broker,
         learner=f"{form}-{arguments.measure}",
-        sync=SyncSettings(num_fragments=NUM_FRAGMENTS, interval_steps=arguments.steps),
+        sync=SyncSettings(preset=arguments.preset, num_fragments=NUM_FRAGMENTS, interval_steps=arguments.steps),
         budget=Budget(rounds=10**6),
         checkpoint_dir=arguments.scratch / form if arguments.measure == "memory" else None,
     )
@@ -161,6 +161,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=30, help="steps per block and sync interval")
     parser.add_argument("--pairs", type=int, default=2, help="pairs of blocks")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--layers", type=int, default=16)
     parser.add_argument("--width", type=int, default=512)
     for name, kind in {"--rank": int, "--measure": str, "--broker": str, "--scratch": Path}.items():

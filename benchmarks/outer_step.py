@@ -84,14 +84,14 @@ class Fragment:
             draw((seed, 4), self._empty(), DELTA_SCALE / 10),
         )
         self._target = self._empty()
-        self._spares = np.zeros((2, self.num_values), np.float32)
+        self._buffers = np.zeros((2, self.num_values), np.float32)
 
     def _empty(self) -> Vector:
         return np.empty(self.num_values, np.float32)
 
-    def recipe(self, sync: SyncSettings) -> MergeRecord:
+    def merge_record(self, sync: SyncSettings) -> MergeRecord:
         """Build a merge record with unequal weights."""
-        ingredients = tuple(
+        inputs = tuple(
             MergeInput(
                 id=ContributionId(f"l{number:02}", 0, "ab" * 8, 1),
                 digest="0" * 64,
@@ -104,7 +104,7 @@ class Fragment:
             for number in range(len(self.deltas))
         )
         return MergeRecord(
-            ingredients=ingredients, fraction=FRACTION, merge_rule=sync.merge_rule, settings_digest=sync.digest
+            ingredients=inputs, fraction=FRACTION, merge_rule=sync.merge_rule, settings_digest=sync.digest
         )
 
     def copies_and_passes(self) -> None:
@@ -115,19 +115,19 @@ class Fragment:
             np.multiply(self._target, np.float32(1.0), out=self._target)
 
     def merge(self, sync: SyncSettings) -> Vector:
-        """The outer gradient."""
-        merge = start_merge(self.recipe(sync), self.slices, sync)
+        """Merge the deltas into the outer gradient."""
+        merge = start_merge(self.merge_record(sync), self.slices, sync)
         for start in range(0, len(self.deltas), AT_ONCE_MAX):
             merge.add(*self.deltas[start : start + AT_ONCE_MAX])
         return merge.result()
 
     def step(self, gradient: Vector, sync: SyncSettings) -> Vector:
         """Compute the desired parameter change."""
-        return take_step(self.state, gradient, self.recipe(sync), sync, self.slices, self._spares[0])[1]
+        return take_step(self.state, gradient, self.merge_record(sync), sync, self.slices, self._buffers[0])[1]
 
     def advance(self, wanted: Vector) -> None:
         """Apply a precomputed update to the parameters and residual in place. Their drift does not affect timing."""
-        advance(self.state, wanted, self._spares[1])
+        advance(self.state, wanted, self._buffers[1])
 
     def together(self, sync: SyncSettings) -> None:
         """Merge and outer step."""
@@ -135,7 +135,9 @@ class Fragment:
 
     def version(self, sync: SyncSettings) -> NewVersion:
         """Compute a complete version."""
-        return finish_version(self.state, self.merge(sync), self.recipe(sync), sync, self.slices, tuple(self._spares))
+        return finish_version(
+            self.state, self.merge(sync), self.merge_record(sync), sync, self.slices, tuple(self._buffers)
+        )
 
 
 def rows(fragment: Fragment) -> dict[str, Callable[[], object]]:
@@ -149,7 +151,7 @@ def rows(fragment: Fragment) -> dict[str, Callable[[], object]]:
     for rule, one in syncs.items():
         parts[f"merge, {rule}"] = partial(fragment.merge, one)
     parts["outer step: momentum and step"] = partial(fragment.step, gradient, sync)
-    parts["outer step: parameters, remainder"] = partial(fragment.advance, wanted)
+    parts["outer step: parameters, residual"] = partial(fragment.advance, wanted)
     for rule, one in syncs.items():
         parts[f"together, {rule}"] = partial(fragment.together, one)
     parts[f"update, encoded in {sync.codec_down}"] = partial(encode, sync.codec_down, wanted)
@@ -167,7 +169,7 @@ def compare(arguments: argparse.Namespace) -> bool:
         f"a fragment of {fragment.num_values} values, {arguments.contributions} contributions, seed {arguments.seed}; "
         f"{arguments.pairs} pairs\n"
     )
-    print(f"{'':<36}{'CPU s':>8}{'measure s':>11}  ratio: median (least-greatest)")
+    print(f"{'':<36}{'CPU s':>8}{'baseline s':>11}  ratio: median (least-greatest)")
     ratios: dict[str, Ratio] = {}
     for name, call in rows(fragment).items():
         one = ratios[name] = speed_ratio(
@@ -175,7 +177,7 @@ def compare(arguments: argparse.Namespace) -> bool:
         )
         print(f"{name:<36}{one.seconds:>8.3f}{one.reference_seconds:>11.3f}  {one}", flush=True)
     reached = [ratios[f"together, {rule}"].median >= RATIO_MIN for rule in RULES]
-    print(f"\nbar for merge and outer step together: {RATIO_MIN}; " + ", ".join(map(_verdict, RULES, reached)))
+    print(f"\ntarget for merge and outer step together: {RATIO_MIN}; " + ", ".join(map(_verdict, RULES, reached)))
     return all(reached)
 
 

@@ -3,7 +3,7 @@
     .venv/bin/python -P benchmarks/short_runs.py [--step-seconds 0.05 0.05] [--interval 48] [--runs 3]
 
 A broker, an outer and one process per learner run over loopback. The learners start together and train a tiny model
-while `has_enough` is false; a sleep stands in for the computation of a step.
+while `budget_reached` is false; a sleep stands in for the computation of a step.
 """
 
 from __future__ import annotations
@@ -51,11 +51,12 @@ def train(number: int, address: str, arguments: argparse.Namespace, barrier: Bar
     torch.set_num_threads(1)
     model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(4)))
     optimizer = torch.optim.AdamW(model.parameters())
-    sync, budget = SyncSettings(interval_steps=arguments.interval), Budget(tokens=arguments.steps)
+    sync = SyncSettings(preset=arguments.preset, interval_steps=arguments.interval)
+    budget = Budget(tokens=arguments.steps)
     seen = []
     with Learner(model, optimizer, broker=address, learner=f"l{number}", sync=sync, budget=budget) as learner:
         barrier.wait(timeout=120)
-        while not learner.has_enough:
+        while not learner.budget_reached:
             seen.append(learner.progress)
             time.sleep(arguments.step_seconds[number])
             model(torch.randn(4, 8)).square().mean().backward()
@@ -72,6 +73,7 @@ def main() -> int:
     parser.add_argument("--interval", type=int, default=48, help="the sync interval H")
     parser.add_argument("--runs", type=int, default=3, help="number of repetitions")
     parser.add_argument("--port", type=int, default=17740, help="where the benchmark's broker listens")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--short", action="store_true", help="smoke test: one run")
     arguments = parser.parse_args()
     announce()

@@ -15,7 +15,7 @@ from typing import Any, Final
 from isles.proto.run_record import SyncSettings
 
 INTERVAL_STEPS: Final = 24
-"""H of every row: the runs are short."""
+"""H of every row. It is small because the runs are short."""
 TASK: Final[Mapping[str, int | float]] = MappingProxyType(
     {
         "layers": 2,
@@ -68,14 +68,14 @@ class Case:
     spread: float = EVEN
     outage: tuple[float, float] | None = None
 
-    def sync(self, stated: Mapping[str, Any]) -> SyncSettings:
-        """The settings of the row; `stated` ones win."""
-        return SyncSettings.model_validate({"interval_steps": INTERVAL_STEPS, **FP32, **self.settings, **stated})
+    def sync(self, overrides: Mapping[str, Any]) -> SyncSettings:
+        """Return the row's settings, with `overrides` applied last."""
+        return SyncSettings.model_validate({"interval_steps": INTERVAL_STEPS, **FP32, **self.settings, **overrides})
 
-    def key(self, stated: Mapping[str, Any]) -> str:
+    def key(self, overrides: Mapping[str, Any]) -> str:
         """Return a cache key. Cases with equal keys have equal results."""
         outage = "" if self.outage is None else f", outage {self.outage[0]:g}-{self.outage[1]:g}"
-        return f"sync {self.sync(stated).digest[:16]}, spread {self.spread:g}{outage}"
+        return f"sync {self.sync(overrides).digest[:16]}, spread {self.spread:g}{outage}"
 
 
 # --------------------------------------------------------------------------------------------------------------- codecs
@@ -97,15 +97,15 @@ DOWN: Final = ("int4", "step1", "step1.5", "step2", "step2.5")
 RULES: Final = ("rda", "mean")
 
 
-def both_ways() -> Iterator[Case]:
-    """Codecs up and down, under both merge rules."""
+def codec_pairs() -> Iterator[Case]:
+    """Yield pairs of uplink and downlink codecs, under both merge rules."""
     for rule, (up, down) in product(RULES, PAIRS):
         settings = {"codec_up": up, "codec_down": down, "merge_rule": rule}
         yield Case("codecs", f"{up}/{down}, {rule}", settings, reference=f"fp32/fp32, {rule}")
 
 
-def one_way() -> Iterator[Case]:
-    """One codec at a time."""
+def single_codecs() -> Iterator[Case]:
+    """Yield cases that change the codec in one direction only."""
     for group, setting, names in (("up", "codec_up", UP), ("down", "codec_down", DOWN)):
         for name in ("fp32", *names):
             yield Case(group, f"{name} {group}", {setting: name, "merge_rule": "rda"}, reference=f"fp32 {group}")
@@ -114,7 +114,7 @@ def one_way() -> Iterator[Case]:
 # -------------------------------------------------------------------------------------------------------------- methods
 
 DECOUPLED: Final = "decoupled"
-NOBODY_WAITS: Final = MappingProxyType({"grace_max_seconds": 0.0, "has_cues": False})
+NO_WAITING: Final = MappingProxyType({"grace_max_seconds": 0.0, "sync_requests": False})
 
 
 def apply_rules() -> Iterator[Case]:
@@ -132,9 +132,9 @@ def faults() -> Iterator[Case]:
         yield Case(group, reference, settings)
         yield Case(group, f"unequal speeds, {rule}", settings, reference, spread=WIDE)
         yield Case(group, f"one dies and returns, {rule}", settings, reference, outage=OUTAGE)
-        yield Case(group, f"nobody waits, {rule}", {**settings, **NOBODY_WAITS}, reference)
-        whole = {**settings, **NOBODY_WAITS, "has_fractional_steps": False}
-        yield Case(group, f"nobody waits, whole steps, {rule}", whole, reference)
+        yield Case(group, f"no waiting, {rule}", {**settings, **NO_WAITING}, reference)
+        whole = {**settings, **NO_WAITING, "has_fractional_steps": False}
+        yield Case(group, f"no waiting, whole steps, {rule}", whole, reference)
 
 
 def merging() -> Iterator[Case]:
@@ -148,7 +148,7 @@ def merging() -> Iterator[Case]:
         "short grace, rda": {**short, "merge_rule": "rda"},
         "diloco": {"preset": "diloco"},
         "streaming": {"preset": "streaming"},
-        "streaming, exact books": {"preset": "streaming", "books": "exact"},
+        "streaming, exact accounting": {"preset": "streaming", "accounting": "exact"},
         "local-sgd": {"preset": "local-sgd"},
         "async": {"preset": "async"},
         "async, staleness 0.5": {"preset": "async", "staleness_exponent": 0.5},
@@ -161,14 +161,14 @@ def merging() -> Iterator[Case]:
     wide: dict[str, dict[str, Any]] = {
         "wide": {"preset": "local-sgd"},
         "wide, dynamic": dynamic,
-        "wide, no cues": {"preset": "local-sgd", "has_cues": False},
-        "wide, no cues, dynamic": {**dynamic, "has_cues": False},
+        "wide, no sync requests": {"preset": "local-sgd", "sync_requests": False},
+        "wide, no sync requests, dynamic": {**dynamic, "sync_requests": False},
     }
     for name, settings in wide.items():
         yield Case(group, name, settings, reference="wide", spread=WIDE)
 
 
-CASES: Final = (*both_ways(), *one_way(), *apply_rules(), *faults(), *merging())
+CASES: Final = (*codec_pairs(), *single_codecs(), *apply_rules(), *faults(), *merging())
 
 
 def chosen(only: list[str], *, is_short: bool) -> list[Case]:

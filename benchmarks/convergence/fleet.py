@@ -47,10 +47,10 @@ class Fleet:
         self.begun: dict[int, Sequence[torch.Tensor]] = {}
         """The subset of `batches` whose gradients are not yet computed."""
         for model, values, gradients in zip(self.models, self.values, self.gradients, strict=True):
-            self._settle(model, values, gradients)
+            self._move_into_row(model, values, gradients)
 
-    def _settle(self, model: torch.nn.Module, values: torch.Tensor, gradients: torch.Tensor) -> None:
-        """Moves a model's parameters into its row."""
+    def _move_into_row(self, model: torch.nn.Module, values: torch.Tensor, gradients: torch.Tensor) -> None:
+        """Move a model's parameters into its row."""
         for name, (span, shape) in self.places.items():
             parameter = model.get_parameter(name)
             values[span] = parameter.detach().reshape(-1)
@@ -58,12 +58,12 @@ class Fleet:
             parameter.grad = gradients[span].view(shape)
 
     def fragments_of(self, member: int) -> list[Vector]:
-        """A member's parameters by fragment, each float32 [n]; what is written into them is in its model."""
+        """Return writable float32 views of a member's parameters, one per fragment."""
         row = self.values[member].numpy()
         return [row[span] for span in self.spans]
 
     def begin(self, member: int, batch: Sequence[torch.Tensor]) -> None:
-        """An inner step begins; if the member's parameters change before it ends, it must begin again."""
+        """Start an inner step. Call `begin_again` if the member's parameters change before it ends."""
         self.batches[member] = self.begun[member] = batch
 
     def begin_again(self, member: int) -> None:

@@ -14,7 +14,7 @@ import torch
 
 from benchmarks.convergence.cases import Case, Size
 from benchmarks.convergence.results import Run
-from benchmarks.convergence.world import Outage, World
+from benchmarks.convergence.simulator import Outage, Simulator
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.workers.tasks.base import Task
 from isles.workers.tasks.discovery import load_task
@@ -23,20 +23,20 @@ NICENESS: Final = 10
 """Minimum niceness. The benchmark takes hours and should yield to other work."""
 
 
-def settle() -> None:
+def configure_process() -> None:
     """Configure a process that is dedicated to measurements."""
     os.nice(max(0, NICENESS - os.nice(0)))
     torch.set_num_threads(1)
 
 
-def measure(case: Case, seed: int, size: Size, stated: Mapping[str, Any]) -> Run:
-    """Trains once."""
+def measure(case: Case, seed: int, size: Size, overrides: Mapping[str, Any]) -> Run:
+    """Train once and return the metrics."""
     begun = time.process_time()
     task = _task(tuple(sorted(size.task.items())))
-    key = case.key(stated)
-    world = World(
+    key = case.key(overrides)
+    simulator = Simulator(
         task,
-        case.sync(stated),
+        case.sync(overrides),
         num_learners=size.num_learners,
         num_steps=size.num_steps,
         seed=seed,
@@ -44,18 +44,18 @@ def measure(case: Case, seed: int, size: Size, stated: Mapping[str, Any]) -> Run
         outage=None if case.outage is None else Outage(*case.outage),
     )
     try:
-        loss = world.run()
+        loss = simulator.run()
     except (NonFiniteError, RangeError):
         loss = math.inf
     return Run(
         key=key,
         seed=seed,
         loss=loss,
-        bits_up=world.up.bits,
-        bits_down=world.down.bits,
-        num_rounds=len(world.participants),
-        participants=statistics.fmean(world.participants) if world.participants else None,
-        waited=statistics.fmean(world.waits) if world.waits else None,
+        bits_up=simulator.up.bits,
+        bits_down=simulator.down.bits,
+        num_rounds=len(simulator.participants),
+        participants=statistics.fmean(simulator.participants) if simulator.participants else None,
+        waited=statistics.fmean(simulator.waits) if simulator.waits else None,
         cpu_seconds=time.process_time() - begun,
     )
 

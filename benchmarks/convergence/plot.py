@@ -18,11 +18,11 @@ TOLERANCE_PERCENT: Final = 0.5
 TICKS: Final = (1, 2, 4, 8, 16, 32, 64)
 BITS_SHOWN: Final = (0.75, 80)
 LABEL: Final = {"xytext": (2, 5), "rotation": 35, "rotation_mode": "anchor", "ha": "left"}
-"""Labels lean, as some points stand close together."""
+"""Labels are rotated, because some points are close together."""
 
 
 def draw(rows: Sequence[Row], path: Path) -> None:
-    """Writes an SVG file with one panel a merge rule. Raises SystemExit if the library for it is not installed."""
+    """Write an SVG file with one panel per merge rule. Raises SystemExit if matplotlib is missing."""
     try:
         import matplotlib as mpl
     except ModuleNotFoundError:
@@ -48,7 +48,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             mine = [row for row in rows if row.case.group == "codecs" and row.case.settings["merge_rule"] == rule]
             _panel(axes, sorted(_points(mine)), f"merge rule {rule}", colour)
         panels[-1].set_xlabel("bits per parameter, up and down together, as encoded")
-        figure.supylabel("loss beside fp32 both ways, %", fontsize=10.5)
+        figure.supylabel("loss against fp32 both ways, %", fontsize=10.5)
         figure.savefig(path, metadata={"Date": None, "Creator": "benchmarks/convergence"})
         plt.close(figure)
 
@@ -71,7 +71,7 @@ def _panel(axes: Any, points: Sequence[tuple[float, float, float, str]], title: 
 
 
 def _points(rows: Iterable[Row]) -> list[tuple[float, float, float, str]]:
-    """Bits up and down, difference, standard error, label."""
+    """Return (total bits, loss difference, standard error, label) for each row."""
     found = []
     for row in rows:
         up, down, compared = row.mean("bits_up"), row.mean("bits_down"), row.difference

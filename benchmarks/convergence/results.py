@@ -133,17 +133,17 @@ class Row:
         return "" if mean is None else format(mean, form)
 
 
-def rows_of(cases: Iterable[Case], results: Results, stated: Mapping[str, Any]) -> list[Row]:
-    """The cases that have runs, in their order."""
+def rows_of(cases: Iterable[Case], results: Results, overrides: Mapping[str, Any]) -> list[Row]:
+    """Return a row for each case that has runs, in order."""
     cases = list(cases)
-    keys = {(case.group, case.name): case.key(stated) for case in cases}
+    keys = {(case.group, case.name): case.key(overrides) for case in cases}
     rows = []
     for case in cases:
-        runs = [run for _, run in sorted(results.of(case.key(stated)).items())]
+        runs = [run for _, run in sorted(results.of(case.key(overrides)).items())]
         reference = keys.get((case.group, case.reference))
         compared = None
         if reference is not None and case.name != case.reference:
-            compared = difference(results.losses(case.key(stated)), results.losses(reference))
+            compared = difference(results.losses(case.key(overrides)), results.losses(reference))
         if runs:
             rows.append(Row(case, runs, compared))
     return rows
@@ -153,7 +153,7 @@ COLUMNS: Final[Mapping[str, Callable[[Row], str]]] = {
     "row": lambda row: row.case.name,
     "loss": lambda row: row.shown("loss", ".3f"),
     "each seed": lambda row: " ".join(f"{run.loss:.3f}" for run in row.runs),
-    "beside its reference": lambda row: "" if row.difference is None else f"{row.difference} ({row.case.reference})",
+    "against its reference": lambda row: "" if row.difference is None else f"{row.difference} ({row.case.reference})",
     "bits up": lambda row: row.shown("bits_up", ".2f"),
     "bits down": lambda row: row.shown("bits_down", ".2f"),
     "rounds": lambda row: row.shown("num_rounds", ".0f"),
@@ -163,7 +163,7 @@ COLUMNS: Final[Mapping[str, Callable[[Row], str]]] = {
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Markdown, one table a group."""
+    """Format the rows as Markdown, with one table per group."""
     return "\n\n".join(
         _table(group, [row for row in rows if row.case.group == group])
         for group in dict.fromkeys(row.case.group for row in rows)

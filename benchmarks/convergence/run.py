@@ -9,7 +9,7 @@ apply      the rules by which a learner applies a version
 faults     unequal speeds, a learner that fails and returns, single-participant rounds
 merging    merge rules, presets and dynamic steps
 
-All learners train a byte-level GPT in one process on a virtual clock (`world.py`), using the production numerics. The
+All learners train a byte-level GPT in one process on a virtual clock (`simulator.py`), with production numerics. The
 metric is the final validation loss of the global parameters in nats per byte, after all learners have drained.
 Differences from the reference row are paired by seed and given in per cent with their standard error. Bits count
 encoded payloads, including headers.
@@ -58,13 +58,13 @@ def parse() -> argparse.Namespace:
 
 
 def measure_all(missing: list[tuple[Any, int]], size: Any, results: Any, arguments: argparse.Namespace) -> None:
-    """Runs what is missing, in its order, and keeps each run as it ends."""
-    from benchmarks.convergence.measurement import measure, settle
+    """Run the missing cases in order, and save each result as it ends."""
+    from benchmarks.convergence.measurement import configure_process, measure
 
     here = commit()
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(arguments.jobs, mp_context=context, initializer=settle) as pool:
-        waiting = {pool.submit(measure, case, seed, size, stated(arguments)): case for case, seed in missing}
+    with ProcessPoolExecutor(arguments.jobs, mp_context=context, initializer=configure_process) as pool:
+        waiting = {pool.submit(measure, case, seed, size, overrides(arguments)): case for case, seed in missing}
         for done in as_completed(waiting):
             run = replace(done.result(), commit=here)
             results.add(run)
@@ -75,7 +75,7 @@ def measure_all(missing: list[tuple[Any, int]], size: Any, results: Any, argumen
             print(f"{name}, seed {run.seed}: {loss}{bits}, {run.cpu_seconds:.0f} CPU seconds", flush=True)
 
 
-def stated(arguments: argparse.Namespace) -> dict[str, str]:
+def overrides(arguments: argparse.Namespace) -> dict[str, str]:
     return dict(text.split("=", maxsplit=1) for text in arguments.set)
 
 
@@ -98,10 +98,10 @@ def main() -> int:
         wanted: dict[tuple[str, int], Any] = {}
         for case in cases:
             for seed in range(arguments.seed, arguments.seed + arguments.seeds):
-                wanted.setdefault((case.key(stated(arguments)), seed), case)
+                wanted.setdefault((case.key(overrides(arguments)), seed), case)
         missing = [(case, seed) for (key, seed), case in wanted.items() if seed not in results.of(key)]
         measure_all(missing, size, results, arguments)
-    rows = rows_of(cases, results, stated(arguments))
+    rows = rows_of(cases, results, overrides(arguments))
     print(f"\n{table(rows)}")
     if arguments.table is not None:
         arguments.table.write_text(f"{table(rows)}\n", encoding="utf-8")

@@ -11,13 +11,13 @@ from typing import Final, Self
 import zmq
 
 HIGH_WATER: Final = 32
-"""Chunks that wait at either end, as at a broker."""
+"""Queue length in chunks at each end, as at a broker."""
 ANSWER_MILLISECONDS: Final = 300_000
 STOP_SECONDS: Final = 10.0
 
 
 class CurvePipe:
-    """The sending end; `with` starts and ends the process at the other one."""
+    """The sending end. As a context manager, it starts and stops the receiving process."""
 
     def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
@@ -46,7 +46,7 @@ class CurvePipe:
                 stream.close()
 
     def move(self, payload: bytearray) -> None:
-        """Returns when the other process has all of it."""
+        """Send a payload, and wait until the other process has received all of it."""
         view = memoryview(payload)
         for start in range(0, len(view), self._chunk_bytes):
             header = str(len(view)).encode()

@@ -26,7 +26,7 @@ def announce() -> None:
 
 
 def commit() -> str:
-    """The commit that is measured, with "-dirty" if files differ from it."""
+    """Return the current commit, with "-dirty" if there are uncommitted changes."""
     result = subprocess.run(
         ["git", "describe", "--always", "--dirty"], cwd=FOLDER, capture_output=True, text=True, check=False
     )
@@ -41,7 +41,7 @@ def _version(name: str) -> str:
 
 
 def _processor() -> str:
-    """The processor's name where Linux tells it, else the machine's kind."""
+    """Return the processor's name on Linux, and the machine type elsewhere."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:

@@ -35,9 +35,9 @@ def speed_ratio(
     clock: Callable[[], float] = time.thread_time,
     before_pair: Callable[[], object] = lambda: None,
 ) -> Ratio:
-    """Calls both in turns, once before the first pair to warm up; more than 1 means faster than the reference.
+    """Time both calls alternately after one warm-up. A ratio above 1 means faster than the reference.
 
-    What `before_pair` does is not timed.
+    `before_pair` is not timed.
     """
     call()
     reference()

@@ -21,7 +21,7 @@ COST_RATIO_MAX: Final = 0.1
 FRAGMENTS: Final = {"whole": 1, "streaming": NUM_LAYERS}
 """torchft mode -> number of fragments."""
 PACE_SECONDS: Final = {"1.06 M": 0.05, "9.46 M": 0.4, "100 M": 2.0}
-"""Inner steps that leave two slow cores time for broker, outer and both learners."""
+"""Inner step durations that leave two slow cores enough time for the broker, the outer and both learners."""
 MILLI: Final = 1e3
 
 
@@ -30,22 +30,22 @@ class Cost:
     """One learner's cost for one full model synchronisation, in seconds."""
 
     wall: float
-    """Time that the training thread spent in it."""
+    """Wall time of the training thread."""
     cpu: float
-    """Processor time of that thread in it."""
+    """CPU time of the training thread."""
     others_cpu: float
     """Processor time of all other threads of the process between two synchronisations."""
 
 
 def compare_costs(arguments: argparse.Namespace, scratch: Path) -> bool:
     """Print the table and return whether the target is met against every available peer."""
-    print("\nWhat one synchronisation of the whole model adds to the training thread")
+    print("\nTraining-thread time per synchronisation of the whole model")
     print(
         f"2 learners, H = {arguments.interval}, medians of {arguments.syncs} synchronisations a run and of "
-        f"{arguments.repeats} runs, which take turns"
+        f"{arguments.repeats} runs, in alternation"
     )
     print(
-        f"{'parameters':<12}{'':<32}{'wall ms':>9}{'CPU ms':>9}{'other threads ms':>18}   isles / it (least-greatest)"
+        f"{'parameters':<12}{'':<32}{'wall ms':>9}{'CPU ms':>9}{'other threads ms':>18}   isles / peer (least-greatest)"
     )
     is_reached = True
     for size in arguments.sizes:
@@ -58,7 +58,7 @@ def compare_costs(arguments: argparse.Namespace, scratch: Path) -> bool:
         costs, reasons = _measure_in_turns(systems, size, arguments, scratch)
         for number, pair in enumerate(pairs):
             is_reached &= _print_costs("" if number else size, pair, costs, reasons)
-    print(f"bar: at most {COST_RATIO_MAX} of torchft's wall time")
+    print(f"target: at most {COST_RATIO_MAX} of torchft's wall time")
     return is_reached
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.peers.plan import Plan
-from benchmarks.peers.processes import LOOK_SECONDS, Process, Row, UnavailableError
+from benchmarks.peers.processes import POLL_INTERVAL_SECONDS, Process, Row, UnavailableError
 from benchmarks.peers.systems import System, isles, learners, plan_of, torchft
 from benchmarks.peers.with_isles import BrokerAndOuter
 
@@ -20,11 +20,11 @@ PACE_SECONDS: Final = 0.1
 COMMITS_MIN: Final = 8
 """Number of fragment synchronisations before the kill."""
 EXIT_SECONDS_MAX: Final = 150.0
-"""How long a learner whose call does not return is watched."""
+"""Time to wait for a learner that hangs in a call."""
 LOST_STEPS_MAX: Final = 0.5
 """Tolerance for timing noise when no steps should be lost."""
 PEER: Final = "peer"
-MEETING: Final = "meeting"
+COORDINATOR: Final = "coordinator"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,14 +43,14 @@ class Loss:
 
 
 def compare_failures(arguments: argparse.Namespace, scratch: Path) -> bool:
-    """Prints the table; whether isles lost nothing."""
+    """Print the table and return whether isles lost no work."""
     plan = plan_of(arguments, SIZE, PACE_SECONDS, num_steps=0)
     own = isles(arguments.codecs[0])
-    cases = [(own, PEER, "the other learner"), (own, MEETING, f"broker, outer for {arguments.down:g} s")]
+    cases = [(own, PEER, "the other learner"), (own, COORDINATOR, f"broker, outer for {arguments.down:g} s")]
     if not arguments.short:
         theirs = torchft("whole", replicas=1)
-        cases += [(theirs, PEER, "the other learner"), (theirs, MEETING, "the lighthouse")]
-    print(f"\nWhat a learner of two loses by a kill -9; {SIZE} parameters, an inner step takes {plan.pace_seconds:g} s")
+        cases += [(theirs, PEER, "the other learner"), (theirs, COORDINATOR, "the lighthouse")]
+    print(f"\nWork lost by the survivor of a SIGKILL; {SIZE} parameters, steps of {plan.pace_seconds:g} s")
     print(f"{'':<28}{'killed':<24}{'lost s':>8}{'steps':>8}{'longest call s':>16}{'discarded':>11}   the survivor")
     is_reached = True
     for number, (system, killed, text) in enumerate(cases):
@@ -68,36 +68,36 @@ def compare_failures(arguments: argparse.Namespace, scratch: Path) -> bool:
             flush=True,
         )
         is_reached &= bool(system.distribution) or (loss.steps <= LOST_STEPS_MAX and loss.discarded == 0)
-    print("bar: isles loses 0 steps, of its time and of its work")
+    print("target: isles loses no time and discards no steps")
     return is_reached
 
 
 def measure(system: System, plan: Plan, killed: str, arguments: argparse.Namespace, folder: Path) -> Loss:
     """Kill a process mid-interval, observe the survivor and drain it if possible."""
-    with learners(system, plan, folder) as (processes, meeting):
+    with learners(system, plan, folder) as (processes, coordinator):
         survivor = processes[0]
         survivor.wait_for(lambda rows: _is_ready(rows, plan), EXIT_SECONDS_MAX)
         killed_at = time.monotonic()
-        (processes[1] if killed == PEER else meeting).kill()
-        if isinstance(meeting, BrokerAndOuter) and not meeting.is_running:
+        (processes[1] if killed == PEER else coordinator).kill()
+        if isinstance(coordinator, BrokerAndOuter) and not coordinator.is_running:
             time.sleep(arguments.down)
-            meeting.start()
+            coordinator.start()
         _watch(survivor, killed_at, killed_at + arguments.watch)
         if survivor.exit_code is not None or survivor.rows()[-1].at < killed_at + arguments.watch:
             return loss_of_ended(survivor.rows(), plan, killed_at, survivor.exit_code)
         running = [process for process in processes if process.exit_code is None]
         for process in running:
-            process.tell("stop")
-        if not isinstance(meeting, BrokerAndOuter):
-            return loss_of(survivor.rows(), plan, killed_at, "goes on")
+            process.send("stop")
+        if not isinstance(coordinator, BrokerAndOuter):
+            return loss_of(survivor.rows(), plan, killed_at, "continues")
         for process in running:
             process.wait(EXIT_SECONDS_MAX)
         is_drained = all(process.rows()[-1].extra["is_drained"] for process in running)
-        return loss_of(survivor.rows(), plan, killed_at, f"goes on, {'all' if is_drained else 'NOT all'} is merged")
+        return loss_of(survivor.rows(), plan, killed_at, f"continues, {'all' if is_drained else 'NOT all'} is merged")
 
 
 def _is_ready(rows: list[Row], plan: Plan) -> bool:
-    """Both are there, and the survivor stands in the middle of an interval."""
+    """Return whether both learners take part and the survivor is in the middle of an interval."""
     if rows[-1].extra.get("commits", 0) < COMMITS_MIN:
         return False
     is_alone = rows[-1].extra.get("participants", 2) < 2
@@ -109,11 +109,11 @@ def _watch(survivor: Process, killed_at: float, until: float) -> None:
     while survivor.exit_code is None and time.monotonic() < killed_at + EXIT_SECONDS_MAX:
         if survivor.rows()[-1].at >= until:
             return
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
 def loss_of(rows: list[Row], plan: Plan, killed_at: float, outcome: str) -> Loss:
-    """Compares the time in the system's calls after the kill with that before it."""
+    """Compare the time in synchronisation calls after the kill with that before it."""
     rows = [row for row in rows if not row.extra.get("is_last")]
     before = [row for row in rows if row.at <= killed_at][-2 * plan.interval :]
     after = [row for row in rows if killed_at < row.at]

@@ -34,9 +34,9 @@ class Plan:
     interval: int = 20
     """Inner steps between two synchronisations of the whole model: H."""
     num_steps: int = 0
-    """Inner steps after which the learner ends; 0 = when it is told."""
+    """Number of inner steps, or 0 to run until the stop command."""
     pace_seconds: float = 0.0
-    """Shortest time of an inner step: the rest is slept, as if an accelerator were at work."""
+    """Minimum duration of an inner step. Sleep fills the rest, in place of an accelerator's work."""
     counts_bytes: bool = False
     options: dict[str, str] = field(default_factory=dict)
     """System-specific options."""

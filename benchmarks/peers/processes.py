@@ -21,21 +21,21 @@ from isles.ops.launcher.child_process import THREAD_VARIABLES, child_environment
 
 DISTRIBUTIONS: Final = ("torchft", "hivemind", "flwr")
 PROGRAM: Final = Path(__file__).with_name("run.py")
-LOOK_SECONDS: Final = 0.05
+POLL_INTERVAL_SECONDS: Final = 0.05
 START_SECONDS_MAX: Final = 600.0
-"""Longest wait for a process to load what it needs: far above what it takes on an idle machine."""
+"""Start-up timeout, far above the time needed on an idle machine."""
 STOP_SECONDS: Final = 60.0
 """Longest wait for a process that was told to stop."""
 REASON_CHARACTERS_MAX: Final = 160
 
 
 class UnavailableError(Exception):
-    """A peer cannot be measured here; the text says why in one line."""
+    """A peer cannot be measured on this machine. The message gives the reason in one line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of a learner's record; `extra` is what only its system notes."""
+    """One line of a learner's record. `extra` holds system-specific fields."""
 
     step: int
     at: float
@@ -48,7 +48,7 @@ class Row:
 
 
 def version_of(distribution: str) -> str:
-    """The installed version. Raises UnavailableError if there is none."""
+    """Return the installed version. Raises UnavailableError if there is none."""
     try:
         return metadata.version(distribution)
     except metadata.PackageNotFoundError as error:
@@ -56,7 +56,7 @@ def version_of(distribution: str) -> str:
 
 
 def print_versions() -> None:
-    """One line: which peers are installed."""
+    """Print the installed version of each peer."""
     versions = []
     for name in DISTRIBUTIONS:
         try:
@@ -73,7 +73,7 @@ class Process:
         self.name, self.plan = plan.name, plan
         self._error = folder / f"{plan.name}.err"
         environment = child_environment(2) | dict.fromkeys(THREAD_VARIABLES, "1")
-        # Gloo binds to the address of the host's name, Flower reports to its makers: neither is wanted here.
+        # Keep Gloo on loopback, and turn off Flower's telemetry.
         environment |= {"GLOO_SOCKET_IFNAME": "lo", "FLWR_TELEMETRY_ENABLED": "0"}
         with self._error.open("ab") as error, (folder / f"{plan.name}.out").open("ab") as output:
             self._process = subprocess.Popen(
@@ -91,12 +91,12 @@ class Process:
         return self._process.poll()
 
     def kill(self) -> None:
-        """Ends it and its children with -9."""
+        """Kill the process and its children."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
-    def tell(self, word: str) -> None:
+    def send(self, word: str) -> None:
         """Send the command "go" or "stop"."""
         with contextlib.suppress(BrokenPipeError):
             assert self._process.stdin is not None
@@ -104,7 +104,7 @@ class Process:
             self._process.stdin.flush()
 
     def wait(self, timeout_seconds: float) -> None:
-        """Returns when it has ended well. Raises UnavailableError if it has not, or not in time."""
+        """Wait for a successful exit. Raises UnavailableError on failure or timeout."""
         try:
             code = self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired as error:
@@ -115,7 +115,7 @@ class Process:
             raise UnavailableError(f"{self.name} ended with {code}: {self.last_output()}")
 
     def rows(self) -> list[Row]:
-        """The record so far."""
+        """Read the record written so far."""
         path = Path(self.plan.record)
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True) if path.exists() else []
         return [_row(json.loads(line)) for line in lines if line.endswith("\n")]
@@ -127,24 +127,26 @@ class Process:
             if self.exit_code is not None:
                 raise UnavailableError(f"{self.name} ended with {self.exit_code}: {self.last_output()}")
             if time.monotonic() > deadline:
-                raise UnavailableError(f"{self.name} is not that far after {timeout_seconds:g} s; {self.last_output()}")
-            time.sleep(LOOK_SECONDS)
+                raise UnavailableError(
+                    f"{self.name} did not reach the expected step within {timeout_seconds:g} s; {self.last_output()}"
+                )
+            time.sleep(POLL_INTERVAL_SECONDS)
         return rows
 
     def printed(self, text: str) -> str:
-        """The last line on standard error with this in it; nothing if there is none."""
+        """Return the last line of standard error that contains `text`, or an empty string."""
         return next((line[:REASON_CHARACTERS_MAX] for line in reversed(self._errors()) if text in line), "")
 
     def last_output(self) -> str:
         lines = self._errors()
-        return lines[-1].strip()[:REASON_CHARACTERS_MAX] if lines else "it said nothing"
+        return lines[-1].strip()[:REASON_CHARACTERS_MAX] if lines else "no output"
 
     def _errors(self) -> list[str]:
         return self._error.read_text(encoding="utf-8", errors="replace").strip().splitlines()
 
 
 class Group:
-    """All processes of one run of one system; whatever still runs at the end is killed."""
+    """The processes of one run. Any that still run at the end are killed."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
@@ -165,7 +167,7 @@ class Group:
         return self.processes[-1]
 
     def record(self, name: str) -> str:
-        """Where the record of the process of this name goes."""
+        """Return the path of the named process's record."""
         return str(self.folder / f"{name}.jsonl")
 
     def read_address(self, process: Process, timeout_seconds: float = START_SECONDS_MAX) -> str:

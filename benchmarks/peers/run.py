@@ -31,13 +31,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.measure.host import announce
 
 if TYPE_CHECKING:
-    from benchmarks.peers.orders import Orders
+    from benchmarks.peers.commands import Commands
     from benchmarks.peers.plan import Plan
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=("cost", "traffic", "failures"), help="run only one of the three comparisons")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--short", action="store_true", help="smoke test: isles alone, few steps")
     parser.add_argument("--seed", type=int, default=1, help="seed for the initial parameters and the data")
     parser.add_argument("--sizes", nargs="+", choices=("1.06 M", "9.46 M", "100 M"), default=["1.06 M", "9.46 M"])
@@ -62,7 +63,7 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
-def _role(name: str) -> Callable[[Plan, Orders], None]:
+def _role(name: str) -> Callable[[Plan, Commands], None]:
     """Return a role's entry point, importing only the modules it needs."""
     if name == "isles":
         from benchmarks.peers import with_isles
@@ -71,24 +72,24 @@ def _role(name: str) -> Callable[[Plan, Orders], None]:
     if name.startswith("torchft"):
         from benchmarks.peers import with_torchft
 
-        return with_torchft.learn if name == "torchft" else with_torchft.light
+        return with_torchft.learn if name == "torchft" else with_torchft.run_lighthouse
     if name.startswith("hivemind"):
         from benchmarks.peers import with_hivemind
 
-        return with_hivemind.learn if name == "hivemind" else with_hivemind.introduce
+        return with_hivemind.learn if name == "hivemind" else with_hivemind.run_bootstrap_node
     from benchmarks.peers import with_flower
 
     return with_flower.learn if name == "flower" else with_flower.serve
 
 
-def play(role: str, plan_text: str) -> None:
+def run_role(role: str, plan_text: str) -> None:
     """Run one role, then force the process to exit because a peer's threads may never stop."""
-    from benchmarks.peers.orders import Orders
+    from benchmarks.peers.commands import Commands
     from benchmarks.peers.plan import Plan
 
     code = 1
     try:
-        _role(role)(Plan(**json.loads(plan_text)), Orders())
+        _role(role)(Plan(**json.loads(plan_text)), Commands())
         code = 0
     except BaseException:
         traceback.print_exc()
@@ -102,7 +103,7 @@ def play(role: str, plan_text: str) -> None:
 def main() -> int:
     arguments = parse()
     if arguments.role:
-        play(arguments.role, arguments.plan)
+        run_role(arguments.role, arguments.plan)
     announce()
     from benchmarks.peers.cost import compare_costs
     from benchmarks.peers.failures import compare_failures

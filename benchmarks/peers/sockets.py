@@ -35,22 +35,22 @@ class SocketBytes:
     """Counts a process tree's TCP payload. Sample often, because closed connections lose their counters."""
 
     def __init__(self, root: int = 0) -> None:
-        """`root` is the process at the top of the tree; 0 = this one. Raises OSError where the kernel tells nothing."""
+        """Count from process `root` down, or from this one if 0. Raises OSError without kernel support."""
         self._root = root or os.getpid()
         self._seen: dict[int, tuple[int, int]] = {}
-        self.look()
+        self.sample()
 
     @property
     def sent(self) -> int:
-        """Bytes sent so far, at the last look."""
+        """Bytes sent up to the last sample."""
         return sum(sent for sent, _ in self._seen.values())
 
     @property
     def received(self) -> int:
-        """Bytes received so far, at the last look."""
+        """Bytes received up to the last sample."""
         return sum(received for _, received in self._seen.values())
 
-    def look(self) -> None:
+    def sample(self) -> None:
         inodes = {inode for pid in tree(self._root) for inode in _inodes(pid)}
         connections = [entry for family in (socket.AF_INET, socket.AF_INET6) for entry in _connections(family)]
         own = [entry for entry in connections if entry[0] in inodes]
@@ -61,7 +61,7 @@ class SocketBytes:
 
 
 def tree(root: int) -> set[int]:
-    """The process and all its descendants."""
+    """Return the process and all its descendants."""
     parents: dict[int, int] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -91,7 +91,7 @@ def _inodes(pid: int) -> Iterator[int]:
 
 
 def _connections(family: int) -> Iterator[tuple[int, tuple[int, int], tuple[int, int]]]:
-    """Each TCP connection of this network namespace: inode, own and other port, bytes sent and received."""
+    """Yield (inode, local and remote port, bytes sent and received) for each TCP connection."""
     body = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 1 << (INFO - 1), ALL_STATES)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG) as kernel:
         kernel.sendto(struct.pack("=IHHII", 16 + len(body), SOCK_DIAG_BY_FAMILY, DUMP_REQUEST, 0, 0) + body, (0, 0))

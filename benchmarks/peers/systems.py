@@ -16,7 +16,7 @@ from benchmarks.peers.with_isles import BrokerAndOuter, codec_text, sync_setting
 
 NUM_LEARNERS: Final = 2
 RUN_SECONDS_MAX: Final = 1800.0
-"""Far above what either takes on an idle machine."""
+"""Timeout of a run, far above the time needed on an idle machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +28,10 @@ class System:
     """Role of its learner processes."""
     distribution: str = ""
     """Required Python distribution. Empty for isles."""
-    meeting_role: str = ""
+    coordinator_role: str = ""
     """Role of its coordinator process. isles starts its own broker and outer instead."""
     options: Mapping[str, str] = field(default_factory=dict)
-    complaint: str = ""
+    warning_text: str = ""
     """Text that its learners print after an incomplete synchronisation that did not fail."""
 
 
@@ -45,12 +45,14 @@ def isles(codec: str = "", num_fragments: int = 0) -> System:
 
 
 def torchft(mode: str, replicas: int = NUM_LEARNERS) -> System:
-    """torchft; nothing is synchronised before `replicas` are there."""
+    """Describe torchft. It synchronises only once `replicas` have joined."""
     name = {"whole": "torchft, DiLoCo", "streaming": "torchft, streaming DiLoCo"}[mode]
     return System(name, "torchft", "torchft", "torchft-lighthouse", {"mode": mode, "replicas": str(replicas)})
 
 
-HIVEMIND: Final = System("hivemind, 8 bit", "hivemind", "hivemind", "hivemind-table", complaint="Averaging: received")
+HIVEMIND: Final = System(
+    "hivemind, 8 bit", "hivemind", "hivemind", "hivemind-table", warning_text="Averaging: received"
+)
 FLOWER: Final = System("Flower, FedAvg", "flower", "flwr", "flower-server")
 
 
@@ -59,19 +61,20 @@ def learners(system: System, plan: Plan, folder: Path) -> Iterator[tuple[list[Pr
     """Run two learners and their coordinator within the context. Raises UnavailableError if they cannot start."""
     plan = replace(plan, options={**plan.options, **system.options})
     with Group(folder) as group:
-        if system.meeting_role:
+        if system.coordinator_role:
             version_of(system.distribution)
-            meeting = group.start(
-                system.meeting_role, replace(plan, name="meeting", record=group.record("meeting"), counts_bytes=False)
+            coordinator = group.start(
+                system.coordinator_role,
+                replace(plan, name="coordinator", record=group.record("coordinator"), counts_bytes=False),
             )
-            yield _start(group, system, replace(plan, address=group.read_address(meeting))), meeting
+            yield _start(group, system, replace(plan, address=group.read_address(coordinator))), coordinator
         else:
             with BrokerAndOuter(folder) as broker_and_outer:
                 yield _start(group, system, replace(plan, address=str(broker_and_outer.address))), broker_and_outer
 
 
 def _start(group: Group, system: System, plan: Plan) -> list[Process]:
-    """Both learners, which begin once both are ready."""
+    """Start both learners, and let them train once both are ready."""
     names = [f"learner-{index}" for index in range(NUM_LEARNERS)]
     processes = [
         group.start(system.role, replace(plan, name=name, index=index, record=group.record(name)))
@@ -80,7 +83,7 @@ def _start(group: Group, system: System, plan: Plan) -> list[Process]:
     for process in processes:
         process.wait_for(bool, START_SECONDS_MAX)
     for process in processes:
-        process.tell("go")
+        process.send("go")
     return processes
 
 
@@ -89,7 +92,7 @@ def run(system: System, plan: Plan, folder: Path) -> list[list[Row]]:
     with learners(system, plan, folder) as (processes, _):
         for process in processes:
             process.wait(RUN_SECONDS_MAX)
-            if system.complaint and (line := process.printed(system.complaint)):
+            if system.warning_text and (line := process.printed(system.warning_text)):
                 raise UnavailableError(f"its synchronisations are not complete: {line}")
         records = [process.rows() for process in processes]
     for rows in records:
@@ -116,14 +119,14 @@ def window(rows: list[Row], plan: Plan, skipped: int) -> list[Row]:
 
 
 def intervals(rows: list[Row], plan: Plan, skipped: int) -> list[list[Row]]:
-    """The rows of each whole interval in the window."""
+    """Group the window's rows by whole interval."""
     measured = window(rows, plan, skipped)[1:]
     count = len(measured) // plan.interval
     return [measured[number * plan.interval : (number + 1) * plan.interval] for number in range(count)]
 
 
 def syncs_of_isles(system: System, records: Sequence[list[Row]], plan: Plan, skipped: int) -> float:
-    """How often isles synchronised the whole model in an interval: contributions of each fragment; near 1."""
+    """Return the full synchronisations of isles per interval, which is close to 1."""
     num_fragments, found = sync_settings(system.options).num_fragments, []
     for rows in records:
         measured = window(rows, plan, skipped)
@@ -137,4 +140,5 @@ def plan_of(arguments: argparse.Namespace, size: str, pace_seconds: float, **mor
     """Build the part of the plan that both learners share."""
     steps = (arguments.warmup + arguments.syncs) * arguments.interval + 1
     given = {"num_steps": steps, "pace_seconds": arguments.pace or pace_seconds, **more}
+    given["options"] = {"preset": arguments.preset}
     return Plan("", 0, WIDTHS[size], "", seed=arguments.seed, interval=arguments.interval, **given)

@@ -12,7 +12,7 @@ from benchmarks.peers.plan import WIDTHS, num_parameters
 from benchmarks.peers.processes import UnavailableError
 from benchmarks.peers.systems import FLOWER, HIVEMIND, System, isles, plan_of, run, syncs_of_isles, torchft, window
 
-SHARES_MAX: Final = {"torchft": 1 / 8, "hivemind": 1 / 2.5, "flwr": 1 / 16}
+RATIOS_MAX: Final = {"torchft": 1 / 8, "hivemind": 1 / 2.5, "flwr": 1 / 16}
 """Maximum traffic of isles, as a fraction of each peer's."""
 PACE_SECONDS: Final = {"1.06 M": 0.1, "9.46 M": 0.4, "100 M": 2.0}
 
@@ -33,7 +33,7 @@ def compare_traffic(arguments: argparse.Namespace, scratch: Path) -> bool:
     """Print the table and return whether the last codec meets the targets against every available peer."""
     print("\nBytes of one learner for one synchronisation of the whole model")
     print(f"2 learners, H = {arguments.interval}, mean of {arguments.syncs} synchronisations of both, TCP payload")
-    print(f"{'parameters':<12}{'':<28}{'sent':>13}{'received':>13}{'both':>13}{'bits each':>11}   shares of peers")
+    print(f"{'parameters':<12}{'':<28}{'sent':>13}{'received':>13}{'both':>13}{'bits each':>11}   ratio to each peer")
     is_reached = True
     for size in arguments.sizes:
         peers: dict[str, Traffic] = {}
@@ -46,13 +46,13 @@ def compare_traffic(arguments: argparse.Namespace, scratch: Path) -> bool:
                 print(f"{head} not measured: {reason}", flush=True)
         for codec in arguments.codecs:
             own = measure(isles(codec), size, arguments, scratch)
-            shares = {name: own.both / peer.both for name, peer in peers.items()}
-            text = ", ".join(f"{share:.3f} of {name}" for name, share in shares.items())
+            ratios = {name: own.both / peer.both for name, peer in peers.items()}
+            text = ", ".join(f"{ratio:.3f} of {name}" for name, ratio in ratios.items())
             head = f"{'':<12}{isles(codec).name:<28}"
             print(f"{_line(head, own, size)}   {text}", flush=True)
-            is_reached_here = all(share <= SHARES_MAX[name] for name, share in shares.items())
+            is_reached_here = all(ratio <= RATIOS_MAX[name] for name, ratio in ratios.items())
             is_reached &= is_reached_here or codec != arguments.codecs[-1]
-    print(f"bar: at most {', '.join(f'{share:.4g} of {name}' for name, share in SHARES_MAX.items())}")
+    print(f"target: at most {', '.join(f'{ratio:.4g} of {name}' for name, ratio in RATIOS_MAX.items())}")
     return is_reached
 
 

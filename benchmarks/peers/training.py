@@ -12,15 +12,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from benchmarks.peers.orders import Orders
+from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import BATCH_SIZE, NUM_CLASSES, NUM_LAYERS, Plan
 from benchmarks.peers.sockets import SocketBytes
 
 WAIT_SECONDS: Final = 0.2
 
 
-class Added:
-    """Time that a system has taken of the training thread since it was last asked."""
+class SyncTimer:
+    """Measures the training thread's time in synchronisation since the last `take`."""
 
     def __init__(self) -> None:
         self.wall = self.cpu = self._begun = self._begun_cpu = 0.0
@@ -43,7 +43,7 @@ class Added:
 
 
 class Loop:
-    """One learner's training loop, without what synchronises it. Every learner begins with the same parameters."""
+    """One learner's training loop, without synchronisation. All learners start from the same parameters."""
 
     def __init__(self, plan: Plan) -> None:
         torch.set_num_threads(1)
@@ -52,7 +52,7 @@ class Loop:
         layers = [layer for _ in range(NUM_LAYERS) for layer in (nn.Linear(plan.width, plan.width), nn.ReLU())]
         self.model = nn.Sequential(*layers, nn.Linear(plan.width, NUM_CLASSES))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
-        self.added = Added()
+        self.timer = SyncTimer()
         self.num_steps = 0
         self._teacher = torch.randn(plan.width, NUM_CLASSES, generator=torch.Generator().manual_seed(plan.seed))
         self._data = torch.Generator().manual_seed(1000 * plan.seed + plan.index)
@@ -63,14 +63,14 @@ class Loop:
     def is_over(self) -> bool:
         return 0 < self.plan.num_steps <= self.num_steps
 
-    def wait_for_start(self, orders: Orders) -> None:
-        """Says that this learner is ready, and waits until all are."""
+    def wait_for_start(self, commands: Commands) -> None:
+        """Report readiness, and wait until all learners are ready."""
         self.write()
-        while not orders.go.wait(WAIT_SECONDS) and not orders.stop.is_set():
+        while not commands.go.wait(WAIT_SECONDS) and not commands.stop.is_set():
             pass
 
     def inner_step(self, synchronise: Callable[[], object] | None = None) -> None:
-        """Forward, backward, the inner optimizer and what synchronises after it; then sleeps until the pace is kept."""
+        """Take one training step, synchronise, and sleep until the minimum step duration has passed."""
         begun = time.perf_counter()
         inputs = torch.randn(BATCH_SIZE, self.plan.width, generator=self._data)
         labels = (inputs @ self._teacher).argmax(1)
@@ -78,22 +78,22 @@ class Loop:
         self.optimizer.step()
         self.optimizer.zero_grad()
         if synchronise is not None:
-            self.added.begin()
+            self.timer.begin()
             synchronise()
-            self.added.end()
+            self.timer.end()
         self.num_steps += 1
         time.sleep(max(0.0, self.plan.pace_seconds - (time.perf_counter() - begun)))
 
     def write(self, **fields: object) -> None:
-        """One line: which step, when it was over, what the system took of it, and what has passed the sockets so far.
+        """Append one line with the step, its end time, its synchronisation time and the traffic so far.
 
-        `wall` and `cpu` are seconds of this step; `others_cpu` (seconds of this process's other threads), `sent` and
-        `received` (bytes, of this process and its children) grow.
+        `wall` and `cpu` are seconds of this step. `others_cpu` (seconds of the other threads), `sent` and
+        `received` (bytes of this process and its children) are cumulative.
         """
-        wall, cpu = self.added.take()
+        wall, cpu = self.timer.take()
         line: dict[str, object] = {"step": self.num_steps, "at": time.monotonic(), "wall": wall, "cpu": cpu}
         line["others_cpu"] = time.process_time() - time.thread_time()
         if self._sockets is not None:
-            self._sockets.look()
+            self._sockets.sample()
             line |= {"sent": self._sockets.sent, "received": self._sockets.received}
         self._file.write(json.dumps(line | fields) + "\n")

@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from benchmarks.peers.orders import Orders
+from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import BATCH_SIZE, Plan
 from benchmarks.peers.processes import write_address
 from benchmarks.peers.training import Loop
@@ -21,8 +21,8 @@ ROUNDS_MAX: Final = 10_000
 """Round limit that no comparison reaches."""
 
 
-def serve(plan: Plan, _: Orders) -> None:
-    """The server; it samples both clients each round and evaluates nothing."""
+def serve(plan: Plan, _: Commands) -> None:
+    """Run the server, which samples both clients in every round and evaluates nothing."""
     from flwr.server import ServerConfig, start_server
     from flwr.server.strategy import FedAvg
 
@@ -34,8 +34,8 @@ def serve(plan: Plan, _: Orders) -> None:
     start_server(server_address=address, config=ServerConfig(num_rounds=ROUNDS_MAX), strategy=strategy)
 
 
-def learn(plan: Plan, orders: Orders) -> None:
-    """One client. What lies between the end of its training and the next is what Flower adds."""
+def learn(plan: Plan, commands: Commands) -> None:
+    """Run one client. The time between two of its training phases counts as Flower's cost."""
     from flwr.client import NumPyClient, start_client
 
     loop = Loop(plan)
@@ -48,15 +48,15 @@ def learn(plan: Plan, orders: Orders) -> None:
             with torch.no_grad():
                 for parameter, given in zip(loop.model.parameters(), parameters, strict=True):
                     parameter.copy_(torch.from_numpy(np.asarray(given)))
-            loop.added.end()
+            loop.timer.end()
             for _ in range(plan.interval):
                 loop.inner_step()
                 loop.write(commits=loop.num_steps // plan.interval)
             if loop.is_over:
                 os._exit(0)  # a client has no way to end before its server does
-            loop.added.begin()
+            loop.timer.begin()
             return self.get_parameters({}), BATCH_SIZE * plan.interval, {}
 
-    loop.wait_for_start(orders)
-    loop.added.begin()
+    loop.wait_for_start(commands)
+    loop.timer.begin()
     start_client(server_address=plan.address, client=Client().to_client())

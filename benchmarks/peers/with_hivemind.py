@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import torch
 
-from benchmarks.peers.orders import Orders
+from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import Plan
 from benchmarks.peers.processes import write_address
 from benchmarks.peers.training import Loop
@@ -14,11 +14,11 @@ from benchmarks.peers.training import Loop
 AVERAGING_SECONDS_MAX: Final = 60.0
 
 
-def introduce(plan: Plan, orders: Orders) -> None:
+def run_bootstrap_node(plan: Plan, commands: Commands) -> None:
     """Run the DHT bootstrap node, which takes no part in averaging."""
     table = _join([])
     write_address(plan, ",".join(str(address) for address in table.get_visible_maddrs()))
-    orders.stop.wait()
+    commands.stop.wait()
     table.shutdown()
 
 
@@ -36,8 +36,8 @@ def _join(known: list[str]) -> Any:
     )
 
 
-def learn(plan: Plan, orders: Orders) -> None:
-    """One learner: every H inner steps it waits for an averaging of the parameters and takes the result."""
+def learn(plan: Plan, commands: Commands) -> None:
+    """Run one learner, which blocks every H steps to average its parameters."""
     from hivemind.averaging import DecentralizedAverager
     from hivemind.compression import Uniform8BitQuantization
 
@@ -64,8 +64,8 @@ def learn(plan: Plan, orders: Orders) -> None:
             for tensor, parameter in zip(tensors, loop.model.parameters(), strict=True):
                 parameter.copy_(tensor)
 
-    loop.wait_for_start(orders)
-    while not loop.is_over and not orders.stop.is_set():
+    loop.wait_for_start(commands)
+    while not loop.is_over and not commands.stop.is_set():
         is_due = (loop.num_steps + 1) % plan.interval == 0
         loop.inner_step(average if is_due else None)
         loop.write(commits=commits)

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from benchmarks.peers.orders import Orders
+from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import BATCH_SIZE, Plan
 from benchmarks.peers.processes import STOP_SECONDS
 from isles.ops.launcher.child_process import ChildProcess, child_environment
@@ -37,8 +37,8 @@ class CountingLogger:
     debug = info = warning = error = _count
 
 
-def learn(plan: Plan, orders: Orders) -> None:
-    """One learner; its last line says whether everything that it learned was merged."""
+def learn(plan: Plan, commands: Commands) -> None:
+    """Run one learner. Its last line records whether all its work was merged."""
     from benchmarks.peers.training import Loop
     from isles.proto.run_record import Budget
     from isles.workers.learner import Learner
@@ -53,21 +53,21 @@ def learn(plan: Plan, orders: Orders) -> None:
         budget=Budget(tokens=TOKENS_MAX),
         seed=plan.seed,
         log=log,
-        should_stop=orders.stop.is_set,
+        should_stop=commands.stop.is_set,
     )
-    # torch calls hooks in the order in which they were registered: ours stand around that of the learner, which waits
-    # there for copies of the parameters.
-    loop.optimizer.register_step_pre_hook(loop.added.begin)
+    # torch calls hooks in the order in which they were registered: ours enclose the learner's hook, which waits
+    # for parameter snapshots.
+    loop.optimizer.register_step_pre_hook(loop.timer.begin)
     learner.start()
-    loop.optimizer.register_step_pre_hook(loop.added.end)
+    loop.optimizer.register_step_pre_hook(loop.timer.end)
 
     def counts() -> dict[str, float]:
         discarded = log.tokens_discarded / BATCH_SIZE / learner.record.sync.num_fragments
         return {"contributions": log.counts["contribution.sent"], "commits": log.counts["contribution.merged"],
                 "discarded": discarded}  # fmt: skip
 
-    loop.wait_for_start(orders)
-    while not loop.is_over and not orders.stop.is_set():
+    loop.wait_for_start(commands)
+    while not loop.is_over and not commands.stop.is_set():
         loop.inner_step(lambda: learner.step(tokens=BATCH_SIZE))
         loop.write(**counts())
     is_drained = learner.drain()
@@ -76,12 +76,14 @@ def learn(plan: Plan, orders: Orders) -> None:
 
 
 def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
-    """Build sync settings from the options `codec` (UP/DOWN) and `fragments`, with defaults for the rest."""
+    """Build sync settings from the options `preset`, `codec` (UP/DOWN) and `fragments`."""
     from isles.proto.run_record import SyncSettings
 
     up, _, down = options.get("codec", "").partition("/")
     if up:
         more |= {"codec_up": up, "codec_down": down or up}
+    if "preset" in options:
+        more["preset"] = options["preset"]
     if "fragments" in options:
         more["num_fragments"] = int(options["fragments"])
     return SyncSettings(**more)
@@ -94,7 +96,7 @@ def codec_text(options: Mapping[str, str]) -> str:
 
 
 class BrokerAndOuter:
-    """A broker with an empty store and an outer that starts after it, as an operator starts them."""
+    """A broker with an empty store, and an outer."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

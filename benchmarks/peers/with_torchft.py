@@ -13,13 +13,13 @@ from urllib.parse import urlsplit
 import torch
 from torch import nn
 
-from benchmarks.peers.orders import Orders
+from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import NUM_LAYERS, Plan
 from benchmarks.peers.processes import write_address
 from benchmarks.peers.training import Loop
 
 MODES: Final = {"whole": (1, 0), "streaming": (NUM_LAYERS, 2)}
-"""How it synchronises: fragments, and inner steps between the start of a fragment's all-reduce and its end."""
+"""Mode -> (fragments, inner steps between the start and the end of a fragment's all-reduce)."""
 JOIN_TIMEOUT_MS: Final = 60_000
 QUORUM_TICK_MS: Final = 100
 HEARTBEAT_TIMEOUT_MS: Final = 5_000
@@ -27,8 +27,8 @@ GLOO_SECONDS: Final = 10
 """As in the example that torchft ships."""
 
 
-def light(plan: Plan, orders: Orders) -> None:
-    """The lighthouse. Option `replicas`: how many must be there before anything is synchronised."""
+def run_lighthouse(plan: Plan, commands: Commands) -> None:
+    """Run the lighthouse. The option `replicas` is the minimum number of replicas."""
     from torchft.coordination import LighthouseServer
 
     server = LighthouseServer(
@@ -40,12 +40,12 @@ def light(plan: Plan, orders: Orders) -> None:
     )
     # It names the host, whose address need not be the one that it is bound to.
     write_address(plan, f"http://127.0.0.1:{urlsplit(server.address()).port}")
-    orders.stop.wait()
+    commands.stop.wait()
     server.shutdown()
 
 
-def learn(plan: Plan, orders: Orders) -> None:
-    """One replica. What the wrapper's hooks of the inner optimizer take is what it adds to the training thread."""
+def learn(plan: Plan, commands: Commands) -> None:
+    """Run one replica. The time in the wrapper's optimizer hooks counts as torchft's cost."""
     from torch.distributed import TCPStore  # type: ignore[attr-defined] # torch exports it without saying so
     from torchft.local_sgd import DiLoCo
 
@@ -55,21 +55,21 @@ def learn(plan: Plan, orders: Orders) -> None:
     manager = _make_manager(loop, plan, store.port)
     parts = _parts(loop.model, fragments)
     outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
-    # torch calls hooks in the order in which they were registered: ours stand before and behind those of the wrapper.
-    loop.optimizer.register_step_pre_hook(loop.added.begin)
-    loop.optimizer.register_step_post_hook(loop.added.begin)
+    # torch calls hooks in the order in which they were registered: ours enclose the wrapper's hooks.
+    loop.optimizer.register_step_pre_hook(loop.timer.begin)
+    loop.optimizer.register_step_post_hook(loop.timer.begin)
     with DiLoCo(manager, parts, loop.optimizer, outer, sync_every=plan.interval, fragment_sync_delay=delay):
-        loop.optimizer.register_step_pre_hook(loop.added.end)
-        loop.optimizer.register_step_post_hook(loop.added.end)
-        loop.wait_for_start(orders)
-        while not loop.is_over and not orders.stop.is_set():
+        loop.optimizer.register_step_pre_hook(loop.timer.end)
+        loop.optimizer.register_step_post_hook(loop.timer.end)
+        loop.wait_for_start(commands)
+        while not loop.is_over and not commands.stop.is_set():
             loop.inner_step()
             loop.write(participants=manager.num_participants(), commits=manager.current_step())
     manager.shutdown(wait=False)
 
 
 def _make_manager(loop: Loop, plan: Plan, store_port: int) -> Any:
-    """A manager whose replica is a group of one rank, with the store at this port."""
+    """Create a manager for a replica of one rank, with its store at this port."""
     from torchft import Manager, ProcessGroupGloo
 
     def load(state: dict[str, Any]) -> None:
@@ -93,7 +93,7 @@ def _make_manager(loop: Loop, plan: Plan, store_port: int) -> Any:
 
 
 def _parts(model: nn.Sequential, count: int) -> list[nn.Module]:
-    """The model as it is, or one part for each of its large layers."""
+    """Return the whole model, or one part per large layer."""
     if count == 1:
         return [model]
     layers = list(model)

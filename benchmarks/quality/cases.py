@@ -129,7 +129,7 @@ def sweep(workload: Workload, results: Results) -> tuple[list[float], dict[str, 
 
 
 def compared(workload: Workload, best: dict[str, float]) -> list[tuple[str, float]]:
-    """List each method at its best rate. With four learners, add isles at data parallel's: an unchanged recipe."""
+    """List each method at its best rate. With four learners, add isles at data parallel's rate."""
     unchanged = [(ISLES, best[DATA_PARALLEL])] if best and workload.num_learners == 4 else []
     longer = [(LONGER, best[ISLES])] if best and workload.name == "gpt-adamw-4" else []
     return list(dict.fromkeys([*best.items(), *unchanged, *longer]))

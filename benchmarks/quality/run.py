@@ -84,12 +84,12 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
 
 
 def train_missing(workloads: Sequence[Workload], results: Results, arguments: argparse.Namespace) -> None:
-    from benchmarks.convergence.measurement import settle
+    from benchmarks.convergence.measurement import configure_process
     from benchmarks.quality.training import Sources, train
 
     sources, here = Sources(arguments.text, arguments.fine_tuning_text, arguments.model, arguments.images), commit()
     running: dict[Future[Run], Trial] = {}
-    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn"), settle) as pool:
+    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn"), configure_process) as pool:
         while trials := [trial for workload in workloads for trial in missing(workload, results)]:
             for trial in trials:
                 if len(running) < arguments.jobs and trial not in running.values():

@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.convergence.cases import EVEN, TASK
 from benchmarks.convergence.results import Run
-from benchmarks.convergence.world import World, shards_of
+from benchmarks.convergence.simulator import Simulator, shards_of
 from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, FIXED, ISLES, LONGER, UNWHITENED, Trial
 from benchmarks.quality.images import SKEW, ImageTask
@@ -99,20 +99,20 @@ def train(trial: Trial, sources: Sources) -> Run:
         return Run(trial.key, trial.seed, loss, 32, 32, workload.num_steps, cpu_seconds=time.process_time() - begun)
     sync = SYNC[trial.method]
     features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), sync.model_fields_set)
-    world = World(task, sync, spread=EVEN, features=features, **sizes)
+    simulator = Simulator(task, sync, spread=EVEN, features=features, **sizes)
     try:
-        loss = world.run()
+        loss = simulator.run()
     except (NonFiniteError, RangeError):
         loss = math.inf
-    num_values = world.manifest.num_values * workload.num_steps
+    num_values = simulator.manifest.num_values * workload.num_steps
     return Run(
         trial.key,
         trial.seed,
         loss if math.isfinite(loss) else math.inf,
-        bits_up=8 * world.up.num_bytes / num_values / workload.num_learners,
-        bits_down=8 * world.down.num_bytes / num_values,
-        num_rounds=world.rounds[0].version,
-        participants=statistics.fmean(world.participants or [0]),
+        bits_up=8 * simulator.up.num_bytes / num_values / workload.num_learners,
+        bits_down=8 * simulator.down.num_bytes / num_values,
+        num_rounds=simulator.rounds[0].version,
+        participants=statistics.fmean(simulator.participants or [0]),
         cpu_seconds=time.process_time() - begun,
     )
 

@@ -15,19 +15,19 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks.regions.world import World, world
+from benchmarks.regions.cluster import Cluster, start_cluster
 from benchmarks.wan.links import Shape, Sites
 from isles.proto.messages import CHUNK_BYTES, Limits
 
-MOVERS: Final = 4
+NUM_GENERATORS: Final = 4
 REGION: Final = "us"
 SITE: Final = 1
 BUFFER_BYTES: Final = 512 << 10
 """Socket buffer size assumed by the latency target."""
 SPARE_SECONDS: Final = 0.1
 """Allowance for scheduling delays on a two-core machine."""
-LEASE_SHARE_MAX: Final = 0.5
-KINDS: Final = ("heartbeat", "lease", "hint")
+LEASE_FRACTION_MAX: Final = 0.5
+KINDS: Final = ("heartbeat", "lease", "notify")
 
 
 @dataclass(frozen=True)
@@ -42,22 +42,22 @@ class Latency:
     p99: float
     greatest: float
     num: int
-    bar: float
+    target: float
     """Target for `p99`."""
 
     @property
     def is_reached(self) -> bool:
-        return self.p99 <= self.bar
+        return self.p99 <= self.target
 
 
 @dataclass(frozen=True)
 class Load:
     """Results for one route on a saturated link."""
 
-    way: str
+    route: str
     latencies: dict[str, Latency]
     busy_up: float
-    """Share of the time under load for which the link was sending."""
+    """Link utilisation under load."""
     busy_down: float
     queue_up_seconds: float
     """Longest wait of a packet for the link."""
@@ -70,52 +70,52 @@ class Load:
 
 def measure(sites: Sites, scratch: Path, shape: Shape, arguments: argparse.Namespace, connections: int) -> Load:
     """Measure one route. `connections` counts the relay's upstream connections; 0 means no relay."""
-    names = [f"{REGION}-{number}" for number in range(MOVERS)]
-    made = world(
+    names = [f"{REGION}-{number}" for number in range(NUM_GENERATORS)]
+    made = start_cluster(
         sites,
         scratch,
         with_relays=connections > 0,
-        workers={REGION: [*names, "beater"]},
+        workers={REGION: [*names, "heartbeat"]},
         connections=connections,
         with_outer=False,
     )
-    with made as here:
-        return _measure(here, names, shape, arguments, connections)
+    with made as cluster:
+        return _measure(cluster, names, shape, arguments, connections)
 
 
-def _measure(here: World, names: list[str], shape: Shape, arguments: argparse.Namespace, connections: int) -> Load:
-    here.shape(Shape())
-    relay = here.door(REGION) if connections else ""
-    common = ["--home", here.home, "--keys", str(here.keys.path), "--seed", str(arguments.seed)]
+def _measure(cluster: Cluster, names: list[str], shape: Shape, arguments: argparse.Namespace, connections: int) -> Load:
+    cluster.shape(Shape())
+    relay = cluster.entry_address(REGION) if connections else ""
+    common = ["--home", cluster.home, "--keys", str(cluster.keys.path), "--seed", str(arguments.seed)]
     common += ["--values", str(arguments.blobs * arguments.blob_bytes // 4), "--fragments", str(arguments.blobs)]
-    here.speak(0, "--role", "founder", *common).answer()
+    cluster.start_role(0, "--role", "creator", *common).answer()
     far = [*common, "--region", REGION, "--relay", relay]
-    reporter = here.speak(0, "--role", "reporter", *common)
-    prober = here.speak(SITE, "--role", "prober", "--name", "beater", *far)
-    movers = [
-        here.speak(SITE, "--role", "mover", "--name", name, "--number", str(number), *far)
+    reporter = cluster.start_role(0, "--role", "reporter", *common)
+    prober = cluster.start_role(SITE, "--role", "prober", "--name", "heartbeat", *far)
+    generators = [
+        cluster.start_role(SITE, "--role", "load", "--name", name, "--number", str(number), *far)
         for number, name in enumerate(names)
     ]
-    for speaker in (reporter, prober, *movers):
-        speaker.answer()
-    here.shape(shape)
+    for process in (reporter, prober, *generators):
+        process.answer()
+    cluster.shape(shape)
     time.sleep(arguments.ramp_seconds / 2)
     _take(reporter, prober)
     time.sleep(arguments.idle_seconds)
     idle = _take(reporter, prober)
-    for mover in movers:
-        mover.tell("move")
+    for generator in generators:
+        generator.send("start")
     # Wait for the relay's outbox to fill and for TCP to reach a steady rate.
     time.sleep(arguments.ramp_seconds)
     _take(reporter, prober)
-    here.sites.shape_each()
+    cluster.sites.shape_each()
     begun = time.monotonic()
     time.sleep(arguments.load_seconds)
-    passed, seconds = here.sites.shape_each()[SITE], time.monotonic() - begun
+    passed, seconds = cluster.sites.shape_each()[SITE], time.monotonic() - begun
     loaded = _take(reporter, prober)
-    here.shape(Shape())
+    cluster.shape(Shape())
     return Load(
-        way=f"relay, {connections} up" if connections else "direct",
+        route=f"relay, {connections} up" if connections else "direct",
         latencies={kind: _latency(kind, idle[kind], loaded[kind], shape) for kind in KINDS},
         busy_up=passed.up.busy_seconds / seconds,
         busy_down=passed.down.busy_seconds / seconds,
@@ -127,11 +127,11 @@ def _measure(here: World, names: list[str], shape: Shape, arguments: argparse.Na
 
 def _take(reporter: Any, prober: Any) -> dict[str, list[float]]:
     """Return the samples since the last call."""
-    for speaker in (reporter, prober):
-        speaker.tell("take")
-    said, found = reporter.answer()["hints"], prober.answer()
-    hints = [moment - said[seq] for seq, moment in found["hints"].items() if seq in said]
-    return {"heartbeat": found["beats"], "lease": found["leases"], "hint": hints}
+    for process in (reporter, prober):
+        process.send("take")
+    published, found = reporter.answer()["notifications"], prober.answer()
+    delays = [moment - published[seq] for seq, moment in found["notifications"].items() if seq in published]
+    return {"heartbeat": found["heartbeats"], "lease": found["leases"], "notify": delays}
 
 
 def _latency(kind: str, idle: list[float], loaded: list[float], shape: Shape) -> Latency:
@@ -148,23 +148,23 @@ def _latency(kind: str, idle: list[float], loaded: list[float], shape: Shape) ->
         p99=float(np.percentile(loaded, 99)),
         greatest=max(loaded),
         num=len(loaded),
-        bar=min(median + sending + SPARE_SECONDS, LEASE_SHARE_MAX * lease),
+        target=min(median + sending + SPARE_SECONDS, LEASE_FRACTION_MAX * lease),
     )
 
 
 def print_head(shape: Shape, congestion: str) -> None:
     print(f"\ncontrol messages while payloads fill the link in both directions, {shape}, TCP {congestion}")
-    print(f"{'':<25}{'idle ms':^14}{'loaded ms':^21}{'bar':>7}{'link busy':^15}{'longest queue ms':^17}")
+    print(f"{'':<25}{'idle ms':^14}{'loaded ms':^21}{'target':>7}{'link busy':^15}{'longest queue ms':^17}")
     print(
-        f"{'way':<14}{'what':<11}{'median':>7}{'p99':>7}{'median':>7}{'p99':>7}{'most':>7}{'p99':>7}"
+        f"{'route':<14}{'what':<11}{'median':>7}{'p99':>7}{'median':>7}{'p99':>7}{'most':>7}{'p99':>7}"
         f"{'up':>8}{'down':>7}{'up':>9}{'down':>7}{'lost':>7}"
     )
 
 
 def print_rows(load: Load) -> None:
     for kind, one in load.latencies.items():
-        figures = (one.idle, one.idle_p99, one.median, one.p99, one.greatest, one.bar)
-        text = "".join(f"{1000 * seconds:>7.0f}" for seconds in figures)
+        metrics = (one.idle, one.idle_p99, one.median, one.p99, one.greatest, one.target)
+        text = "".join(f"{1000 * seconds:>7.0f}" for seconds in metrics)
         link = ""
         if kind == KINDS[0]:
             link = (
@@ -172,4 +172,4 @@ def print_rows(load: Load) -> None:
                 f"{1000 * load.queue_down_seconds:>7.0f}{load.num_lost:>7}"
             )
         missed = "" if one.is_reached else "  missed"
-        print(f"{load.way if kind == KINDS[0] else '':<14}{kind:<11}{text}{link}{missed}", flush=True)
+        print(f"{load.route if kind == KINDS[0] else '':<14}{kind:<11}{text}{link}{missed}", flush=True)

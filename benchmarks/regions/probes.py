@@ -1,8 +1,8 @@
 """Processes of the control latency experiment.
 
-founder     a worker at the home site that writes version 0 of many fragments
+creator     a worker at the home site that writes version 0 of many fragments
 reporter    an evaluator at the home site that reports metrics periodically and timestamps the resulting notifications
-mover       a regional worker that saturates the link with uploads and downloads
+load        a regional worker that saturates the link with uploads and downloads
 prober      a regional worker and outer that time heartbeats, leases and notifications
 
 Commands arrive as lines on standard input. All times use the machine's monotonic clock.
@@ -52,14 +52,14 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 WAIT_SECONDS: Final = 300.0
 POLL_SECONDS: Final = 0.05
 PROBE_SECONDS: Final = 0.2
-"""Between two probes of one kind, if the first is answered by then."""
+"""Minimum interval between two probes of one kind."""
 OPEN_MAX: Final = 2
-"""Payloads in each direction that a mover has open at once."""
+"""Payloads in each direction that a load generator has open at once."""
 BLOB_BYTES_MAX: Final = 1 << 30
 
 
 def connect(arguments: argparse.Namespace, role: Role, name: str, relay: str) -> Connection:
-    """A connection that has joined: through a relay if there is one, else to the home broker."""
+    """Join the run, through a relay if one is given, and return the connection."""
     key = Path(arguments.keys) / f"{name}.key"
     route = Route(None if relay else arguments.home, key, relay or None)
     connection = route.connect(Hello(role=role, id=name, incarnation=secrets.token_hex(8), region=arguments.region))
@@ -72,11 +72,11 @@ def ask(connection: Connection, message: Message, kind: type[Message], payload: 
     connection.ask(message, payload)
     deadline = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < deadline:
-        for news in connection.poll(1.0):
-            if isinstance(news, Answered) and news.ask is message:
-                if isinstance(news.reply, kind):
-                    return news.reply
-                raise SystemExit(f"{type(message).__name__} was answered by {news.reply!r:.300}")
+        for event in connection.poll(1.0):
+            if isinstance(event, Answered) and event.ask is message:
+                if isinstance(event.reply, kind):
+                    return event.reply
+                raise SystemExit(f"{type(message).__name__} was answered by {event.reply!r:.300}")
     raise SystemExit(f"{type(message).__name__} was not answered within {WAIT_SECONDS:g} s")
 
 
@@ -84,9 +84,9 @@ def blob_of(payload: bytes) -> BlobRef:
     return BlobRef(digest=digest_of(payload), size_bytes=len(payload))
 
 
-def found(arguments: argparse.Namespace) -> None:
+def create_run(arguments: argparse.Namespace) -> None:
     """Initialise the run with random bytes as parameters, which are never used in computation."""
-    connection = connect(arguments, "worker", "founder", "")
+    connection = connect(arguments, "worker", "creator", "")
     manifest = make_manifest(arguments.values, arguments.fragments)
     generator = np.random.default_rng(arguments.seed)
     versions = []
@@ -113,8 +113,8 @@ def found(arguments: argparse.Namespace) -> None:
 # ------------------------------------------------------------------------------------------------------ load generation
 
 
-class Mover:
-    """A worker that always has some payloads to send, and some to fetch."""
+class LoadGenerator:
+    """A worker that uploads and downloads continuously."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._connection = connect(arguments, "worker", arguments.name, arguments.relay)
@@ -129,7 +129,7 @@ class Mover:
         self.num_bytes = {"up": 0, "down": 0}
 
     def prepare(self) -> None:
-        """List the payloads to fetch. Each mover starts at a different one."""
+        """List the payloads to fetch. Each generator starts at a different one."""
         for fragment in range(self._fragments):
             history = ask(self._connection, AskHistory(fragment=fragment, num_max=1), History)
             assert history.versions[0].parameters is not None
@@ -138,7 +138,7 @@ class Mover:
             blob for n, blob in enumerate(self._wanted) if n % 4 != self._number % 4
         ]
 
-    def move(self, stop: threading.Event) -> None:
+    def run(self, stop: threading.Event) -> None:
         """Transfer payloads until `stop` is set."""
         while not stop.is_set():
             while self._open_offers < OPEN_MAX and self._next < self._fragments:
@@ -148,13 +148,13 @@ class Mover:
                 self._wanted.append(blob)
                 self._fetching.add(blob.digest)
                 self._connection.fetch(blob, bytes_max=BLOB_BYTES_MAX)
-            for news in self._connection.poll(POLL_SECONDS):
-                if isinstance(news, Answered) and isinstance(news.ask, Offer):
+            for event in self._connection.poll(POLL_SECONDS):
+                if isinstance(event, Answered) and isinstance(event.ask, Offer):
                     self._open_offers -= 1
-                    self.num_bytes["up"] += news.ask.contribution.blob.size_bytes
-                elif isinstance(news, Fetched | FetchFailed):
-                    self._fetching.discard(news.blob.digest)
-                    self.num_bytes["down"] += news.blob.size_bytes if isinstance(news, Fetched) else 0
+                    self.num_bytes["up"] += event.ask.contribution.blob.size_bytes
+                elif isinstance(event, Fetched | FetchFailed):
+                    self._fetching.discard(event.blob.digest)
+                    self.num_bytes["down"] += event.blob.size_bytes if isinstance(event, Fetched) else 0
         self._connection.close()
 
     def _offer(self) -> None:
@@ -174,18 +174,18 @@ class Mover:
         self._connection.ask(Offer(contribution=contribution), payload)
 
 
-def move(arguments: argparse.Namespace) -> None:
-    """Joins, waits for the order to begin, and moves until standard input ends."""
-    mover = Mover(arguments)
-    mover.prepare()
+def generate_load(arguments: argparse.Namespace) -> None:
+    """Join, wait for the start command, and transfer payloads until standard input closes."""
+    generator = LoadGenerator(arguments)
+    generator.prepare()
     print(json.dumps({"is_ready": True}), flush=True)
     stop = threading.Event()
     worker: threading.Thread | None = None
-    for order in sys.stdin:
-        if order.strip() == "move" and worker is None:
-            worker = threading.Thread(target=mover.move, args=(stop,))
+    for command in sys.stdin:
+        if command.strip() == "start" and worker is None:
+            worker = threading.Thread(target=generator.run, args=(stop,))
             worker.start()
-        print(json.dumps(mover.num_bytes), flush=True)
+        print(json.dumps(generator.num_bytes), flush=True)
     stop.set()
 
 
@@ -213,7 +213,7 @@ class Series:
 
 
 def round_trips(connection: Connection, make: Callable[[], Message], kind: type[Message]) -> Iterator[float]:
-    """Seconds from each question to its answer."""
+    """Yield the round-trip time of each request."""
     while True:
         begun = time.monotonic()
         ask(connection, make(), kind)
@@ -230,26 +230,26 @@ def heartbeats(connection: Connection) -> Iterator[tuple[str, float]]:
         connection.ask(message)
         is_answered = False
         while not is_answered or time.monotonic() < begun + PROBE_SECONDS:
-            for news in connection.poll(POLL_SECONDS):
-                if isinstance(news, Notified):
-                    yield str(news.hint.seq), time.monotonic()
-                elif isinstance(news, Answered) and news.ask is message:
+            for event in connection.poll(POLL_SECONDS):
+                if isinstance(event, Notified):
+                    yield str(event.hint.seq), time.monotonic()
+                elif isinstance(event, Answered) and event.ask is message:
                     is_answered = True
                     yield "beat", time.monotonic() - begun
 
 
 def probe(arguments: argparse.Namespace) -> None:
-    """Measures until standard input ends; answers each line with what was measured since the one before."""
+    """Measure until standard input closes, answering each line with the new samples."""
     beats = connect(arguments, "worker", arguments.name, arguments.relay)
     leases = connect(arguments, "outer", "prober", "")
-    heard = Series(lambda: heartbeats(beats))
+    received = Series(lambda: heartbeats(beats))
     leased = Series(lambda: round_trips(leases, lambda: Lease(fragments=(0,)), Leased))
     print(json.dumps({"is_ready": True}), flush=True)
     for _ in sys.stdin:
-        found = heard.take()
+        found = received.take()
         answer = {
-            "beats": [seconds for name, seconds in found if name == "beat"],
-            "hints": {name: moment for name, moment in found if name != "beat"},
+            "heartbeats": [seconds for name, seconds in found if name == "beat"],
+            "notifications": {name: moment for name, moment in found if name != "beat"},
             "leases": leased.take(),
         }
         print(json.dumps(answer), flush=True)
@@ -263,9 +263,9 @@ def reports(connection: Connection) -> Iterator[tuple[str, float]]:
         connection.ask(Report(name="probe", value=float(number)))
         until = time.monotonic() + PROBE_SECONDS
         while (left := until - time.monotonic()) > 0:
-            for news in connection.poll(left):
-                if isinstance(news, Notified):
-                    yield str(news.hint.seq), time.monotonic()
+            for event in connection.poll(left):
+                if isinstance(event, Notified):
+                    yield str(event.hint.seq), time.monotonic()
 
 
 def report(arguments: argparse.Namespace) -> None:
@@ -273,4 +273,4 @@ def report(arguments: argparse.Namespace) -> None:
     series = Series(lambda: reports(connect(arguments, "evaluator", "reporter", "")))
     print(json.dumps({"is_ready": True}), flush=True)
     for _ in sys.stdin:
-        print(json.dumps({"hints": dict(series.take())}), flush=True)
+        print(json.dumps({"notifications": dict(series.take())}), flush=True)

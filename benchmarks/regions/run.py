@@ -22,9 +22,9 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce, commit
-from benchmarks.wan.links import Shape, Sites, fault
+from benchmarks.wan.links import Shape, Sites, unsupported_reason
 
-ROLES: Final = ("worker", "founder", "reporter", "mover", "prober")
+ROLES: Final = ("worker", "creator", "reporter", "load", "prober")
 
 
 def parse() -> argparse.Namespace:
@@ -36,6 +36,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--milliseconds", type=float, default=80.0, help="round-trip time of a regional link")
     parser.add_argument("--percent-lost", type=float, default=0.0, help="packet loss in per cent")
     parser.add_argument("--congestion", default="reno", help="TCP congestion control algorithm")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--short", action="store_true", help="smoke test: small sizes, few steps")
     parser.add_argument("--workers-each", type=int, default=4, help="training: workers of each region")
     parser.add_argument("--values", type=int, default=8_000_000, help="training: parameters of the model")
@@ -46,7 +47,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=144, help="training: inner steps that are measured")
     parser.add_argument("--quiet-seconds", type=float, default=12.0, help="training: idle time that ends a run")
     parser.add_argument("--connections", type=int, default=1, help="training: upstream connections per relay")
-    parser.add_argument("--ways", choices=("both", "direct", "relay"), default="both", help="training: routes")
+    parser.add_argument("--routes", choices=("both", "direct", "relay"), default="both", help="training: routes")
     parser.add_argument("--links", choices=("both", "unlimited", "slow"), default="both", help="training: link types")
     parser.add_argument(
         "--connections-each",
@@ -69,18 +70,18 @@ def parse() -> argparse.Namespace:
     if arguments.short and not arguments.role:
         arguments.workers_each, arguments.values, arguments.steps = 1, 800_000, 24
         arguments.interval_steps, arguments.pace_seconds, arguments.quiet_seconds = 8, 0.1, 1.0
-        arguments.links, arguments.ways, arguments.connections_each = "slow", "relay", [1]
+        arguments.links, arguments.routes, arguments.connections_each = "slow", "relay", [1]
         arguments.ramp_seconds, arguments.idle_seconds, arguments.load_seconds = 1.0, 2.0, 4.0
         arguments.blobs, arguments.blob_bytes = 24, 1 << 20
     return arguments
 
 
 def link_of(arguments: argparse.Namespace) -> Shape:
-    """The slow link of each region."""
+    """Return the properties of each region's slow link."""
     return Shape(1e6 * arguments.megabits, arguments.milliseconds / 1000, arguments.percent_lost / 100)
 
 
-def act(arguments: argparse.Namespace) -> None:
+def run_role(arguments: argparse.Namespace) -> None:
     """Run as one child process of an experiment."""
     arguments.region = arguments.region or "local"
     if arguments.role == "worker":
@@ -90,7 +91,12 @@ def act(arguments: argparse.Namespace) -> None:
         return
     from benchmarks.regions import probes
 
-    roles = {"founder": probes.found, "reporter": probes.report, "mover": probes.move, "prober": probes.probe}
+    roles = {
+        "creator": probes.create_run,
+        "reporter": probes.report,
+        "load": probes.generate_load,
+        "prober": probes.probe,
+    }
     roles[arguments.role](arguments)
 
 
@@ -100,10 +106,10 @@ def train(arguments: argparse.Namespace, sites: Sites, scratch: Path) -> tuple[l
     training.print_head(arguments)
     link = link_of(arguments)
     shapes = {"unlimited": [Shape()], "slow": [link], "both": [Shape(), link]}[arguments.links]
-    ways = {"direct": [False], "relay": [True], "both": [False, True]}[arguments.ways]
+    routes = {"direct": [False], "relay": [True], "both": [False, True]}[arguments.routes]
     runs = []
     for number, shape in enumerate(shapes):
-        for with_relays in ways:
+        for with_relays in routes:
             folder = scratch / f"training-{number}-{'relay' if with_relays else 'direct'}"
             runs.append(training.measure(sites, folder, shape, arguments, with_relays=with_relays))
             training.print_rows(runs[-1])
@@ -126,23 +132,23 @@ def load(arguments: argparse.Namespace, sites: Sites, scratch: Path) -> tuple[li
 def main() -> int:
     arguments = parse()
     if arguments.role:
-        act(arguments)
+        run_role(arguments)
         return 0
     announce()
-    if reason := fault():
+    if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
-    figures: dict[str, Any] = {"commit": commit(), "seed": arguments.seed, "arguments": sys.argv[1:]}
+    metrics: dict[str, Any] = {"commit": commit(), "seed": arguments.seed, "arguments": sys.argv[1:]}
     is_reached = True
     with tempfile.TemporaryDirectory(prefix="isles-regions-") as folder, Sites(3, arguments.congestion) as sites:
         scratch = arguments.keep or Path(folder)
         for name, experiment in (("training", train), ("control", load)):
             if arguments.only in (None, name):
-                figures[name], is_kept = experiment(arguments, sites, scratch)
-                is_reached &= is_kept
+                metrics[name], is_met = experiment(arguments, sites, scratch)
+                is_reached &= is_met
     if arguments.json is not None:
-        arguments.json.write_text(json.dumps(figures, indent=2) + "\n", encoding="utf-8")
-    print("\nall bars are reached" if is_reached else "\na bar is missed", flush=True)
+        arguments.json.write_text(json.dumps(metrics, indent=2) + "\n", encoding="utf-8")
+    print("\nall targets are met" if is_reached else "\na target is missed", flush=True)
     return 0 if is_reached or arguments.short else 1
 
 

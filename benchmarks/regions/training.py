@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks.regions.world import REGIONS, Speaker, World, world
+from benchmarks.regions.cluster import REGIONS, Cluster, RoleProcess, start_cluster
 from benchmarks.wan.links import Shape, Sites, Traffic
 
 WORKERS_EACH: Final = 4
@@ -22,7 +22,7 @@ Four workers' control traffic is a tenth of this; a payload exceeds it.
 """
 QUIET_SECONDS_MAX: Final = 240.0
 LAST_SECONDS: Final = 20.0
-"""Contributions that are offered so late are not counted: their versions may come after the last step."""
+"""Contributions offered this close to the end are not counted, since their versions may arrive too late."""
 RATIO_MAX: Final = 1.02
 PAYLOAD_BYTES_MIN: Final = 1 << 20
 """Smallest payload size to which the target applies."""
@@ -35,9 +35,9 @@ class Region:
     region: str
     num_contributions: int
     payload_up: int
-    """Bytes of the payloads that had to go home."""
+    """Payload bytes to deliver to the home broker."""
     payload_down: int
-    """Bytes of the payloads that had to come, each once."""
+    """Payload bytes to deliver to the region, each counted once."""
     stream_up: int
     """Bytes of all TCP streams over the link."""
     stream_down: int
@@ -45,17 +45,17 @@ class Region:
     """Bytes on the emulated link, including packet headers."""
     packets_down: int
     busy_up: float
-    """Share of the time of training for which the link was sending."""
+    """Link utilisation during training."""
     busy_down: float
     num_lost: int
     applied_seconds: list[float]
-    """From each offer to its learner having the version with it."""
+    """Seconds from each offer until its learner applied the version that contains it."""
     num_unapplied: int
-    """Offers long before the end that were in no version by then."""
-    speed_share: float
+    """Counted offers that were not merged by the end."""
+    relative_speed: float
     """Mean step rate, as a fraction of the rate that the pace allows."""
-    late_share: float
-    blocked_share: float
+    late_fraction: float
+    blocked_fraction: float
     """Fraction of time spent in `Learner.step`."""
 
     @property
@@ -72,7 +72,7 @@ class Training:
     """One run."""
 
     link: str
-    way: str
+    route: str
     num_versions: int
     update_bytes: float
     """Mean of the published updates."""
@@ -84,7 +84,7 @@ class Training:
     def is_reached(self) -> bool:
         """Whether each payload crossed once. Applies only with relays and sufficiently large payloads."""
         is_long = min(self.update_bytes, self.contribution_bytes) >= PAYLOAD_BYTES_MIN
-        if self.way == "direct" or not is_long:
+        if self.route == "direct" or not is_long:
             return True
         return all(max(one.ratio_up, one.ratio_down) <= RATIO_MAX for one in self.regions)
 
@@ -99,26 +99,28 @@ def names_of(region: str, num: int) -> list[str]:
 def measure(sites: Sites, scratch: Path, shape: Shape, arguments: argparse.Namespace, *, with_relays: bool) -> Training:
     """Train in all regions at once. No join or transfer is in progress at the start or end of the measurement."""
     workers = {region: names_of(region, arguments.workers_each) for region in REGIONS}
-    with world(sites, scratch, with_relays=with_relays, workers=workers, connections=arguments.connections) as here:
-        here.shape(Shape())
-        speakers = _join(here, workers, arguments)
-        _train(speakers, arguments.interval_steps + 2)
-        _await_quiet(here, arguments.quiet_seconds)
-        here.shape(shape)
+    with start_cluster(
+        sites, scratch, with_relays=with_relays, workers=workers, connections=arguments.connections
+    ) as cluster:
+        cluster.shape(Shape())
+        processes = _join(cluster, workers, arguments)
+        _train(processes, arguments.interval_steps + 2)
+        _await_quiet(cluster, arguments.quiet_seconds)
+        cluster.shape(shape)
         begun_unix, begun = time.time(), time.monotonic()
-        found = _train(speakers, arguments.steps)
+        found = _train(processes, arguments.steps)
         trained_unix, seconds = time.time(), time.monotonic() - begun
-        passed = _await_quiet(here, arguments.quiet_seconds)
-        here.shape(Shape())
-        here.check()
-        logs = Logs(here, begun_unix, trained_unix)
+        passed = _await_quiet(cluster, arguments.quiet_seconds)
+        cluster.shape(Shape())
+        cluster.check()
+        logs = Logs(cluster, begun_unix, trained_unix)
         regions = [
             _region(logs, region, names, passed[region], [found[name] for name in names], seconds)
             for region, names in workers.items()
         ]
         return Training(
             link=str(shape),
-            way=f"relay, {arguments.connections} up" if with_relays else "direct",
+            route=f"relay, {arguments.connections} up" if with_relays else "direct",
             num_versions=len(logs.updates),
             update_bytes=float(np.mean(list(logs.updates.values()) or [0])),
             contribution_bytes=float(np.mean([one["bytes"] for one in logs.accepted] or [0])),
@@ -127,31 +129,32 @@ def measure(sites: Sites, scratch: Path, shape: Shape, arguments: argparse.Names
         )
 
 
-def _join(here: World, workers: dict[str, list[str]], arguments: argparse.Namespace) -> dict[str, Speaker]:
-    """Starts all workers; the first one makes the run before the others come."""
-    speakers: dict[str, Speaker] = {}
+def _join(cluster: Cluster, workers: dict[str, list[str]], arguments: argparse.Namespace) -> dict[str, RoleProcess]:
+    """Start all workers. The first one creates the run before the others join."""
+    processes: dict[str, RoleProcess] = {}
     for site, (region, names) in enumerate(workers.items(), 1):
-        door = ["--relay", here.door(region)] if here.with_relays else ["--home", here.home]
+        address = ["--relay", cluster.entry_address(region)] if cluster.with_relays else ["--home", cluster.home]
         for name in names:
-            own = ["--name", name, "--region", region, "--number", str(len(speakers)), "--key", str(here.key(name))]
-            own += ["--log", str(here.log(name)), "--seed", str(arguments.seed), "--codec", arguments.codec]
+            own = ["--name", name, "--region", region, "--number", str(len(processes)), "--key", str(cluster.key(name))]
+            own += ["--log", str(cluster.log(name)), "--seed", str(arguments.seed), "--codec", arguments.codec]
+            own += ["--preset", arguments.preset]
             own += ["--values", str(arguments.values), "--fragments", str(arguments.fragments)]
             own += ["--interval-steps", str(arguments.interval_steps), "--pace-seconds", str(arguments.pace_seconds)]
-            speakers[name] = here.speak(site, "--role", "worker", *own, *door)
-            if len(speakers) == 1:
-                speakers[name].answer()
-    for name in list(speakers)[1:]:
-        speakers[name].answer()
-    return speakers
+            processes[name] = cluster.start_role(site, "--role", "worker", *own, *address)
+            if len(processes) == 1:
+                processes[name].answer()
+    for name in list(processes)[1:]:
+        processes[name].answer()
+    return processes
 
 
-def _train(speakers: dict[str, Speaker], num_steps: int) -> dict[str, dict[str, Any]]:
-    for speaker in speakers.values():
-        speaker.tell(f"train {num_steps}")
-    return {name: speaker.answer() for name, speaker in speakers.items()}
+def _train(processes: dict[str, RoleProcess], num_steps: int) -> dict[str, dict[str, Any]]:
+    for process in processes.values():
+        process.send(f"train {num_steps}")
+    return {name: process.answer() for name, process in processes.items()}
 
 
-def _await_quiet(here: World, quiet_seconds: float) -> dict[str, tuple[Traffic, Traffic]]:
+def _await_quiet(cluster: Cluster, quiet_seconds: float) -> dict[str, tuple[Traffic, Traffic]]:
     """Wait until no payload has crossed for `quiet_seconds`, by default longer than a grace window.
 
     Returns each region's upstream and downstream traffic since the links were configured.
@@ -162,8 +165,8 @@ def _await_quiet(here: World, quiet_seconds: float) -> dict[str, tuple[Traffic, 
         if time.monotonic() >= deadline:
             raise SystemExit(f"the links were not quiet within {QUIET_SECONDS_MAX:g} s of the last step")
         time.sleep(1.0)
-        here.check()
-        for (up, down), passed in zip(sums.values(), here.sites.shape_each()[1:], strict=True):
+        cluster.check()
+        for (up, down), passed in zip(sums.values(), cluster.sites.shape_each()[1:], strict=True):
             if passed.up.stream_bytes + passed.down.stream_bytes > QUIET_BYTES:
                 quiet_since = time.monotonic()
             _add(up, passed.up)
@@ -181,11 +184,11 @@ def _add(total: Traffic, more: Traffic) -> None:
 class Logs:
     """The processes' logs for one measurement."""
 
-    def __init__(self, here: World, begun_unix: float, trained_unix: float) -> None:
-        self.here = here
+    def __init__(self, cluster: Cluster, begun_unix: float, trained_unix: float) -> None:
+        self.cluster = cluster
         self.begun_unix, self.trained_unix = begun_unix, trained_unix
         self.accepted = self.since_begin("home", "contribution.accepted")
-        lengths = here.update_bytes()
+        lengths = cluster.update_bytes()
         self.updates: dict[tuple[int, int], int] = {
             place: lengths[place]
             for one in self.since_begin("home", "round.committed")
@@ -193,24 +196,24 @@ class Logs:
         }
 
     def since_begin(self, name: str, event: str) -> list[dict[str, Any]]:
-        return [one for one in self.here.events(name, event) if _unix(one) >= self.begun_unix]
+        return [one for one in self.cluster.events(name, event) if _unix(one) >= self.begun_unix]
 
     def payload_down(self, region: str) -> int:
         """Return the bytes that the relay fetched or, without a relay, the size of all updates."""
-        if self.here.with_relays:
+        if self.cluster.with_relays:
             return sum(one["bytes"] for one in self.since_begin(f"relay-{region}", "blob.fetched"))
         return sum(self.updates.values())
 
     def applied_seconds(self, name: str) -> tuple[list[float], int]:
-        """From each offer to the version with it; and how many offers long before the end came into none."""
+        """Return the seconds from each offer to its applied version, and the number of unmerged offers."""
         sent = {(one["fragment"], one["number"]): _unix(one) for one in self.since_begin(name, "contribution.sent")}
         merged = {(one["fragment"], one["number"]): _unix(one) for one in self.since_begin(name, "contribution.merged")}
         counted = {key: at for key, at in sent.items() if at < self.trained_unix - LAST_SECONDS}
         return [merged[key] - at for key, at in counted.items() if key in merged], len(counted.keys() - merged.keys())
 
 
-def _unix(said: dict[str, Any]) -> float:
-    return datetime.fromisoformat(said["timestamp"]).timestamp()
+def _unix(event: dict[str, Any]) -> float:
+    return datetime.fromisoformat(event["timestamp"]).timestamp()
 
 
 def _region(
@@ -238,9 +241,9 @@ def _region(
         num_lost=up.num_lost + down.num_lost,
         applied_seconds=[one for all_of_them, _ in applied for one in all_of_them],
         num_unapplied=sum(num for _, num in applied),
-        speed_share=float(np.mean([one["share"] for one in found])),
-        late_share=max(one["late_share"] for one in found),
-        blocked_share=float(np.mean([one["blocked_seconds"] / one["seconds"] for one in found])),
+        relative_speed=float(np.mean([one["relative_speed"] for one in found])),
+        late_fraction=max(one["late_fraction"] for one in found),
+        blocked_fraction=float(np.mean([one["blocked_seconds"] / one["seconds"] for one in found])),
     )
 
 
@@ -252,7 +255,7 @@ def print_head(arguments: argparse.Namespace) -> None:
     )
     print(f"{'':<48}{'MB a version':^14}{'per payload byte':^18}{'applied after s':^17}{'link busy':^12}")
     print(
-        f"{'link':<18}{'way':<13}{'region':<8}{'versions':>8} {'up':>7}{'down':>7}{'up':>9}{'down':>8}"
+        f"{'link':<18}{'route':<13}{'region':<8}{'versions':>8} {'up':>7}{'down':>7}{'up':>9}{'down':>8}"
         f"{'median':>10}{'p90':>7}{'up':>7}{'down':>6}{'speed':>8}"
     )
 
@@ -262,9 +265,9 @@ def print_rows(run: Training) -> None:
         applied = one.applied_seconds or [float("nan")]
         versions = max(1, run.num_versions)
         print(
-            f"{run.link:<18}{run.way:<13}{one.region:<8}{run.num_versions:>8} {one.stream_up / 1e6 / versions:>7.2f}"
+            f"{run.link:<18}{run.route:<13}{one.region:<8}{run.num_versions:>8} {one.stream_up / 1e6 / versions:>7.2f}"
             f"{one.stream_down / 1e6 / versions:>7.2f}{one.ratio_up:>9.4f}{one.ratio_down:>8.4f}"
             f"{np.median(applied):>10.2f}{np.percentile(applied, 90):>7.2f}{one.busy_up:>7.2f}{one.busy_down:>6.2f}"
-            f"{one.speed_share:>8.3f}",
+            f"{one.relative_speed:>8.3f}",
             flush=True,
         )

@@ -48,6 +48,7 @@ class Loop:
             learner=arguments.name,
             region=arguments.region,
             sync=SyncSettings(
+                preset=arguments.preset,
                 interval_steps=arguments.interval_steps,
                 num_fragments=arguments.fragments,
                 codec_up=arguments.codec,
@@ -77,9 +78,9 @@ class Loop:
         seconds = time.monotonic() - begun
         return {
             "seconds": seconds,
-            "share": num_steps * self._pace_seconds / seconds,
+            "relative_speed": num_steps * self._pace_seconds / seconds,
             "blocked_seconds": blocked,
-            "late_share": num_late / max(1, num_steps),
+            "late_fraction": num_late / max(1, num_steps),
             "versions": sum(self.learner.versions.values()),
         }
 

@@ -1,6 +1,6 @@
 """Measure one sync cycle of a large model: every fragment gets a version, which a real learner applies.
 
-The broker and outer are normal processes; `roles.py` defines the others. All settings are the defaults, so a
+The broker and outer are normal processes; `roles.py` defines the others. The quorum is the default, so a
 contribution that misses the grace window gets a round of its own, and the outer checkpoints only while it stops. The
 cycle runs from the first OFFER until the learner applies the last version. `isles export` follows.
 """
@@ -31,7 +31,7 @@ MEMORY_BYTES_PER_PARAMETER: Final = 17
 MEMORY_BYTES_BASE: Final = 1 << 30
 DISK_BYTES_PER_PARAMETER: Final = 32
 """Version 0, eight payloads, a checkpoint, and the outer's scratch file."""
-LOOK_SECONDS: Final = 0.05
+POLL_INTERVAL_SECONDS: Final = 0.05
 """Interval between checks for whether the learner has joined."""
 
 
@@ -45,14 +45,14 @@ class Cycle:
     payload_bytes: int = 0
     update_bytes: int = 0
     store_bytes: int = 0
-    figures: dict[str, Any] = field(default_factory=dict)
+    metrics: dict[str, Any] = field(default_factory=dict)
 
 
 # ------------------------------------------------------------------------------------------------------- the experiment
 
 
 def run_cycle(arguments: argparse.Namespace, contributions: int, scratch: Path) -> Cycle:
-    """One broker, one outer, one cycle with so many contributions to each fragment."""
+    """Run one cycle with a new broker and outer, and `contributions` per fragment."""
     folder = scratch / f"cycle-{contributions}"
     cycle = Cycle(contributions)
     with cycle.watch as watch, broker_and_outer(folder, watch, outer=arguments.outer_flags) as address:
@@ -67,7 +67,7 @@ def run_cycle(arguments: argparse.Namespace, contributions: int, scratch: Path) 
             learner.kill()
             learner.wait()
         cycle.seconds["export"] = _export(address, folder, watch, arguments.timeout_seconds)
-        watch.look()
+        watch.sample()
         cycle.store_bytes = folder_bytes(folder / "store")
     _fill(cycle, contributors, followed, folder)
     return cycle
@@ -93,14 +93,14 @@ def _fill(cycle: Cycle, contributors: dict[str, Any], followed: dict[str, Any], 
     cycle.seconds["cycle"] = followed["applied_unix"] - first
     cycle.seconds["after the last offer"] = followed["applied_unix"] - contributors["accepted_unix"]
     cycle.payload_bytes, cycle.update_bytes = contributors["payload_bytes"], contributors["update_bytes"]
-    cycle.figures = followed | read_latencies(folder)
+    cycle.metrics = followed | read_latencies(folder)
     lines = [json.loads(line) for path in folder.glob("*.jsonl") for line in path.read_bytes().splitlines()]
-    cycle.figures["checkpoints"] = sum(line["event"] == "version.checkpointed" for line in lines)
-    cycle.figures["warnings"] = dict(Counter(line["event"] for line in lines if line["level"] in ("warning", "error")))
+    cycle.metrics["checkpoints"] = sum(line["event"] == "version.checkpointed" for line in lines)
+    cycle.metrics["warnings"] = dict(Counter(line["event"] for line in lines if line["level"] in ("warning", "error")))
 
 
 def read_latencies(folder: Path) -> dict[str, float]:
-    """From the logs, in seconds: median over fragments of last contribution accepted -> committed -> applied."""
+    """Read the seconds from last acceptance to commit, and from commit to application, from the logs."""
     accepted: dict[int, float] = {}
     committed: dict[int, float] = {}
     applied: dict[int, float] = {}
@@ -130,7 +130,7 @@ def _command(arguments: argparse.Namespace, address: str, contributions: int, fo
     return [
         "--broker", address, "--folder", str(folder), "--contributions", str(contributions),
         "--size", str(arguments.size), "--fragments", str(arguments.fragments), "--seed", str(arguments.seed),
-        "--timeout-seconds", str(arguments.timeout_seconds),
+        "--timeout-seconds", str(arguments.timeout_seconds), "--preset", arguments.preset,
     ]  # fmt: skip
 
 
@@ -148,7 +148,7 @@ def _result(child: subprocess.Popen[str], arguments: argparse.Namespace) -> dict
         child.kill()
         raise SystemExit(f"a process of the benchmark took over {2 * arguments.timeout_seconds:g} s") from error
     if child.returncode != 0:
-        raise SystemExit(f"a process of the benchmark ended with {child.returncode}: its own message stands above")
+        raise SystemExit(f"a process of the benchmark ended with {child.returncode}; see its message above")
     found: dict[str, Any] = json.loads(output)
     return found
 
@@ -157,13 +157,13 @@ def _wait_for_join(folder: Path, learner: subprocess.Popen[str], arguments: argp
     deadline = time.monotonic() + arguments.timeout_seconds
     while not (folder / "joined").exists():
         if learner.poll() is not None:
-            raise SystemExit(f"the learner ended with {learner.returncode}: its own message stands above")
+            raise SystemExit(f"the learner ended with {learner.returncode}; see its message above")
         if time.monotonic() >= deadline:
             raise SystemExit(f"the learner had not joined after {arguments.timeout_seconds:g} s")
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
-def check_room(arguments: argparse.Namespace, scratch: Path) -> None:
+def check_resources(arguments: argparse.Namespace, scratch: Path) -> None:
     """Exit with an error if this machine has too little memory or disk space for the model."""
     memory_needed = MEMORY_BYTES_PER_PARAMETER * arguments.size + MEMORY_BYTES_BASE
     available = os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -185,18 +185,18 @@ def check_room(arguments: argparse.Namespace, scratch: Path) -> None:
 
 def compare_cycles(arguments: argparse.Namespace, scratch: Path) -> bool:
     """Run a cycle per contribution count, print the table and return whether the memory target is met."""
-    check_room(arguments, scratch)
+    check_resources(arguments, scratch)
     cycles = []
     for contributions in arguments.contributions_each:
         cycles.append(run_cycle(arguments, contributions, scratch))
         if not arguments.keep:
             shutil.rmtree(scratch / f"cycle-{contributions}", ignore_errors=True)
-    num_values, num_fragments = cycles[0].figures["parameters"], cycles[0].figures["fragments"]
+    num_values, num_fragments = cycles[0].metrics["parameters"], cycles[0].metrics["fragments"]
     print(f"\nmodel: {num_values} parameters in {num_fragments} fragments, seed {arguments.seed}")
     _print_rows(cycles)
-    print("warnings:", *(cycle.figures["warnings"] or "none" for cycle in cycles))
+    print("warnings:", *(cycle.metrics["warnings"] or "none" for cycle in cycles))
     peak = max(cost.peak_bytes for cycle in cycles for cost in cycle.watch.costs.values())
-    print(f"largest process: {peak / GIB:.2f} GiB (bar: {arguments.memory_gib:g})")
+    print(f"largest process: {peak / GIB:.2f} GiB (target: {arguments.memory_gib:g})")
     return bool(peak <= arguments.memory_gib * GIB)
 
 
@@ -206,14 +206,14 @@ def _print_rows(cycles: list[Cycle]) -> None:
 
     row("contributions to each fragment", [str(cycle.contributions) for cycle in cycles])
     for name in ("rounds", "checkpoints"):
-        row(name, [str(cycle.figures[name]) for cycle in cycles])
+        row(name, [str(cycle.metrics[name]) for cycle in cycles])
     for name in ("initialise", "join", "cycle", "after the last offer", "export"):
         row(f"wall seconds: {name}", [f"{cycle.seconds[name]:.1f}" for cycle in cycles])
     for name in ("generate", "encode", "send"):
         row(f"wall seconds, sum: {name}", [f"{cycle.seconds[name]:.1f}" for cycle in cycles])
     for name in ("commit_seconds_p50", "commit_seconds_max", "apply_seconds_p50", "apply_seconds_max"):
-        row(name.replace("_", " "), [f"{cycle.figures.get(name, float('nan')):.2f}" for cycle in cycles])
-    row("seconds in step()", [f"{cycle.figures['blocked_seconds']:.1f}" for cycle in cycles])
+        row(name.replace("_", " "), [f"{cycle.metrics.get(name, float('nan')):.2f}" for cycle in cycles])
+    row("seconds in step()", [f"{cycle.metrics['blocked_seconds']:.1f}" for cycle in cycles])
     row("MB up", [f"{cycle.payload_bytes / 1e6:.0f}" for cycle in cycles])
     row("MB of updates", [f"{cycle.update_bytes / 1e6:.0f}" for cycle in cycles])
     row("MB in the store", [f"{cycle.store_bytes / 1e6:.0f}" for cycle in cycles])
@@ -221,4 +221,4 @@ def _print_rows(cycles: list[Cycle]) -> None:
         row(f"peak GiB: {role}", [f"{cycle.watch.costs[role].peak_bytes / GIB:.2f}" for cycle in cycles])
         row(f"CPU seconds: {role}", [f"{cycle.watch.costs[role].cpu_seconds:.1f}" for cycle in cycles])
     row("peak GiB: all at one time", [f"{cycle.watch.total_peak_bytes / GIB:.2f}" for cycle in cycles])
-    row("largest |live - version| after rebase", [f"{cycle.figures['difference']:.1e}" for cycle in cycles])
+    row("largest |live - version| after rebase", [f"{cycle.metrics['difference']:.1e}" for cycle in cycles])

@@ -16,7 +16,7 @@ from isles.ops.launcher.child_process import ChildProcess, child_environment
 SAMPLE_SECONDS: Final = 0.2
 """Sampling interval for /proc. Per-process peaks come from the kernel; only their sum is sampled."""
 STOP_SECONDS: Final = 600.0
-"""An outer that stops may have a large state to write down first."""
+"""A stopping outer may first have to checkpoint a large state."""
 START_SECONDS: Final = 60.0
 """Longest wait until a broker listens."""
 GIB: Final = 1 << 30
@@ -60,8 +60,8 @@ class Watch:
     def pid(self, name: str) -> int:
         return self._pids[name]
 
-    def look(self) -> None:
-        """Reads everything now."""
+    def sample(self) -> None:
+        """Sample all processes now."""
         for name, pid in list(self._pids.items()):
             cost = read_cost(pid)
             if cost is None:
@@ -74,11 +74,11 @@ class Watch:
 
     def _run(self) -> None:
         while not self._is_over.wait(SAMPLE_SECONDS):
-            self.look()
+            self.sample()
 
 
 def read_cost(pid: int) -> Cost | None:
-    """CPU time and memory of a process; None once it has ended."""
+    """Return a process's CPU time and memory, or None if it has ended."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace").rpartition(")")[2].split()
@@ -95,7 +95,7 @@ def read_cost(pid: int) -> Cost | None:
 def broker_and_outer(
     folder: Path, watch: Watch, *, broker: Sequence[str] = (), outer: Sequence[str] = ()
 ) -> Iterator[str]:
-    """A broker with an empty store and an outer, with these further flags; gives the broker's address."""
+    """Run a broker with an empty store and an outer, with extra flags. Yield the broker's address."""
     folder.mkdir(parents=True)
     children: dict[str, ChildProcess] = {}
 
@@ -122,7 +122,7 @@ def broker_and_outer(
 
 
 def wait_for_address(folder: Path, broker: ChildProcess) -> str:
-    """Where the broker listens, as it writes it down itself."""
+    """Wait for the broker's address file, and return the address."""
     path, deadline = folder / "store" / "address", time.monotonic() + START_SECONDS
     while not path.exists():
         if broker.poll() is not None or time.monotonic() >= deadline:
@@ -132,14 +132,14 @@ def wait_for_address(folder: Path, broker: ChildProcess) -> str:
 
 
 def tail(folder: Path, role: str) -> str:
-    """The last lines of what a process said."""
+    """Return the last lines of a process's log and output."""
     texts = [folder / f"{role}.jsonl", folder / f"{role}.err"]
     lines = [line for path in texts if path.exists() for line in path.read_text(encoding="utf-8").splitlines()[-2:]]
-    return " | ".join(lines) or "it said nothing"
+    return " | ".join(lines) or "no output"
 
 
 def folder_bytes(folder: Path) -> int:
-    """Bytes of all files below a folder that others change meanwhile."""
+    """Sum the file sizes in a folder that may change meanwhile."""
     total = 0
     for path in folder.rglob("*"):
         try:

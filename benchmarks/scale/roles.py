@@ -1,6 +1,6 @@
 """Roles of the large-model cycle, each run in its own process.
 
-initialise    a real `Learner` that starts the run with default settings, and leaves
+initialise    a real `Learner` that starts the run, and leaves
 contributors  K synthetic learners that generate, encode, offer and upload deltas until the versions are published
 learner       a real `Learner` that never trains, but joins, applies every version and verifies its digests
 """
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks.scale.crowd import Crowd, Member, expect
+from benchmarks.scale.pool import LearnerPool, SyntheticLearner, expect
 from benchmarks.scale.synthetic import ASK_SECONDS, PARAMETER_SCALE, Vector, block_shapes, contribution, delta, draw
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
@@ -24,7 +24,7 @@ from isles.proto.messages import Accepted, AskStatus, Contribution, Leave, Offer
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.atomic_files import atomic_write
 
-LOOK_SECONDS: Final = 1.0
+POLL_INTERVAL_SECONDS: Final = 1.0
 """Interval between polls for a new version."""
 STEP_SECONDS: Final = 0.02
 """Length of an inner step of the learner that does not train."""
@@ -52,7 +52,7 @@ def make_learner(arguments: argparse.Namespace, name: str, *, is_first: bool) ->
         broker=arguments.broker,
         learner=name,
         budget=Budget(tokens=10**12),
-        sync=SyncSettings(num_fragments=arguments.fragments) if arguments.fragments else None,
+        sync=SyncSettings.model_validate({"preset": arguments.preset, "num_fragments": arguments.fragments or "auto"}),
         log=make_logger("worker", name, file=Path(arguments.folder) / f"{name}.jsonl", level="debug"),
     )
 
@@ -77,75 +77,75 @@ class Contributors:
 
     def run(self) -> dict[str, Any]:
         arguments = self._arguments
-        crowd = Crowd(arguments.broker, arguments.contributions)
-        crowd.join(ASK_SECONDS)
+        pool = LearnerPool(arguments.broker, arguments.contributions)
+        pool.join(ASK_SECONDS)
         first_unix = 0.0
-        record = _status(crowd).run_record
+        record = _status(pool).run_record
         assert record is not None
         sizes = [fragment.num_values for fragment in Manifest.from_text(record.manifest).fragments]
         values = np.empty(max(sizes), np.float32)
 
         def make(fragment: int) -> list[tuple[Contribution, bytes]]:
             part = values[: sizes[fragment]]
-            return [self._make(member, fragment, number, part) for number, member in enumerate(crowd.members)]
+            return [self._make(member, fragment, number, part) for number, member in enumerate(pool.members)]
 
         with ThreadPoolExecutor(max_workers=1) as maker:
             made = maker.submit(make, 0)
             for following in range(1, len(sizes) + 1):
                 while not made.done():
-                    _drain(crowd)
+                    _drain(pool)
                 offers, first_unix = made.result(), first_unix or time.time()
                 if following < len(sizes):
                     made = maker.submit(make, following)
-                for member, (books, payload) in zip(crowd.members, offers, strict=True):
-                    self._send(crowd, member, books, payload)
+                for member, (metadata, payload) in zip(pool.members, offers, strict=True):
+                    self._send(pool, member, metadata, payload)
         self.accepted_unix = time.time()
-        update_bytes = self._wait_for_versions(crowd)
-        for member in crowd.members:
-            crowd.ask(member, Leave(), ASK_SECONDS)
-        crowd.close()
-        figures = {"payload_bytes": self.payload_bytes, "update_bytes": update_bytes}
-        return {"seconds": self.seconds, "first_unix": first_unix, "accepted_unix": self.accepted_unix, **figures}
+        update_bytes = self._wait_for_versions(pool)
+        for member in pool.members:
+            pool.ask(member, Leave(), ASK_SECONDS)
+        pool.close()
+        metrics = {"payload_bytes": self.payload_bytes, "update_bytes": update_bytes}
+        return {"seconds": self.seconds, "first_unix": first_unix, "accepted_unix": self.accepted_unix, **metrics}
 
-    def _make(self, member: Member, fragment: int, number: int, values: Vector) -> tuple[Contribution, bytes]:
+    def _make(self, member: SyntheticLearner, fragment: int, number: int, values: Vector) -> tuple[Contribution, bytes]:
         begun = time.monotonic()
         delta(self._arguments.seed, number, fragment, 0, values)
         drawn = time.monotonic()
         name = ContributionId(member.name, fragment, member.incarnation, fragment)
-        books, payload = contribution(name, 0, values, self._codec)
+        metadata, payload = contribution(name, 0, values, self._codec)
         self.seconds["generate"] += drawn - begun
         self.seconds["encode"] += time.monotonic() - drawn
-        return books, payload
+        return metadata, payload
 
-    def _send(self, crowd: Crowd, member: Member, books: Contribution, payload: bytes) -> None:
+    def _send(self, pool: LearnerPool, member: SyntheticLearner, metadata: Contribution, payload: bytes) -> None:
         begun = time.monotonic()
-        reply = crowd.ask(member, Offer(contribution=books), self._arguments.timeout_seconds, payload)
+        reply = pool.ask(member, Offer(contribution=metadata), self._arguments.timeout_seconds, payload)
         expect(reply, Accepted)
         self.seconds["send"] += time.monotonic() - begun
         self.payload_bytes += len(payload)
 
-    def _wait_for_versions(self, crowd: Crowd) -> int:
+    def _wait_for_versions(self, pool: LearnerPool) -> int:
         """Wait until every contribution is merged, and return the total update bytes."""
         deadline = time.monotonic() + self._arguments.timeout_seconds
-        while (status := _status(crowd)).totals.merged < len(status.fragments) * len(crowd.members):
+        while (status := _status(pool)).totals.merged < len(status.fragments) * len(pool.members):
             if status.totals.rejected or time.monotonic() >= deadline:
                 raise SystemExit(f"only {status.totals.merged} contributions were merged: see the outer's log")
-            until = time.monotonic() + LOOK_SECONDS
+            until = time.monotonic() + POLL_INTERVAL_SECONDS
             while time.monotonic() < until:
-                _drain(crowd)
+                _drain(pool)
         versions = [head.version for head in status.fragments]
         atomic_write(Path(self._arguments.folder) / MERGED_FILE, json.dumps(versions), is_durable=False)
         return status.totals.update_bytes
 
 
-def _status(crowd: Crowd) -> Status:
-    status = crowd.ask(crowd.members[0], AskStatus(wants_record=True), ASK_SECONDS)
+def _status(pool: LearnerPool) -> Status:
+    status = pool.ask(pool.members[0], AskStatus(wants_record=True), ASK_SECONDS)
     assert isinstance(status, Status), status
     return status
 
 
-def _drain(crowd: Crowd) -> None:
-    for _ in crowd.turn(0.1):
+def _drain(pool: LearnerPool) -> None:
+    for _ in pool.poll(0.1):
         pass
 
 
@@ -173,7 +173,7 @@ def follow(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
-    """The learner's anchors must have the digests of the store; under rebase its parameters may round differently."""
+    """Check the anchors against the store's digests. Under rebase, live parameters may round differently."""
     import torch
 
     from isles.proto.client.route import Route

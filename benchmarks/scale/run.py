@@ -33,6 +33,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--keep", action="store_true", help="leave the stores and logs in the scratch folder")
     parser.add_argument("--timeout-seconds", type=float, default=1800.0, help="timeout for each wait")
     parser.add_argument("--memory-gib", type=float, default=10.0, help="model: memory limit per process")
+    parser.add_argument("--preset", default="auto", help="model: sync preset; auto leaves the rest automatic")
     parser.add_argument("--size", type=int, default=1_000_000_000, help="model: parameters")
     parser.add_argument("--fragments", type=int, default=0, help="model: fragments; 0 lets the run choose")
     parser.add_argument(
@@ -41,6 +42,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--outer-flags", nargs="*", default=[], help=argparse.SUPPRESS)
     parser.add_argument("--learners-each", type=int, nargs="+", default=[8, 64, 256], help="learners: counts to test")
     parser.add_argument("--pace-seconds", type=float, default=4.0, help="learners: contribution interval per learner")
+    parser.add_argument("--codec", default="step1.5", help="learners: codec in both directions")
+    parser.add_argument("--merge-rule", choices=("rda", "mean"), default="rda", help="learners: merge rule")
     parser.add_argument("--rounds", type=int, default=3, help="learners: rounds per fragment, after a warm-up round")
     parser.add_argument("--role", choices=("initialise", "learner", "contributors"), help=argparse.SUPPRESS)
     parser.add_argument("--broker", default="", help=argparse.SUPPRESS)
@@ -73,9 +76,9 @@ def main() -> int:
 
             is_reached &= compare_cycles(arguments, scratch)
         if arguments.only != "model":
-            from benchmarks.scale.learners import compare_crowds
+            from benchmarks.scale.learners import compare_learner_counts
 
-            compare_crowds(arguments, scratch)
+            compare_learner_counts(arguments, scratch)
     finally:
         if arguments.keep:
             print(f"stores and logs are in {scratch}", file=sys.stderr)

@@ -11,13 +11,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from benchmarks.scale.crowd import Crowd, expect
+from benchmarks.scale.pool import LearnerPool, expect
 from isles.proto.codec import encode
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
-from isles.proto.run_record import FIXED_ORDER_SUMS, Budget, RunRecord, SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, Budget, MergeRule, RunRecord, SyncSettings
 
 Vector = npt.NDArray[np.float32]
 
@@ -31,16 +31,16 @@ DELTA_SCALE: Final = 1e-3
 ROUNDS_MAX: Final = 1_000_000
 """A budget that is never reached, so no learner drains."""
 ASK_SECONDS: Final = 120.0
-"""Longest wait for one answer of the broker, uploads of whole fragments included."""
+"""Timeout of one request, including the upload of a whole fragment."""
 TOKENS: Final = 4096
 STEPS: Final = 48
 SECONDS: Final = 10.0
 
 
 def block_shapes(num_values: int, num_fragments: int) -> dict[str, tuple[int, ...]]:
-    """Name -> shape of the tensors of a model of at least `num_values` values: two matrices and a vector a block.
+    """Return tensor shapes for at least `num_values` values, with two matrices and a vector per block.
 
-    Raises SystemExit for a model too small to be split so.
+    Raises SystemExit if the model is too small for that.
     """
     width = WIDTH_MAX
     while width > 1 and num_values < 64 * width * num_fragments:
@@ -57,7 +57,7 @@ def block_shapes(num_values: int, num_fragments: int) -> dict[str, tuple[int, ..
 
 
 def make_manifest(num_values: int, num_fragments: int) -> Manifest:
-    """The manifest of that model."""
+    """Build the manifest of a synthetic model."""
     specs = [
         TensorSpec(name, shape, "float32", "parameter")
         for name, shape in block_shapes(num_values, num_fragments).items()
@@ -66,7 +66,7 @@ def make_manifest(num_values: int, num_fragments: int) -> Manifest:
 
 
 def draw(seed: Sequence[int], out: Vector, scale: float) -> Vector:
-    """Normal values [n] with this standard deviation, in `out`."""
+    """Fill `out` with normal values of standard deviation `scale`."""
     generator = np.random.default_rng(seed)
     for start in range(0, out.size, CHUNK_VALUES):
         part = out[start : start + CHUNK_VALUES]
@@ -76,7 +76,7 @@ def draw(seed: Sequence[int], out: Vector, scale: float) -> Vector:
 
 
 def first_parameters(seed: int, fragment: int, out: Vector) -> Vector:
-    """Version 0 of a fragment, in `out` [n]."""
+    """Generate version 0 of a fragment in `out`."""
     return draw((seed, 0, fragment), out, PARAMETER_SCALE)
 
 
@@ -89,7 +89,7 @@ def contribution(name: ContributionId, base_version: int, values: Vector, codec:
     """Encode a delta [n] and return its metadata and payload."""
     payload = encode(codec, values)
     blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
-    books = Contribution(
+    metadata = Contribution(
         id=name,
         base_version=base_version,
         blob=blob,
@@ -98,24 +98,35 @@ def contribution(name: ContributionId, base_version: int, values: Vector, codec:
         steps=STEPS,
         seconds=SECONDS,
     )
-    return books, payload
+    return metadata, payload
 
 
-def start_run(crowd: Crowd, manifest: Manifest, seed: int, quorum: int) -> None:
-    """The first member writes version 0 of every fragment, and the run's record: rounds of `quorum` and no grace."""
-    member, versions = crowd.members[0], []
+def start_run(
+    pool: LearnerPool,
+    manifest: Manifest,
+    seed: int,
+    quorum: int,
+    *,
+    codec: str = "step1.5",
+    merge_rule: MergeRule = "rda",
+) -> None:
+    """Create the run as the first member, with rounds of `quorum` learners and no grace window."""
+    member, versions = pool.members[0], []
     values = np.empty(max(fragment.num_values for fragment in manifest.fragments), np.float32)
     for fragment in manifest.fragments:
         part = first_parameters(seed, fragment.fragment_id, values[: fragment.num_values])
         payload = encode("fp32", part)
         blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
-        expect(crowd.ask(member, Upload(blob=blob), ASK_SECONDS, payload), Stored)
+        expect(pool.ask(member, Upload(blob=blob), ASK_SECONDS, payload), Stored)
         digest = digest_of(part.astype("<f4", copy=False).view("u1").data)
         info = VersionInfo(fragment=fragment.fragment_id, version=0, parameters_digest=digest, parameters=blob)
         versions.append(info)
     sync = SyncSettings(
         num_fragments=len(manifest.fragments),
         quorum=quorum,
+        codec_up=codec,
+        codec_down=codec,
+        merge_rule=merge_rule,
         grace_max_seconds=0.0,
         interval_steps=ROUNDS_MAX,
         has_cues=False,
@@ -130,4 +141,4 @@ def start_run(crowd: Crowd, manifest: Manifest, seed: int, quorum: int) -> None:
         manifest=manifest.to_text(),
         features=(FIXED_ORDER_SUMS,),
     )
-    expect(crowd.ask(member, Init(run_record=record, versions=tuple(versions)), ASK_SECONDS), Initialised)
+    expect(pool.ask(member, Init(run_record=record, versions=tuple(versions)), ASK_SECONDS), Initialised)

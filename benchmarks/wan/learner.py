@@ -43,7 +43,7 @@ OUTER_MOMENTUM: Final = 0.9
 
 
 def make_model(num_layers: int, seed: int) -> nn.Module:
-    """A perceptron of `num_layers` square layers: 262,656 parameters each."""
+    """Build a perceptron of `num_layers` square layers with 262,656 parameters each."""
     torch.manual_seed(seed)
     layers: list[nn.Module] = []
     for _ in range(num_layers):
@@ -55,19 +55,19 @@ class Method(Protocol):
     """A synchronisation method's hooks into the training loop."""
 
     def after_backward(self) -> None:
-        """Between the gradient and the inner optimizer."""
+        """Run between the backward pass and the inner optimizer."""
 
     def after_step(self) -> None:
-        """After the inner optimizer."""
+        """Run after the inner optimizer."""
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait at a barrier, if the method has one."""
 
     def versions(self) -> int:
-        """Versions of fragments that this learner has applied."""
+        """Return the number of fragment versions that this learner has applied."""
 
     def close(self) -> None:
-        """Ends it."""
+        """Release the method's resources."""
 
 
 class Alone:
@@ -79,7 +79,7 @@ class Alone:
     def after_step(self) -> None:
         """Nothing to do."""
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Nothing to do."""
 
     def versions(self) -> int:
@@ -104,11 +104,11 @@ class Gloo(Alone):
         self._num_learners = arguments.learners
 
     def average(self, vector: Tensor) -> Tensor:
-        """The mean of all learners' vectors, in place."""
+        """Average a vector over all learners, in place."""
         dist.all_reduce(vector)
         return vector.div_(self._num_learners)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         dist.barrier()
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class Gloo(Alone):
 
 
 class DataParallel(Gloo):
-    """Gradients as one vector: fewer round trips than one for each tensor."""
+    """Reduces all gradients as one vector, which saves round trips."""
 
     def __init__(self, arguments: argparse.Namespace, model: nn.Module) -> None:
         super().__init__(arguments)
@@ -176,7 +176,7 @@ class Isles(Alone):
             broker=arguments.broker,
             key=Path(arguments.key),
             learner=f"l{arguments.site}",
-            sync=SyncSettings(interval_steps=arguments.interval_steps),
+            sync=SyncSettings(preset=arguments.preset, interval_steps=arguments.interval_steps),
             budget=Budget(tokens=10**12),
             seed=arguments.seed,
         )
@@ -201,8 +201,8 @@ class Loop:
         self._optimizer = torch.optim.AdamW(self._model.parameters(), lr=1e-3)
         self._generator = torch.Generator().manual_seed(arguments.seed + arguments.site)
         self._target = torch.randn(INPUTS, INPUTS, generator=torch.Generator().manual_seed(arguments.seed))
-        self._seconds_beside = 0.0
-        """Spent on what is not training."""
+        self._sync_seconds = 0.0
+        """Total time spent in synchronisation."""
         self.num_late = 0
         """Steps that took longer to compute than the pace."""
         match arguments.method:
@@ -217,29 +217,29 @@ class Loop:
 
     def step(self) -> None:
         """Take one paced step. Synchronisation time is added on top of the pace."""
-        begun, beside = time.monotonic(), self._seconds_beside
+        begun, beside = time.monotonic(), self._sync_seconds
         inputs = torch.randn(BATCH_SIZE, INPUTS, generator=self._generator)
         nn.functional.mse_loss(self._model(inputs), inputs @ self._target).backward()
-        self._beside(self.method.after_backward)
+        self._time_sync(self.method.after_backward)
         self._optimizer.step()
         self._optimizer.zero_grad()
-        self._beside(self.method.after_step)
-        left = self._pace_seconds + self._seconds_beside - beside - (time.monotonic() - begun)
+        self._time_sync(self.method.after_step)
+        left = self._pace_seconds + self._sync_seconds - beside - (time.monotonic() - begun)
         if left > 0:
             time.sleep(left)
         else:
             self.num_late += 1
 
-    def _beside(self, call: Callable[[], None]) -> None:
+    def _time_sync(self, call: Callable[[], None]) -> None:
         begun = time.monotonic()
         call()
-        self._seconds_beside += time.monotonic() - begun
+        self._sync_seconds += time.monotonic() - begun
 
     def measure(self, num_steps: int, num_warm_up: int) -> dict[str, Any]:
         """Warm up, then measure `num_steps` steps."""
         for _ in range(num_warm_up):
             self.step()
-        self.method.meet()
+        self.method.barrier()
         self.num_late = 0
         versions, cpu, begun = self.method.versions(), time.process_time(), time.monotonic()
         for _ in range(num_steps):
@@ -249,8 +249,8 @@ class Loop:
             "items": BATCH_SIZE * num_steps,
             "seconds": seconds,
             "versions": self.method.versions() - versions,
-            "late_share": self.num_late / num_steps,
-            "cpu_share": (time.process_time() - cpu) / seconds,
+            "late_fraction": self.num_late / num_steps,
+            "cpu_fraction": (time.process_time() - cpu) / seconds,
         }
 
 

@@ -51,13 +51,13 @@ class Shape:
 
     bits_per_second: float = 0.0
     round_trip_seconds: float = 0.0
-    loss_share: float = 0.0
+    loss_fraction: float = 0.0
     """Fraction of packets dropped regardless of queue space."""
 
     def __str__(self) -> str:
         if not self.bits_per_second:
             return "unlimited"
-        lossy = f", {100 * self.loss_share:g} % lost" if self.loss_share else ""
+        lossy = f", {100 * self.loss_fraction:g} % lost" if self.loss_fraction else ""
         return f"{self.bits_per_second / _MEGABIT:.0f} Mbit/s, {1000 * self.round_trip_seconds:.0f} ms{lossy}"
 
 
@@ -77,7 +77,7 @@ class Traffic:
 
 
 @dataclass(frozen=True)
-class Passed:
+class LinkTraffic:
     """Traffic on one site's link."""
 
     up: Traffic
@@ -85,19 +85,19 @@ class Passed:
     down: Traffic
 
 
-def fault() -> str:
+def unsupported_reason() -> str:
     """Return why this machine cannot emulate links, or "" if it can."""
     if sys.platform != "linux":
-        return "network namespaces are a thing of Linux"
+        return "network namespaces need Linux"
     if os.geteuid() != 0:
-        return "only root may make network namespaces"
+        return "creating network namespaces needs root"
     if not os.access(TUN_DEVICE, os.R_OK | os.W_OK):
         return f"{TUN_DEVICE} cannot be opened"
     return "" if shutil.which("ip") else "there is no command `ip` (package iproute2)"
 
 
 def address(site: int) -> str:
-    """The IPv4 address of a site."""
+    """Return the IPv4 address of a site."""
     return f"{NETWORK}.{site + 1}"
 
 
@@ -117,31 +117,31 @@ class Router:
     _events: list[tuple[float, int, int, bytes, bool]] = field(default_factory=list)
     """(when, number, site, packet, whether it has passed the downlink of that site), the next one first."""
     _num_events: int = 0
-    _chance: random.Random = field(default_factory=lambda: random.Random(LOSS_SEED))
+    _rng: random.Random = field(default_factory=lambda: random.Random(LOSS_SEED))
 
     def __post_init__(self) -> None:
         self.shapes = [Shape() for _ in self.descriptors]
         self._ups, self._downs = ([_Direction() for _ in self.descriptors] for _ in range(2))
 
-    def run(self, orders: int) -> None:
-        """Route packets until EOF on the descriptor `orders`. Each line read from it configures all links."""
+    def run(self, commands: int) -> None:
+        """Route packets until EOF on the descriptor `commands`. Each line from it configures all links."""
         text = b""
         while True:
             wait = max(0.0, self._events[0][0] - time.monotonic()) if self._events else IDLE_SECONDS
-            ready, _, _ = select.select([orders, *self.descriptors], [], [], min(wait, IDLE_SECONDS))
+            ready, _, _ = select.select([commands, *self.descriptors], [], [], min(wait, IDLE_SECONDS))
             for site, descriptor in enumerate(self.descriptors):
                 if descriptor in ready:
                     self._take(site, descriptor)
             self._deliver(time.monotonic())
-            if orders in ready:
-                piece = os.read(orders, 4096)
+            if commands in ready:
+                piece = os.read(commands, 4096)
                 if not piece:
                     return
                 *lines, text = (text + piece).split(b"\n")
                 for line in lines:
-                    self._obey(line)
+                    self._apply_command(line)
 
-    def _obey(self, line: bytes) -> None:
+    def _apply_command(self, line: bytes) -> None:
         """Apply a command and reply with the traffic since the last one. An empty command changes no link."""
         sites = zip(self._ups, self._downs, strict=True)
         print(json.dumps([{"up": asdict(up.traffic), "down": asdict(down.traffic)} for up, down in sites]), flush=True)
@@ -160,8 +160,8 @@ class Router:
             if packet[0] >> 4 == 4 and 0 <= target < len(self.descriptors):
                 rate = self.shapes[site].bits_per_second
                 sent_at = self._ups[site].take(time.monotonic(), packet, rate)
-                loss_share = max(self.shapes[site].loss_share, self.shapes[target].loss_share)
-                if loss_share and self._chance.random() < loss_share:
+                loss_fraction = max(self.shapes[site].loss_fraction, self.shapes[target].loss_fraction)
+                if loss_fraction and self._rng.random() < loss_fraction:
                     self._ups[site].traffic.num_lost += 1
                 elif sent_at is not None:
                     seconds = max(self.shapes[site].round_trip_seconds, self.shapes[target].round_trip_seconds)
@@ -187,7 +187,7 @@ class Router:
 
 @dataclass
 class _Direction:
-    """One direction of a link: a queue, and what passed."""
+    """One direction of a link, with its queue and traffic counters."""
 
     traffic: Traffic = field(default_factory=Traffic)
     free_at: float = 0.0
@@ -278,7 +278,7 @@ class Sites:
         self.close()
 
     def command(self, site: int, arguments: list[str]) -> list[str]:
-        """The same command at a site."""
+        """Wrap a command so that it runs at a site."""
         return ["ip", "netns", "exec", self.namespaces[site], *arguments]
 
     def shape(self, shape: Shape) -> tuple[int, int]:
@@ -287,24 +287,24 @@ class Sites:
         lost = sum(one.up.num_lost + one.down.num_lost for one in passed)
         return sum(one.down.num_bytes for one in passed), lost
 
-    def shape_each(self, shapes: Sequence[Shape] = ()) -> list[Passed]:
+    def shape_each(self, shapes: Sequence[Shape] = ()) -> list[LinkTraffic]:
         """Configure each link if `shapes` is given, and return its traffic since the last command."""
         assert self._router is not None
         assert self._router.stdin is not None
         self._router.stdin.write(json.dumps([asdict(shape) for shape in shapes]) + "\n")
         self._router.stdin.flush()
-        return [Passed(Traffic(**one["up"]), Traffic(**one["down"])) for one in json.loads(self._answer(""))]
+        return [LinkTraffic(Traffic(**one["up"]), Traffic(**one["down"])) for one in json.loads(self._answer(""))]
 
     def _answer(self, wanted: str) -> str:
         assert self._router is not None
         assert self._router.stdout is not None
         line = self._router.stdout.readline().strip()
         if not line or (wanted and line != wanted):
-            raise SystemExit("the process that joins the sites ended: its own message stands above")
+            raise SystemExit("the routing process ended; see its message above")
         return line
 
     def close(self) -> None:
-        """Removes them; idempotent."""
+        """Remove the sites. Idempotent."""
         router, self._router = self._router, None
         if router is not None:
             if router.stdin is not None:

@@ -21,7 +21,7 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
-from benchmarks.wan.links import Shape, Sites, fault
+from benchmarks.wan.links import Shape, Sites, unsupported_reason
 from benchmarks.wan.run import broker_and_outer, read_answer
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.terminal.plotting import COLOURS, check_plot, new_figure, save
@@ -111,7 +111,7 @@ def main() -> int:
         train(arguments)
         return 0
     announce()
-    if reason := fault():
+    if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
     if arguments.plot:
@@ -120,7 +120,7 @@ def main() -> int:
     settings = {name: str(value) for name, value in vars(arguments).items() if name not in ("json", "plot", "only")}
     saved: Any = json.loads(path.read_text()) if path and path.exists() else {"settings": settings, "results": {}}
     if saved["settings"] != settings:
-        raise SystemExit(f"{path} has results for {saved['settings']}: name another file or equal settings")
+        raise SystemExit(f"{path} has results for {saved['settings']}: use another file or the same settings")
     print("| Method | Loss | Seconds | Relative speed | Rounds | MB on one link |\n" + "|---" * 6 + "|")
     for method in arguments.only or LABELS:
         one = saved["results"][method] = saved["results"].get(method) or measure(method, shape, arguments.learners)

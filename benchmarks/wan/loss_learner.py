@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
 
-from benchmarks.convergence.world import shards_of
+from benchmarks.convergence.simulator import shards_of
 from benchmarks.quality.training import gpt_task
 from benchmarks.wan.learner import Alone, DataParallel, DiLoCo, Method
 from isles.proto.run_record import Budget
@@ -41,7 +41,7 @@ class Isles(Alone):
     def after_step(self) -> None:
         self._learner.step(tokens=self._tokens)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait until the model holds the work of all learners."""
         deadline = time.monotonic() + 60
         while not (self._learner.flush(0.05) and self._learner.is_finished):
@@ -96,7 +96,7 @@ def train(given: argparse.Namespace) -> None:
         if step % max(1, num_steps // POINTS) == 0 and step < num_steps:
             copies.append((time.monotonic() - begun, parameters_to_vector(model.parameters()).detach()))
     speed = num_steps * given.pace_seconds / (time.monotonic() - begun)
-    method.meet()
+    method.barrier()
     copies.append((time.monotonic() - begun, parameters_to_vector(model.parameters()).detach()))
     rounds, curve = method.versions(), []
     method.close()

@@ -9,7 +9,7 @@ total items per second, relative to learners that never synchronise.
     data-parallel   Gloo all-reduce of the gradients at every step; overlapping it with the backward pass could save at
                     most the length of one pass
     diloco          blocking Gloo all-reduce of the deltas every H steps
-    isles           default settings, except for H
+    isles           the settings of --preset, except for H
 
 Exits with 0 if isles reaches 0.95 on the slowest links while data-parallel stays below 0.1, otherwise 1. --short is a
 smoke test. Requires Linux and root; see `benchmarks/wan/links.py`.
@@ -33,20 +33,20 @@ from typing import IO, Any, Final, Self
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
-from benchmarks.wan.links import Shape, Sites, address, fault, route
+from benchmarks.wan.links import Shape, Sites, address, route, unsupported_reason
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.launcher.child_process import child_environment, isles_command
 from isles.proto.auth.keys import KeyRole
 
-SHARE_MIN: Final = 0.95
-DATA_PARALLEL_SHARE_MAX: Final = 0.1
+RATIO_MIN: Final = 0.95
+DATA_PARALLEL_RATIO_MAX: Final = 0.1
 METHODS: Final = ("data-parallel", "diloco", "isles")
 RATES: Final = (1000.0, 100.0, 20.0)
 ROUND_TRIPS: Final = (20.0, 80.0)
 """Mbit/s and milliseconds."""
 PARAMETERS_PER_LAYER: Final = 512 * 512 + 512
 WINDOW_SECONDS: Final = 12.0
-"""About how long a window of the method that waits most is; it has at least STEPS_MIN steps."""
+"""Approximate duration of a data-parallel measurement window, which has at least STEPS_MIN steps."""
 STEPS_MIN: Final = 6
 ANSWER_SECONDS: Final = 600.0
 START_SECONDS: Final = 60.0
@@ -59,8 +59,8 @@ class Window:
 
     items_per_second: float
     versions: float
-    """Applied by a learner, mean."""
-    late_share: float
+    """Mean number of versions that a learner applied."""
+    late_fraction: float
     """Fraction of steps whose computation exceeded the pace."""
     megabytes: float
     """Traffic on the links, including warm-up."""
@@ -69,8 +69,8 @@ class Window:
     """Busy cores on the whole machine, including unrelated processes."""
 
 
-class Crew:
-    """The processes of all learners; `with` starts and ends them."""
+class LearnerGroup:
+    """The processes of all learners. As a context manager, it starts and stops them."""
 
     def __init__(self, arguments: argparse.Namespace, sites: Sites, method: str, scratch: Path, broker: str) -> None:
         self._arguments, self._sites, self._method = arguments, sites, method
@@ -103,6 +103,7 @@ class Crew:
         given = self._arguments
         program = [sys.executable, "-P", __file__, "--role", "learner", "--method", self._method, "--site", str(site)]
         program += ["--learners", str(len(self._sites.namespaces)), "--pace-seconds", str(given.pace_seconds)]
+        program += ["--preset", given.preset]
         program += ["--layers", str(given.layers), "--seed", str(given.seed), "--broker", self._broker]
         program += [
             "--interval-steps",
@@ -130,13 +131,13 @@ def read_answer(learner: subprocess.Popen[str]) -> dict[str, Any]:
     assert learner.stdout is not None
     line = learner.stdout.readline()
     if not line:
-        raise SystemExit("a learner's process ended: its own message stands above")
+        raise SystemExit("a learner's process ended; see its message above")
     found: dict[str, Any] = json.loads(line)
     return found
 
 
 def end(process: subprocess.Popen[Any]) -> None:
-    """Waits for a process that was told to end, and ends it if that takes too long."""
+    """Wait for a process that was told to stop, and kill it on timeout."""
     try:
         process.wait(STOP_SECONDS)
     except subprocess.TimeoutExpired:
@@ -148,7 +149,7 @@ def end(process: subprocess.Popen[Any]) -> None:
 
 @contextmanager
 def broker_and_outer(sites: Sites, scratch: Path) -> Iterator[str]:
-    """Both at the first site, with keys for everybody; gives the broker's address."""
+    """Run a broker with keys and an outer at the first site. Yield the broker's address."""
     keys = KeyFolder(scratch / "keys")
     roles: dict[str, KeyRole] = {f"l{site}": "worker" for site in range(len(sites.namespaces))}
     for name, role in {**roles, "outer": "outer"}.items():
@@ -199,17 +200,17 @@ def steps_of(method: str, shape: Shape, arguments: argparse.Namespace, num_learn
     return max(STEPS_MIN, min(whole, round(WINDOW_SECONDS / expected)))
 
 
-def measure(crew: Crew, sites: Sites, shape: Shape, num_steps: int, num_warm_up: int) -> Window:
-    """One method on one kind of link."""
+def measure(group: LearnerGroup, sites: Sites, shape: Shape, num_steps: int, num_warm_up: int) -> Window:
+    """Measure one method on one link type."""
     sites.shape(shape)
     busy, begun = _busy_seconds(), time.monotonic()
-    found = crew.measure(num_steps, num_warm_up)
+    found = group.measure(num_steps, num_warm_up)
     busy, seconds = _busy_seconds() - busy, time.monotonic() - begun
     num_bytes, num_lost = sites.shape(shape)
     return Window(
         items_per_second=sum(one["items"] for one in found) / max(one["seconds"] for one in found),
         versions=sum(one["versions"] for one in found) / len(found),
-        late_share=max(one["late_share"] for one in found),
+        late_fraction=max(one["late_fraction"] for one in found),
         megabytes=num_bytes / 1e6,
         num_lost=num_lost,
         cores_busy=busy / seconds,
@@ -217,7 +218,7 @@ def measure(crew: Crew, sites: Sites, shape: Shape, num_steps: int, num_warm_up:
 
 
 def _busy_seconds() -> float:
-    """Processor time that this machine has spent on anything since it started."""
+    """Return the CPU time that this machine has used since boot."""
     fields = Path("/proc/stat").read_text(encoding="ascii").split("\n", maxsplit=1)[0].split()[1:]
     user, nice, system, _, _, irq, soft_irq = map(int, fields[:7])
     return (user + nice + system + irq + soft_irq) / os.sysconf("SC_CLK_TCK")
@@ -227,46 +228,46 @@ def compare(arguments: argparse.Namespace, num_learners: int, shapes: list[Shape
     """Print the table for `num_learners` and return whether isles meets its target on the last link type."""
     print(f"\n{num_learners} learners")
     print(
-        f"{'link':<20}{'method':<15}{'items/s':>9}{'share':>8}{'versions':>10}{'MB':>9}{'lost':>6}{'late':>7}{'cores':>7}"
+        f"{'link':<20}{'method':<15}{'items/s':>9}{'ratio':>8}{'versions':>10}{'MB':>9}{'lost':>6}{'late':>7}{'cores':>7}"
     )
     warm_up = arguments.interval_steps // 2
-    shares: dict[str, float] = {}
+    ratios: dict[str, float] = {}
     with Sites(num_learners) as sites:
-        with Crew(arguments, sites, "alone", scratch, "") as crew:
-            alone = measure(crew, sites, Shape(), steps_of("alone", Shape(), arguments, num_learners), warm_up)
+        with LearnerGroup(arguments, sites, "alone", scratch, "") as group:
+            alone = measure(group, sites, Shape(), steps_of("alone", Shape(), arguments, num_learners), warm_up)
         _print_row("none", "alone", alone, 1.0)
         for method in METHODS:
-            with _crew(arguments, sites, method, scratch) as crew:
+            with _start_group(arguments, sites, method, scratch) as group:
                 for shape in [Shape(), *shapes]:
                     num_steps = steps_of(method, shape, arguments, num_learners)
-                    window = measure(crew, sites, shape, num_steps, warm_up if method != "data-parallel" else 1)
-                    shares[method] = window.items_per_second / alone.items_per_second
-                    _print_row(str(shape), method, window, shares[method])
-    is_reached = shares["isles"] >= SHARE_MIN and shares["data-parallel"] < DATA_PARALLEL_SHARE_MAX
+                    window = measure(group, sites, shape, num_steps, warm_up if method != "data-parallel" else 1)
+                    ratios[method] = window.items_per_second / alone.items_per_second
+                    _print_row(str(shape), method, window, ratios[method])
+    is_reached = ratios["isles"] >= RATIO_MIN and ratios["data-parallel"] < DATA_PARALLEL_RATIO_MAX
     print(
-        f"{shapes[-1]}: isles keeps {shares['isles']:.3f} (bar: {SHARE_MIN}), diloco {shares['diloco']:.3f}, "
-        f"data-parallel {shares['data-parallel']:.3f} (to be under {DATA_PARALLEL_SHARE_MAX})",
+        f"{shapes[-1]}: isles keeps {ratios['isles']:.3f} (target: {RATIO_MIN}), diloco {ratios['diloco']:.3f}, "
+        f"data-parallel {ratios['data-parallel']:.3f} (to be under {DATA_PARALLEL_RATIO_MAX})",
         flush=True,
     )
     return is_reached
 
 
 @contextmanager
-def _crew(arguments: argparse.Namespace, sites: Sites, method: str, scratch: Path) -> Iterator[Crew]:
+def _start_group(arguments: argparse.Namespace, sites: Sites, method: str, scratch: Path) -> Iterator[LearnerGroup]:
     if method != "isles":
-        with Crew(arguments, sites, method, scratch, "") as crew:
-            yield crew
+        with LearnerGroup(arguments, sites, method, scratch, "") as group:
+            yield group
         return
     own = scratch / f"isles-{len(sites.namespaces)}"
     own.mkdir()
-    with broker_and_outer(sites, own) as broker, Crew(arguments, sites, method, own, broker) as crew:
-        yield crew
+    with broker_and_outer(sites, own) as broker, LearnerGroup(arguments, sites, method, own, broker) as group:
+        yield group
 
 
-def _print_row(link: str, method: str, window: Window, share: float) -> None:
+def _print_row(link: str, method: str, window: Window, ratio: float) -> None:
     print(
-        f"{link:<20}{method:<15}{window.items_per_second:>9.1f}{share:>8.3f}{window.versions:>10.1f}"
-        f"{window.megabytes:>9.1f}{window.num_lost:>6}{window.late_share:>7.1%}{window.cores_busy:>7.2f}",
+        f"{link:<20}{method:<15}{window.items_per_second:>9.1f}{ratio:>8.3f}{window.versions:>10.1f}"
+        f"{window.megabytes:>9.1f}{window.num_lost:>6}{window.late_fraction:>7.1%}{window.cores_busy:>7.2f}",
         flush=True,
     )
 
@@ -282,6 +283,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--pace-seconds", type=float, default=0.1, help="length of an inner step")
     parser.add_argument("--interval-steps", type=int, default=48, help="sync interval H for diloco and isles")
     parser.add_argument("--intervals", type=int, default=2, help="intervals that are measured on each link")
+    parser.add_argument("--preset", default="auto", help="sync preset; auto leaves the other settings automatic")
     parser.add_argument("--short", action="store_true", help="smoke test: two learners, few steps")
     parser.add_argument("--role", choices=("link", "learner"), help=argparse.SUPPRESS)
     parser.add_argument("--namespaces", nargs="+", default=[], help=argparse.SUPPRESS)
@@ -307,7 +309,7 @@ def main() -> int:
         serve(arguments)
         return 0
     announce()
-    if reason := fault():
+    if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
     shapes = [Shape(1e6 * rate, round_trip / 1000) for rate in RATES for round_trip in ROUND_TRIPS]

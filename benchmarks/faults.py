@@ -1,6 +1,6 @@
 """Compare a fault-free run with the same run under a fault every few seconds.
 
-    .venv/bin/python -P benchmarks/campaign.py [--minutes 10] [--every 10] [--seed 1] [--keep DIR] [--short]
+    .venv/bin/python -P benchmarks/faults.py [--minutes 10] [--every 10] [--seed 1] [--keep DIR] [--short]
 
 Four paced workers in two regions, two outers, a broker and an evaluator share this machine. Together they use little
 more than one core, so killing one does not speed up the others. Both runs end at the same number of merged tokens. In
@@ -48,13 +48,13 @@ FAULT_SECONDS = 6.5
 KINDS: tuple[Kind, ...] = ("kill", "kill", "freeze", "delay", "reset", "cut")
 TASK = {"layers": 2, "width": 64, "heads": 2, "context": 64, "batch_size": 8, "validation_windows": 64}
 STEP_SECONDS = 0.16
-"""Eight times what a step of this task takes: four workers keep half a core busy."""
+"""Eight times this task's compute time per step, so that four workers use half a core."""
 
 LOAD_CORES_MAX = 1.2
 STEPS_LOST_MAX = 1.0
 RELAUNCH_SECONDS_MAX = 3.0
 FAIL_OVER_SECONDS_MAX = OUTER_LEASE_SECONDS + 1.0
-GOODPUT_SHARE_MIN = 0.88
+GOODPUT_RATIO_MIN = 0.88
 LOSS_CHANGE_MAX = 0.02
 RUN_SECONDS_MAX = 7200.0
 
@@ -125,8 +125,8 @@ def at_most(name: str, numbers: list[float], unit: str, most: float) -> Row:
     return name, value, "" if math.isinf(most) else f"at most {most:g} {unit}", max(numbers) <= most
 
 
-def judge(calm: dict[str, Any], disturbed: dict[str, Any]) -> list[Row]:
-    before, after = calm["report"], disturbed["report"]
+def evaluate(baseline: dict[str, Any], faulted: dict[str, Any]) -> list[Row]:
+    before, after = baseline["report"], faulted["report"]
     lost = [one["steps_lost"] for effect in after["effects"] for one in effect["survivors"]]
     by_broker = [
         one["steps_lost"]
@@ -135,22 +135,22 @@ def judge(calm: dict[str, Any], disturbed: dict[str, Any]) -> list[Row]:
         for one in effect["survivors"]
     ]
     fail_overs = [one["leased_seconds"] for one in after["fail_overs"] if one["kind"] != "kill-all"]
-    share = after["goodput"]["whole"] / before["goodput"]["whole"]
-    losses = [one["summary"]["val_loss_last"] for one in (calm, disturbed)]
+    ratio = after["goodput"]["whole"] / before["goodput"]["whole"]
+    losses = [one["summary"]["val_loss_last"] for one in (baseline, faulted)]
     change = losses[1] / losses[0] - 1
-    is_kept = before["is_kept"] and after["is_kept"]
+    is_met = before["is_kept"] and after["is_kept"]
     loss = f"{losses[1]:.4f} against {losses[0]:.4f}: {100 * change:+.2f} %"
     return [
-        ("promises", "kept" if is_kept else "BROKEN", "all kept", is_kept),
-        at_most("load of the calm run", [calm["cores"]], "cores", LOAD_CORES_MAX),
-        at_most("load of the other", [disturbed["cores"]], "cores", math.inf),
+        ("guarantees", "passed" if is_met else "VIOLATED", "all passed", is_met),
+        at_most("load without faults", [baseline["cores"]], "cores", LOAD_CORES_MAX),
+        at_most("load with faults", [faulted["cores"]], "cores", math.inf),
         at_most("steps lost", lost, "steps", STEPS_LOST_MAX),
-        at_most("  by a broker's death", by_broker, "steps", STEPS_LOST_MAX),
+        at_most("  by broker kills", by_broker, "steps", STEPS_LOST_MAX),
         at_most("loading", of_workers(after["restarts"], "loading_seconds"), "s", math.inf),
         at_most("relaunch", of_workers(after["restarts"], "accepted_seconds"), "s", RELAUNCH_SECONDS_MAX),
         at_most("fail-over", [one for one in fail_overs if one is not None], "s", FAIL_OVER_SECONDS_MAX),
-        ("goodput", f"{share:.3f} of {before['goodput']['whole']:.0f} tokens/s", f"at least {GOODPUT_SHARE_MIN}",
-         share >= GOODPUT_SHARE_MIN),
+        ("goodput", f"{ratio:.3f} of {before['goodput']['whole']:.0f} tokens/s", f"at least {GOODPUT_RATIO_MIN}",
+         ratio >= GOODPUT_RATIO_MIN),
         ("loss", loss, f"at most {100 * LOSS_CHANGE_MAX:g} % more", change <= LOSS_CHANGE_MAX),
     ]  # fmt: skip
 
@@ -169,19 +169,19 @@ def main() -> int:
         arguments.minutes, arguments.every = 0.5, 8.0
     seconds = 60 * arguments.minutes
     tokens = round(seconds * NUM_WORKERS * TASK["batch_size"] * TASK["context"] / arguments.step_seconds)
-    plan = make_plan(1.5 * seconds, arguments.every, arguments.seed)  # the disturbed run takes longer
+    plan = make_plan(1.5 * seconds, arguments.every, arguments.seed)  # the run with faults takes longer
     with tempfile.TemporaryDirectory() as temporary:
         folder = arguments.keep or Path(temporary)
         folder.mkdir(parents=True, exist_ok=True)
-        calm = train(folder / "calm", Plan(), tokens, arguments)
-        disturbed = train(folder / "disturbed", plan, tokens, arguments)
+        baseline = train(folder / "calm", Plan(), tokens, arguments)
+        faulted = train(folder / "disturbed", plan, tokens, arguments)
     announce()
-    faults = [one for one in disturbed["report"]["faults"] if not one["failure"]]
+    faults = [one for one in faulted["report"]["faults"] if not one["failure"]]
     kinds = {kind: sum(one["kind"] == kind for one in faults) for kind in sorted({one["kind"] for one in faults})}
     print(f"{tokens} tokens, {len(faults)} faults: {kinds}")
-    rows = judge(calm, disturbed)
-    for name, value, bar, is_reached in rows:
-        print(f"{name:<24}{value:<46}{bar:<20}{'' if is_reached else 'MISSED'}")
+    rows = evaluate(baseline, faulted)
+    for name, value, target, is_reached in rows:
+        print(f"{name:<24}{value:<46}{target:<20}{'' if is_reached else 'MISSED'}")
     return 0 if all(is_reached for _, _, _, is_reached in (rows[:1] if arguments.short else rows)) else 1
 
 

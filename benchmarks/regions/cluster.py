@@ -18,7 +18,7 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.launcher.child_process import child_environment, isles_command
 
 REGIONS: Final = ("us", "eu")
-"""Each behind a link of its own; home, which comes first among the sites, has none that limits it."""
+"""Each region has its own link. The home site is site 0, and its link is unlimited."""
 PORT: Final = 7700
 START_SECONDS: Final = 60.0
 ANSWER_SECONDS: Final = 600.0
@@ -28,7 +28,7 @@ COMPUTING: Final = 8
 
 
 @dataclass
-class World:
+class Cluster:
     """Starts the processes at each site and stops them on close."""
 
     sites: Sites
@@ -42,7 +42,7 @@ class World:
         """The home broker's address."""
         return f"tcp://{address(0)}:{PORT}"
 
-    def door(self, region: str) -> str:
+    def entry_address(self, region: str) -> str:
         """Return the address that a region's workers connect to."""
         return f"tcp://{address(1 + REGIONS.index(region))}:{PORT}" if self.with_relays else self.home
 
@@ -61,31 +61,31 @@ class World:
         """Return a process's log events of one type, in order."""
         path = self.log(name)
         lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
-        return [said for line in lines if f'"{event}"' in line and (said := json.loads(line))["event"] == event]
+        return [output for line in lines if f'"{event}"' in line and (output := json.loads(line))["event"] == event]
 
     def update_bytes(self) -> dict[tuple[int, int], int]:
-        """Length of the update that made each version, by fragment and version, as the home broker's index has it."""
+        """Read the update size of each (fragment, version) from the home broker's index."""
         index = sqlite3.connect(f"file:{self.scratch / 'home' / 'index.sqlite'}?mode=ro", uri=True)
         with closing(index):
             rows = index.execute("SELECT fragment, version, update_bytes FROM versions").fetchall()
         return {(fragment, version): num_bytes for fragment, version, num_bytes in rows}
 
     def start(self, site: int, role: str, *own: str, name: str = "") -> None:
-        """Starts `isles ROLE` at a site."""
+        """Start `isles ROLE` at a site."""
         flags = ["--log-file", str(self.log(name or role)), "--log-level", "debug"]
         self._spawn(site, isles_command(role, *own, *flags), subprocess.DEVNULL, subprocess.DEVNULL)
 
-    def speak(self, site: int, *arguments: str) -> Speaker:
-        """Starts this program at a site in another role, to be told what to do."""
+    def start_role(self, site: int, *arguments: str) -> RoleProcess:
+        """Start this program at a site in another role, controlled through standard input."""
         program = [sys.executable, "-P", str(Path(__file__).with_name("run.py")), *arguments]
-        return Speaker(self._spawn(site, program, subprocess.PIPE, subprocess.PIPE))
+        return RoleProcess(self._spawn(site, program, subprocess.PIPE, subprocess.PIPE))
 
-    def _spawn(self, site: int, command: Sequence[str], given: int, said: int) -> subprocess.Popen[Any]:
+    def _spawn(self, site: int, command: Sequence[str], given: int, output: int) -> subprocess.Popen[Any]:
         with (self.scratch / "errors").open("ab") as errors:
             child = subprocess.Popen(
                 self.sites.command(site, list(command)),
                 stdin=given,
-                stdout=said,
+                stdout=output,
                 stderr=errors,
                 env=child_environment(COMPUTING),
                 text=True,
@@ -114,7 +114,7 @@ class World:
         return path.read_text(encoding="utf-8", errors="replace")[-2000:] if path.exists() else "nothing was printed"
 
     def close(self) -> None:
-        """Ends all processes, the newest ones first; idempotent."""
+        """Stop all processes, newest first. Idempotent."""
         for child in reversed(self.children):
             if child.stdin is not None:
                 child.stdin.close()
@@ -135,23 +135,23 @@ def _end(child: subprocess.Popen[Any]) -> None:
         child.stdout.close()
 
 
-class Speaker:
+class RoleProcess:
     """A process that reads commands from standard input and answers each with a JSON line."""
 
     def __init__(self, process: subprocess.Popen[Any]) -> None:
         self._process = process
 
-    def tell(self, order: str) -> None:
+    def send(self, command: str) -> None:
         given: IO[str] | None = self._process.stdin
         assert given is not None
-        given.write(order + "\n")
+        given.write(command + "\n")
         given.flush()
 
     def answer(self) -> dict[str, Any]:
         """Read the next reply. The first one signals readiness."""
-        said: IO[str] | None = self._process.stdout
-        assert said is not None
-        line = said.readline()
+        output: IO[str] | None = self._process.stdout
+        assert output is not None
+        line = output.readline()
         if not line:
             raise SystemExit(f"{self._process.args!r:.300} ended: see what it printed in the scratch folder")
         found: dict[str, Any] = json.loads(line)
@@ -159,7 +159,7 @@ class Speaker:
 
 
 @contextmanager
-def world(
+def start_cluster(
     sites: Sites,
     scratch: Path,
     *,
@@ -167,10 +167,10 @@ def world(
     workers: dict[str, list[str]],
     connections: int = 1,
     with_outer: bool = True,
-) -> Iterator[World]:
-    """A home broker with keys for everybody, an outer, and a relay for each region if there are to be some."""
+) -> Iterator[Cluster]:
+    """Run a home broker with keys, an outer and, if `with_relays`, a relay in each region."""
     scratch.mkdir(parents=True)
-    made = World(sites, scratch, with_relays, _make_keys(scratch, workers))
+    made = Cluster(sites, scratch, with_relays, _make_keys(scratch, workers))
     try:
         store = scratch / "home"
         made.start(0, "broker", "--store", str(store), "--keys", str(made.keys.path), *_at(0), name="home")
@@ -199,7 +199,7 @@ def _make_keys(scratch: Path, workers: dict[str, list[str]]) -> KeyFolder:
     keys, now = KeyFolder(scratch / "keys"), int(time.time())
     for name in ("outer", "prober"):
         keys.add(name, "outer", now)
-    keys.add("founder", "worker", now)
+    keys.add("creator", "worker", now)
     keys.add("reporter", "operator", now)
     for region in REGIONS:
         keys.add(f"relay-{region}", "relay", now)

@@ -46,7 +46,7 @@ JITTER: Final = 0.10
 LATENCY: Final = 0.5
 """One-way message latency, in inner steps of an average learner."""
 LEASE: Final = 8.0
-"""How long rounds still count a learner that is dead, in the same unit."""
+"""Time for which a dead learner still counts as live, in the same unit."""
 SHARDS_EACH: Final = 32
 COSTS: Final = SyncCosts(round_trip_seconds=2 * LATENCY, upload_seconds=LATENCY, download_seconds=LATENCY)
 AVERAGES: Final = Averages(step_seconds=1.0)
@@ -82,13 +82,13 @@ class Learner:
     member: int
     """Its row of the fleet."""
     theta: list[Vector]
-    """Its live parameters by fragment; what is written into them is in its model."""
+    """Writable views of its model's parameters, one per fragment."""
     optimizer: torch.optim.Optimizer
     batches: Any
     jitter: random.Random
     step_time: float
     interval_steps: int
-    accounts: list[PendingDelta[Vector]]
+    deltas: list[PendingDelta[Vector]]
     clocks: list[int]
     bases: list[int]
     steps: list[int]
@@ -97,13 +97,13 @@ class Learner:
     """Fragment -> newest version, its values, whether the open contribution is in it."""
     codecs: dict[int, str] = field(default_factory=dict)
     """Fragment -> the codec that its newest version announced."""
-    cues: set[int] = field(default_factory=set)
+    requested: set[int] = field(default_factory=set)
     num_drawn: int = 0
-    life: int = 0
+    incarnation: int = 0
     """Incarnation number. Steps of earlier incarnations are discarded."""
     is_up: bool = True
     is_live: bool = True
-    """As the broker sees it: until its lease ends."""
+    """The broker's view, which stays true until the lease expires."""
 
     @property
     def name(self) -> str:
@@ -139,8 +139,8 @@ class Traffic:
         return 8 * self.num_bytes / max(1, self.num_values)
 
 
-class World:
-    """All learners and the outer, on one counted clock."""
+class Simulator:
+    """All learners and the outer, on one virtual clock."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class World:
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
             interval_steps=interval,
-            accounts=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
+            deltas=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
@@ -238,10 +238,10 @@ class World:
     def begin_step(self, now: float, learner: Learner) -> None:
         self.fleet.begin(learner.member, learner.batches.next_batch())
         seconds = learner.step_time * learner.jitter.uniform(1 - JITTER, 1 + JITTER)
-        self.at(now + seconds, self.on_step, learner, learner.life)
+        self.at(now + seconds, self.on_step, learner, learner.incarnation)
 
-    def on_step(self, now: float, learner: Learner, life: int) -> None:
-        if life != learner.life or self.num_done >= self.num_steps_all:
+    def on_step(self, now: float, learner: Learner, incarnation: int) -> None:
+        if incarnation != learner.incarnation or self.num_done >= self.num_steps_all:
             return
         self.fleet.end(learner.member)
         for group in learner.optimizer.param_groups:
@@ -254,7 +254,7 @@ class World:
         for fragment in sorted(learner.arrived):
             self.apply(learner, fragment)
         for fragment in self.fragments:
-            is_due = learner.clocks[fragment] >= learner.interval_steps or fragment in learner.cues
+            is_due = learner.clocks[fragment] >= learner.interval_steps or fragment in learner.requested
             if is_due and fragment not in learner.opened:
                 self.at(now + LATENCY, self.on_arrival, self.contribute(learner, fragment))
         self.begin_step(now, learner)
@@ -264,14 +264,14 @@ class World:
         opened = learner.opened.pop(fragment) if is_in else None
         theta = learner.theta[fragment].copy()
         decoded = opened.decoded if opened is not None else None
-        change = learner.accounts[fragment].apply(version, values, decoded, lambda: theta)
+        change = learner.deltas[fragment].apply(version, values, decoded, lambda: theta)
         learner.theta[fragment][:] = change.of(theta)
         learner.bases[fragment] = version
         if opened is not None:
             learner.steps[fragment] -= opened.contribution.steps
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
-        unmerged = learner.accounts[fragment].contribution(learner.theta[fragment])
+        unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
         codec = learner.codecs.get(fragment) or self.sync.codec_up
         payload = encode(codec, unmerged)
         self.up.add(len(payload), unmerged.size)
@@ -287,13 +287,13 @@ class World:
         )
         learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size))
         learner.clocks[fragment] = 0
-        learner.cues.discard(fragment)
+        learner.requested.discard(fragment)
         return learner.opened[fragment]
 
-    def on_cue(self, now: float, fragment: int, version: int) -> None:
+    def on_sync_request(self, now: float, fragment: int, version: int) -> None:
         for learner in self.learners:
             if learner.is_up and learner.bases[fragment] <= version and fragment not in learner.opened:
-                learner.cues.add(fragment)
+                learner.requested.add(fragment)
 
     def on_version(
         self, now: float, fragment: int, version: int, values: Vector, ids: frozenset[ContributionId]
@@ -305,24 +305,24 @@ class World:
             was_in = fragment in learner.arrived and learner.arrived[fragment][2]
             is_in = was_in or (opened is not None and opened.contribution.id in ids)
             learner.arrived[fragment] = (version, values, is_in)
-            learner.cues.discard(fragment)
-            learner.codecs[fragment] = recipe.codec if (recipe := self.rounds[fragment].recipe) else ""
+            learner.requested.discard(fragment)
+            learner.codecs[fragment] = record.codec if (record := self.rounds[fragment].recipe) else ""
             if self.interval.is_automatic:
                 learner.interval_steps = self.interval.steps
 
-    # -------------------------------------------------------------------------------------------------------- a death
+    # -------------------------------------------------------------------------------------------------------- failure
 
     def on_death(self, now: float, learner: Learner) -> None:
         """Kill a learner. Its unsent work is lost and redone by the others."""
         self.fleet.forget(learner.member)
         sent = [learner.opened[one].contribution.steps if one in learner.opened else 0 for one in self.fragments]
         self.num_done -= sum(had - out for had, out in zip(learner.steps, sent, strict=True)) / len(self.fragments)
-        learner.life += 1
+        learner.incarnation += 1
         learner.is_up = False
-        self.at(now + LEASE, self.on_lease_end, learner, learner.life)
+        self.at(now + LEASE, self.on_lease_end, learner, learner.incarnation)
 
-    def on_lease_end(self, now: float, learner: Learner, life: int) -> None:
-        if life != learner.life:
+    def on_lease_end(self, now: float, learner: Learner, incarnation: int) -> None:
+        if incarnation != learner.incarnation:
             return
         learner.is_live = False
         for fragment, one in enumerate(self.rounds):
@@ -334,12 +334,12 @@ class World:
         pending = [one for one in self.fragments if learner.name in self.rounds[one].pending]
         assert not pending, "an outage lasts longer than any round"
         fresh = self.make_learner(learner.member, learner.step_time)
-        learner.optimizer, learner.accounts, learner.clocks = fresh.optimizer, fresh.accounts, fresh.clocks
+        learner.optimizer, learner.deltas, learner.clocks = fresh.optimizer, fresh.deltas, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
-        learner.opened, learner.arrived, learner.cues = {}, {}, set()
+        learner.opened, learner.arrived, learner.requested = {}, {}, set()
         for theta, state in zip(learner.theta, self.states, strict=True):
             theta[:] = state.parameters
-        learner.life += 1
+        learner.incarnation += 1
         learner.is_up = learner.is_live = True
         self.begin_step(now, learner)
 
@@ -352,7 +352,7 @@ class World:
         one.opened_at = one.opened_at if one.pending else now
         one.pending[contribution.id.learner] = opened
         if self.sync.has_cues and len(one.pending) == 1:
-            self.at(now + LATENCY, self.on_cue, fragment, one.version)
+            self.at(now + LATENCY, self.on_sync_request, fragment, one.version)
         self.consider(now, fragment)
 
     def consider(self, now: float, fragment: int) -> None:
@@ -373,7 +373,7 @@ class World:
         one = self.rounds[fragment]
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
         contributions, infos = [opened.contribution for opened in merged], list(map(self.info_of, self.learners))
-        recipe = make_merge_record(
+        record = make_merge_record(
             contributions,
             infos,
             self.sync,
@@ -396,11 +396,11 @@ class World:
         inputs = automatic.RoundInputs(
             self.sync, self.budget, head, contributions, infos, None, rms, self.manifest.num_values
         )
-        recipe = one.recipe = inputs.complete(recipe)
-        self.interval.follow(fragment, recipe.interval_steps)
-        one.tokens += sum(merge_input.tokens for merge_input in recipe.ingredients)
+        record = one.recipe = inputs.complete(record)
+        self.interval.follow(fragment, record.interval_steps)
+        one.tokens += sum(merge_input.tokens for merge_input in record.ingredients)
         deltas = (opened.decoded for opened in merged)
-        made = make_version(self.states[fragment], deltas, recipe, self.sync, self.manifest.slices(fragment))
+        made = make_version(self.states[fragment], deltas, record, self.sync, self.manifest.slices(fragment))
         self.states[fragment] = made.state
         self.down.add(len(made.update), made.state.parameters.size)
         one.version, one.merge_at, one.pending = one.version + 1, None, {}

@@ -24,15 +24,15 @@ from isles.proto.transport.interface import Arrival, Bytes
 
 TICK_SECONDS: Final = 0.25
 """Interval between checks for requests to retry."""
-BEAT_SECONDS: Final = 1.0
-"""Between two PROGRESS messages of a member, as the broker asks of learners by default."""
+HEARTBEAT_SECONDS: Final = 1.0
+"""Heartbeat interval of a member, equal to the broker's default."""
 COPY_BELOW_BYTES: Final = 65_536
 FILES_PER_MEMBER: Final = 16
-"""Three sockets, each with its connection and what libzmq has besides."""
+"""File descriptors for three sockets, their connections and libzmq's internals."""
 
 
-class MemberTransport:
-    """One member's three sockets in a shared context; the crowd receives for it."""
+class PooledTransport:
+    """One member's three sockets in a shared context. The pool receives for it."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: Address) -> None:
         self.sockets: dict[Channel, zmq.Socket[bytes]] = {}
@@ -70,40 +70,40 @@ class MemberTransport:
 
 
 @dataclass
-class Member:
+class SyntheticLearner:
     """One synthetic learner."""
 
     name: str
     incarnation: str
     connection: Connection
-    transport: MemberTransport
-    beat_at: float
+    transport: PooledTransport
+    heartbeat_at: float
     steps: int = 0
     tokens: int = 0
     versions: dict[int, int] = field(default_factory=dict)
-    """Fragment -> versions that hold something of this member, as it knows."""
+    """Fragment -> versions known to contain this member's work."""
 
 
-class Crowd:
-    """All synthetic learners, driven by `turn`. The caller bounds every wait."""
+class LearnerPool:
+    """All synthetic learners, driven by `poll`. The caller bounds every wait."""
 
     def __init__(self, address: str, num_members: int) -> None:
         _permit_files(num_members)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 4 * num_members + 64)
         self._poller = zmq.Poller()
-        self._owners: dict[zmq.Socket[bytes], tuple[Member, Channel]] = {}
+        self._owners: dict[zmq.Socket[bytes], tuple[SyntheticLearner, Channel]] = {}
         self.clock = SystemClock()
         self.address = address
         self.members = [self._make(number, num_members) for number in range(num_members)]
         self._tick_at = self.clock.now()
 
-    def _make(self, number: int, num_members: int) -> Member:
-        transport = MemberTransport(self._context, Address.parse(self.address))
+    def _make(self, number: int, num_members: int) -> SyntheticLearner:
+        transport = PooledTransport(self._context, Address.parse(self.address))
         hello = Hello(role="worker", id=f"synthetic-{number:03}", incarnation=secrets.token_hex(8), region="synthetic")
         connection = Connection(hello, transport, self.clock)
-        beat_at = self.clock.now() + BEAT_SECONDS * number / num_members
-        member = Member(hello.id, hello.incarnation, connection, transport, beat_at)
+        heartbeat_at = self.clock.now() + HEARTBEAT_SECONDS * number / num_members
+        member = SyntheticLearner(hello.id, hello.incarnation, connection, transport, heartbeat_at)
         for channel, socket in transport.sockets.items():
             self._owners[socket] = (member, channel)
             self._poller.register(socket, zmq.POLLIN)
@@ -114,23 +114,23 @@ class Crowd:
         for member in self.members:
             member.connection.start()
         waiting = {member.name for member in self.members}
-        for member, news in self.turns(timeout_seconds, lambda: not waiting, "to be let in by the broker"):
-            if isinstance(news, Welcomed):
+        for member, event in self.poll_until(timeout_seconds, lambda: not waiting, "to join"):
+            if isinstance(event, Welcomed):
                 waiting.discard(member.name)
 
-    def turns(
+    def poll_until(
         self, timeout_seconds: float, is_done: Callable[[], bool], what: str
-    ) -> Iterator[tuple[Member, ClientEvent]]:
+    ) -> Iterator[tuple[SyntheticLearner, ClientEvent]]:
         """Yield events until `is_done`. Exits with an error after `timeout_seconds`."""
         deadline = self.clock.now() + timeout_seconds
         while not is_done():
             if self.clock.now() >= deadline:
                 raise SystemExit(f"the synthetic learners waited {timeout_seconds:g} s {what}: see the broker's log")
-            yield from self.turn(TICK_SECONDS)
+            yield from self.poll(TICK_SECONDS)
 
-    def turn(self, timeout_seconds: float) -> Iterator[tuple[Member, ClientEvent]]:
+    def poll(self, timeout_seconds: float) -> Iterator[tuple[SyntheticLearner, ClientEvent]]:
         """Yield all members' events, waiting up to the timeout for the first, and send heartbeats and retries."""
-        woken: dict[str, Member] = {}
+        woken: dict[str, SyntheticLearner] = {}
         for socket, _ in self._poller.poll(max(0, round(1000 * min(timeout_seconds, TICK_SECONDS)))):
             member, channel = self._owners[socket]
             if self._receive(member, channel, socket):
@@ -140,13 +140,13 @@ class Crowd:
             self._tick_at = now + TICK_SECONDS
             woken = {member.name: member for member in self.members}
         for member in woken.values():
-            self._beat(member, now)
-            for news in member.connection.poll(0.0):
-                raise_if_refused(news, self.address)
-                yield member, news
+            self._heartbeat(member, now)
+            for event in member.connection.poll(0.0):
+                raise_if_refused(event, self.address)
+                yield member, event
 
-    def _receive(self, member: Member, channel: Channel, socket: zmq.Socket[bytes]) -> bool:
-        """Takes what waits on one socket; whether its owner has something to read."""
+    def _receive(self, member: SyntheticLearner, channel: Channel, socket: zmq.Socket[bytes]) -> bool:
+        """Drain one socket, and return whether its owner has messages to read."""
         is_read = channel is not Channel.EVENTS or member is self.members[0]
         while int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             frames = socket.recv_multipart(zmq.DONTWAIT, copy=False)
@@ -156,20 +156,24 @@ class Crowd:
         return is_read
 
     @staticmethod
-    def _beat(member: Member, now: float) -> None:
+    def _heartbeat(member: SyntheticLearner, now: float) -> None:
         client = member.connection.client
-        if now >= member.beat_at and client.session:
-            member.beat_at = now + BEAT_SECONDS
+        if now >= member.heartbeat_at and client.session:
+            member.heartbeat_at = now + HEARTBEAT_SECONDS
             client.forget(lambda ask: isinstance(ask, Progress))
             member.connection.ask(Progress(steps=member.steps, tokens=member.tokens, step_seconds=0.1))
 
-    def ask(self, member: Member, message: Message, timeout_seconds: float, payload: bytes | None = None) -> Message:
+    def ask(
+        self, member: SyntheticLearner, message: Message, timeout_seconds: float, payload: bytes | None = None
+    ) -> Message:
         """Send one member's request and wait for the reply, dropping other events."""
         answers: list[Message] = []
         member.connection.ask(message, payload)
-        for _, news in self.turns(timeout_seconds, lambda: bool(answers), f"for an answer to {type(message).__name__}"):
-            if isinstance(news, Answered) and news.ask is message:
-                answers.append(news.reply)
+        for _, event in self.poll_until(
+            timeout_seconds, lambda: bool(answers), f"for an answer to {type(message).__name__}"
+        ):
+            if isinstance(event, Answered) and event.ask is message:
+                answers.append(event.reply)
         return answers[0]
 
     def close(self) -> None:
@@ -178,10 +182,10 @@ class Crowd:
         self._context.term()
 
 
-def hinted_version(news: ClientEvent) -> tuple[int, int] | None:
-    """Fragment and version that a hint announces as the head."""
-    if isinstance(news, Notified) and news.hint.kind == "version":
-        return news.hint.fragment, news.hint.version
+def announced_version(event: ClientEvent) -> tuple[int, int] | None:
+    """Return the fragment and version that a notification announces, if any."""
+    if isinstance(event, Notified) and event.hint.kind == "version":
+        return event.hint.fragment, event.hint.version
     return None
 
 
@@ -192,7 +196,7 @@ def expect(reply: object, kind: type) -> None:
 
 
 def _permit_files(num_members: int) -> None:
-    """Each socket takes file descriptors, more for a large crowd than a process has by default."""
+    """Raise the open-file limit, whose default is too low for many learners."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = FILES_PER_MEMBER * num_members + 256
     if hard != resource.RLIM_INFINITY and wanted > hard:

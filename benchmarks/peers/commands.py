@@ -10,17 +10,17 @@ from typing import Final
 READ_BYTES: Final = 64
 
 
-class Orders:
+class Commands:
     """Receives the parent's commands. This process and its children exit with the parent."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
-        """Set when every learner is ready: none has to wait for the imports of another."""
+        """Set when all learners are ready, so that none waits for another's imports."""
         self.stop = threading.Event()
         threading.Thread(target=self._listen, name="parent", daemon=True).start()
 
     def _listen(self) -> None:
-        """Reads the file itself: sys.stdin is locked while it waits, and a fork, as hivemind makes them, closes it."""
+        """Read descriptor 0 directly. `sys.stdin` is locked during a read, and hivemind's forks close it."""
         events = {b"go": self.go, b"stop": self.stop}
         text = b""
         while more := os.read(0, READ_BYTES):
