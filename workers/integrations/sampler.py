@@ -63,7 +63,8 @@ class LeasedSampler(Sampler[list[int]]):
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield the loader's batches, epoch after epoch, until the budget is reached or a stop is requested.
 
-        After a `break`, another call continues with the next batch.
+        If the budget is a whole number of epochs, this waits while other learners finish the last one. After a `break`,
+        another call continues with the next batch.
 
         Args:
             loader: A `DataLoader` with this sampler as its `batch_sampler`.
@@ -86,12 +87,16 @@ class LeasedSampler(Sampler[list[int]]):
             batches = iter(loader)
         finally:
             self._is_starting = False
-        while not learner.budget_reached and not learner.stop_requested:
+        while self._await_work():
             batch = next(batches)
             self._leased.deliver()
             yield batch
             if learner.num_steps != self._num_steps:
                 raise UsageError("learner.step() does not record the data position. Call sampler.step() instead.")
+
+    def _await_work(self) -> bool:
+        self._leased.await_data()
+        return not self._learner.budget_reached and not self._learner.stop_requested
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step`, and mark all batches yielded so far as read. Call it after each optimizer step.

@@ -20,7 +20,7 @@ from isles.workers.data.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
 from isles.workers.identity import learner_seed
 from isles.workers.integrations.epoch_sampler import EpochSampler
-from isles.workers.integrations.leased_batches import LeasedBatches
+from isles.workers.integrations.leased_batches import FLUSH_SECONDS, LeasedBatches
 from isles.workers.integrations.loaders import (
     TokenCounter,
     check_prefetching,
@@ -31,9 +31,6 @@ from isles.workers.integrations.loaders import (
 )
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.learner import Learner
-
-FLUSH_SECONDS: Final = 0.05
-"""Longest wait between checks for the end of the run."""
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"
@@ -218,6 +215,8 @@ class Session:
     def _follow_run(self, step_min: int) -> None:
         """Leave if the run is over, else set the learning rate of the next step."""
         learner = self.learner
+        if self._leased is not None:
+            self._leased.await_data()
         merged_at = active_at = time.monotonic()
         # Wait for the peers' last work: the script saves the model next, and work that is lost must be replaced.
         while learner.budget_reached and not learner.is_finished and not learner.stop_requested:

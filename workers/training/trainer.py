@@ -13,22 +13,23 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.errors import NonFiniteError, UnreachableError
+from isles.proto.errors import NonFiniteError
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS, ShardReader
 from isles.workers.learner import Learner
+from isles.workers.leases import StallTimer
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
-from isles.workers.training.leases import ASK_SHARDS_SECONDS, ShardLeases
+from isles.workers.training.data_supply import SamplerSupply, StreamSupply
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.step import InnerStep, StepResult
 
@@ -40,10 +41,6 @@ SLICE_SECONDS: Final = 0.05
 
 POLL_SECONDS: Final = 0.005
 """Poll interval while waiting for shard leases."""
-
-STALL_SECONDS: Final = 300.0
-"""Time without progress by any learner after which a waiting worker does the remaining work itself. This covers
-the hung peers that the broker has not marked as stalled: those in their first step or in a flush."""
 
 
 class Trainer:
@@ -106,11 +103,12 @@ class Trainer:
         self._should_stop = should_stop if self._ranks.size == 1 else lambda: learner.stop_requested
         self._clock = clock
         self._sleep = sleep
-        self._is_deterministic = is_deterministic
         self._rate_fractions = rate_fractions
-        self._leases: ShardLeases | None = None
-        if isinstance(batches, ExampleSampler) and not is_private:
-            self._leases = ShardLeases(
+        self._supply: SamplerSupply | StreamSupply | None
+        if is_private:
+            self._supply = None
+        elif isinstance(batches, ExampleSampler):
+            self._supply = SamplerSupply(
                 learner,
                 batches,
                 settings,
@@ -120,11 +118,11 @@ class Trainer:
                 is_deterministic=is_deterministic,
                 num_ranks=self._ranks.size,
             )
+        else:
+            self._supply = StreamSupply(learner, batches, settings, name=name, is_deterministic=is_deterministic)
         self._is_private = is_private
         self._inner_step = inner_step or InnerStep(task, model, optimizer, settings)
-        self._has_data = False
         self._skipped_in_a_row = 0
-        self._asked_at = -math.inf
         self._logged_at = clock.now()
         self._losses: list[float] = []
 
@@ -157,30 +155,24 @@ class Trainer:
                 cursor={} if self._is_private else self._batches.cursors,
                 metrics={"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm},
             )
-            if self._leases is None and not self._is_private:
-                self._exchange_shards()
             self._log_progress(rate)
             self._pace(started)
         return self._learner.is_finished or not self._should_stop()
 
     def _await_work(self) -> bool:
         """Wait until a step is needed and has data (True), or training is over (False)."""
-        learner = self._learner
-        progressed_at = healthy_at = math.inf
-        last_seen = None
+        learner, supply = self._learner, self._supply
+        stall, healthy_at = StallTimer(learner), -math.inf
         while not self._should_stop() and not learner.is_finished:
             budget_reached = learner.budget_reached
-            if not budget_reached and self._prepare_data():
+            if not budget_reached and (supply is None or supply.prepare_step(self._shared_now())):
                 return True
             now, workload = self._shared_now(), learner.workload
-            seen = learner.merged_progress, workload.tokens_peers if workload else 0
-            if seen != last_seen:
-                last_seen, progressed_at, healthy_at = seen, now, now
-            elif now - progressed_at >= STALL_SECONDS:
+            if stall.is_stalled(now):
                 learner.ignore_peers()
-                if self._leases is not None:
-                    self._leases.allow_repeats()
-            if not budget_reached and self._leases is not None and self._leases.is_asking:
+                if supply is not None:
+                    supply.leases.is_repeating = True
+            if not budget_reached and supply is not None and supply.leases.is_asking:
                 self._pause()
                 continue
             is_merged = learner.flush(SLICE_SECONDS)
@@ -188,7 +180,7 @@ class Trainer:
             is_peer_training = workload is not None and workload.num_training > 0
             if not budget_reached or (learner.is_connected and (is_merged or is_peer_training)):
                 healthy_at = now
-            elif now - healthy_at >= self._settings.drain_timeout_seconds:
+            elif now - max(healthy_at, stall.progressed_at) >= self._settings.drain_timeout_seconds:
                 learner.drain(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
                 break
         return False
@@ -242,63 +234,6 @@ class Trainer:
             self._batches.seek(self._learner.num_steps * self._settings.gradient_accumulation * self._ranks.size)
         else:
             self._batches.replace(dict.fromkeys(range(NUM_SHARDS), 0))
-        self._has_data = True
-
-    def _prepare_data(self) -> bool:
-        """Return whether the stream has data for the next step."""
-        if self._leases is not None:
-            return self._leases.prepare_step(self._shared_now())
-        if not self._has_data:
-            self._has_data = self._await_shards() and not self._should_stop()
-        return self._has_data
-
-    def _await_shards(self) -> bool:
-        """Wait for the first shards. After that, training continues on them even without a broker."""
-        self._ask_shards({})
-        self._wait_for_data(lambda: len(self._learner.shards) >= self._num_shards_min)
-        leased = self._learner.shards
-        self._batches.replace(leased)
-        return bool(leased)
-
-    def _exchange_shards(self) -> None:
-        """Adopt newly leased shards, and exchange finished ones."""
-        leased = self._learner.shards
-        if leased and leased.keys() != self._batches.cursors.keys():
-            self._batches.replace(leased)
-        finished = self._batches.finished_shards()
-        if finished and self._is_deterministic:
-            self._learner.request_shards(num_wanted=self._settings.num_shards, returned=finished)
-            self._wait_for_data(lambda: self._has_exchanged(finished))
-            self._batches.replace(self._learner.shards)
-        elif finished or len(leased) < self._settings.num_shards:
-            self._ask_shards(finished)
-
-    def _has_exchanged(self, returned: Mapping[int, int]) -> bool:
-        leased = self._learner.shards
-        return len(leased) >= self._num_shards_min and not returned.keys() & leased.keys()
-
-    @property
-    def _num_shards_min(self) -> int:
-        """The number of shards required to take a step."""
-        return self._settings.num_shards if self._is_deterministic else 1
-
-    def _wait_for_data(self, is_there: Callable[[], bool]) -> None:
-        deadline = self._shared_now() + self._settings.join_timeout_seconds
-        while not is_there() and not self._should_stop() and not self._learner.budget_reached:
-            if self._shared_now() >= deadline:
-                raise UnreachableError(
-                    f"Learner {self._name} got no data shard within {self._settings.join_timeout_seconds:g} s. The "
-                    "broker is unreachable, or other learners hold all shards. Start fewer learners, or lower "
-                    "worker.num_shards."
-                )
-            self._pause()
-            self._ask_shards({})
-
-    def _ask_shards(self, returned: Mapping[int, int]) -> None:
-        now = self._shared_now()
-        if now - self._asked_at >= ASK_SHARDS_SECONDS:
-            self._asked_at = now
-            self._learner.request_shards(num_wanted=self._settings.num_shards, returned=dict(returned))
 
     # ----------------------------------------------------------------------------------------------- progress and pace
 

@@ -30,11 +30,11 @@ class Worker:
     schedule = LearningRateSchedule(peak=0.001)
     count_tokens = staticmethod(len)
 
-    def __init__(self, world, name, size, epochs=1, batch_size=4, is_private=False, folder=None, **settings):
+    def __init__(self, cluster, name, size, epochs=1, batch_size=4, is_private=False, folder=None, **settings):
         self.seen = []
         self.on_batch = lambda: None
         self.stop_after = float("inf")
-        toy = world.make(name, budget=Budget(tokens=int(size * epochs)), checkpoint_dir=folder)
+        toy = cluster.make(name, budget=Budget(tokens=int(size * epochs)), checkpoint_dir=folder)
         self.learner = toy.learner
         self.learner.start()
         deadline = time.monotonic() + WAIT_SECONDS
@@ -49,7 +49,7 @@ class Worker:
             logger=SilentLogger(),
             should_stop=lambda: len(self.seen) >= self.stop_after or time.monotonic() > deadline,
             clock=SystemClock(),
-            is_deterministic=world.sync.is_deterministic,
+            is_deterministic=cluster.sync.is_deterministic,
             rate_fractions=[1.0],
             epochs=epochs,
             is_private=is_private,
@@ -92,60 +92,60 @@ def flush_until(learner, is_reached):
         (5000, 3, {"interval_steps": 16}, {"batch_size": 64}, {"batch_size": 23, "step_seconds": 0.02}),
     ],
 )
-def test_two_workers_train_each_example_once_per_epoch(make_world, size, epochs, sync, first, second):
-    world = make_world(**sync)
-    workers = [Worker(world, "a", size, epochs, **first), Worker(world, "b", size, epochs, **second)]
+def test_two_workers_train_each_example_once_per_epoch(make_cluster, size, epochs, sync, first, second):
+    cluster = make_cluster(**sync)
+    workers = [Worker(cluster, "a", size, epochs, **first), Worker(cluster, "b", size, epochs, **second)]
     both_have_data = Barrier(2)
     for worker in workers:
         worker.on_batch = lambda worker=worker: worker.seen or both_have_data.wait(WAIT_SECONDS)
     assert count(*workers) == dict.fromkeys(range(size), epochs)
-    assert world.status().totals.tokens_merged == size * epochs
+    assert cluster.status().totals.tokens_merged == size * epochs
 
 
-def test_more_workers_than_examples(make_world):
-    world = make_world()
-    assert count(*(Worker(world, name, 2, 2) for name in "abc")) == {0: 2, 1: 2}
+def test_more_workers_than_examples(make_cluster):
+    cluster = make_cluster()
+    assert count(*(Worker(cluster, name, 2, 2) for name in "abc")) == {0: 2, 1: 2}
 
 
-def test_a_fractional_epoch_ends_at_the_budget(make_world):
-    assert Counter(count(Worker(make_world(), "a", 40, 1.5)).values()) == {1: 20, 2: 20}
+def test_a_fractional_epoch_ends_at_the_budget(make_cluster):
+    assert Counter(count(Worker(make_cluster(), "a", 40, 1.5)).values()) == {1: 20, 2: 20}
 
 
-def test_a_deterministic_run_repeats_its_order_and_bits(make_world):
+def test_a_deterministic_run_repeats_its_order_and_bits(make_cluster):
     results = []
     for _ in range(2):
-        world = make_world(is_deterministic=True, overlap_steps=2.0)
-        worker = Worker(world, "a", 42, 2)
+        cluster = make_cluster(is_deterministic=True, overlap_steps=2.0)
+        worker = Worker(cluster, "a", 42, 2)
         assert count(worker) == dict.fromkeys(range(42), 2)
-        results.append((worker.seen, world.digests(0), world.digests(1)))
+        results.append((worker.seen, cluster.digests(0), cluster.digests(1)))
     assert results[0] == results[1]
 
 
-def test_the_lost_work_of_a_dead_worker_is_replaced(make_world):
-    world = make_world(interval_steps=1000)
-    world.kill_broker()
-    world.lease_seconds = 2.0
-    world.start_broker()
-    dead = Worker(world, "a", 40)
+def test_the_lost_work_of_a_dead_worker_is_replaced(make_cluster):
+    cluster = make_cluster(interval_steps=1000)
+    cluster.kill_broker()
+    cluster.lease_seconds = 2.0
+    cluster.start_broker()
+    dead = Worker(cluster, "a", 40)
     dead.stop_after = 12
     assert not dead.trainer.train()
     dead.learner.close()
-    survivor = count(Worker(world, "b", 40))
+    survivor = count(Worker(cluster, "b", 40))
     assert survivor.keys() | set(dead.seen) == set(range(40))
     assert survivor.total() == 40
 
 
-def test_a_disconnected_worker_goes_on(make_world, monkeypatch):
+def test_a_disconnected_worker_goes_on(make_cluster, monkeypatch):
     monkeypatch.setattr(thread, "LOST_SECONDS", 0.3)
-    world = make_world()
-    worker = Worker(world, "a", 40)
-    events = {4: world.kill_broker, 28: world.start_broker}
+    cluster = make_cluster()
+    worker = Worker(cluster, "a", 40)
+    events = {4: cluster.kill_broker, 28: cluster.start_broker}
     worker.on_batch = lambda: len(worker.seen) in events and events.pop(len(worker.seen))()
     assert count(worker).total() == 40
     assert not events
 
 
-def test_a_broker_that_ignores_the_new_fields_still_gives_exact_epochs(make_world, monkeypatch):
+def test_a_broker_that_ignores_the_new_fields_still_gives_exact_epochs(make_cluster, monkeypatch):
     ask, defaults = Connection.ask, {Shards: {"num_shards": 0}, Progress: {"unmerged": ()}}
 
     def ask_without_new_fields(self, message, *rest):
@@ -153,20 +153,20 @@ def test_a_broker_that_ignores_the_new_fields_still_gives_exact_epochs(make_worl
         return ask(self, message.changed(**fields) if fields else message, *rest)
 
     monkeypatch.setattr(Connection, "ask", ask_without_new_fields)
-    world = make_world()
-    workers = [Worker(world, name, 200, 2, batch_size=16) for name in "ab"]
+    cluster = make_cluster()
+    workers = [Worker(cluster, name, 200, 2, batch_size=16) for name in "ab"]
     assert count(*workers) == dict.fromkeys(range(200), 2)
     assert workers[0].learner.workload is None
 
 
-def test_private_data_needs_no_leases_and_resumes_after_a_restart(make_world, tmp_path):
-    world = make_world()
-    before = Worker(world, "a", 10, 4, is_private=True, folder=tmp_path / "a")
+def test_private_data_needs_no_leases_and_resumes_after_a_restart(make_cluster, tmp_path):
+    cluster = make_cluster()
+    before = Worker(cluster, "a", 10, 4, is_private=True, folder=tmp_path / "a")
     before.stop_after = 12
     before.trainer.train()
     assert before.learner.drain()
     before.learner.close()
-    after = Worker(world, "a", 10, 4, is_private=True, folder=tmp_path / "a")
+    after = Worker(cluster, "a", 10, 4, is_private=True, folder=tmp_path / "a")
     assert count(after) + Counter(before.seen) == dict.fromkeys(range(10), 4)
     assert after.learner.shards == before.learner.shards == {}
 
@@ -180,9 +180,9 @@ def test_a_private_shard_reader_resumes_where_it_was():
     assert torch.equal(second.next_batch()[0], batches[5])
 
 
-def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost(make_world):
-    world = make_world(interval_steps=1000, has_cues=False)
-    with world.make("a", budget=Budget(tokens=100)) as own, world.make("b") as peer:
+def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost(make_cluster):
+    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    with cluster.make("a", budget=Budget(tokens=100)) as own, cluster.make("b") as peer:
         learner = own.learner
         own.train(4)
         peer.train(5)
@@ -191,16 +191,16 @@ def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost
         own.train(1)
         assert (learner.progress, learner.has_enough, learner.is_finished) == (1.0, True, False)
         peer.learner.close()
-        with world.make("b"):  # restarted without a checkpoint
+        with cluster.make("b"):  # restarted without a checkpoint
             flush_until(learner, lambda: not learner.has_enough)
         assert learner.progress == 1.0
 
 
-def test_a_false_report_does_not_end_the_run(make_world):
-    world = make_world()
-    with world.make("a", budget=Budget(tokens=10_000)) as own:
+def test_a_false_report_does_not_end_the_run(make_cluster):
+    cluster = make_cluster()
+    with cluster.make("a", budget=Budget(tokens=10_000)) as own:
         own.train(1)
-        peer = world.connect("worker", "b")
+        peer = cluster.connect("worker", "b")
         peer.ask_and_wait(Progress(unmerged=((0, 10**9), (0, 10**9))), WAIT_SECONDS, address="memory")
         peer.close()
         flush_until(own.learner, lambda: own.learner.progress > 0.001)

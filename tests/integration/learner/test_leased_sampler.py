@@ -1,16 +1,21 @@
 """`LeasedSampler` with a real broker and real data loaders."""
 
+import os
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
+from threading import Event
 
 import pytest
 from torch.utils.data import ChainDataset, DataLoader
 
-from isles import Budget
+from isles import Budget, Learner
 from isles.integrations import LeasedSampler
 from isles.proto.errors import UsageError
 from isles.workers.data.sampler import ExampleSampler
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
+WAIT_SECONDS = 60
 
 
 class Reader:
@@ -28,59 +33,157 @@ class Reader:
 
 
 @pytest.mark.parametrize(("size", "batch_size"), [(1, 1), (30, 4), (1025, 82), (5000, 250)])
-def test_each_epoch_has_every_example_once_and_the_budget_ends_the_loop(make_world, size, batch_size):
-    with make_world().make(budget=Budget(tokens=2 * size)) as toy:
+def test_each_epoch_has_every_example_once_and_the_budget_ends_the_loop(make_cluster, size, batch_size):
+    with make_cluster().make(budget=Budget(tokens=2 * size)) as toy:
         seen = Reader(toy, size, batch_size).train()
     assert sorted(seen[:size]) == sorted(seen[size:]) == list(range(size))
 
 
-def test_the_order_is_that_of_the_built_in_worker(make_world):
-    with make_world().make(seed=1) as toy:
+def test_the_order_is_that_of_the_built_in_worker(make_cluster):
+    with make_cluster().make(seed=1) as toy:
         built_in = ExampleSampler(5000, 12, list, seed=toy.learner.record.seed, shards=dict.fromkeys(range(3), 0))
         assert Reader(toy, 5000, 12).train(1) == built_in.next_batch()
 
 
-def test_prefetched_examples_pass_to_the_next_learner(make_world):
-    world, seen = make_world(), []
-    with world.make("us-0") as first, world.make("eu-0") as second:
+def test_prefetched_examples_pass_to_the_next_learner(make_cluster):
+    cluster, seen = make_cluster(), []
+    with cluster.make("us-0") as first, cluster.make("eu-0") as second:
         readers = [Reader(toy, 3500, 70, num_workers=2) for toy in (first, second)]
         for reader in readers * 9:
             seen += reader.train(1)
-    with world.make("ap-0") as third:
+    with cluster.make("ap-0") as third:
         seen += Reader(third, 3500, 70).train(32)
     assert sorted(seen) == list(range(3500))
 
 
 @pytest.mark.parametrize("is_persistent", [False, True])
-def test_a_break_loses_no_prefetched_batch(make_world, is_persistent):
-    with make_world().make() as toy:
+def test_a_break_loses_no_prefetched_batch(make_cluster, is_persistent):
+    with make_cluster().make() as toy:
         reader = Reader(toy, 100, 10, num_workers=1, persistent_workers=is_persistent)
         seen = reader.train(3)
         reader.batches = reader.sampler.batches(reader.loader)
         assert sorted(seen + reader.train(7)) == list(range(100))
 
 
-def test_a_learner_without_a_free_shard_does_not_wait_for_its_peer(make_world):
-    world = make_world()
-    with world.make("us-0") as first, world.make("eu-0") as second:
+def test_a_learner_without_a_free_shard_does_not_wait_for_its_peer(make_cluster):
+    cluster = make_cluster()
+    with cluster.make("us-0") as first, cluster.make("eu-0") as second:
         held = next(Reader(first, 16, 16).batches)
         own = Reader(second, 16, 4).train(4)
     assert own != held
     assert sorted(own) == list(range(16))
 
 
+def on_first_flush(learner):
+    """Return an event that is set when the learner starts to wait for its peers."""
+    is_waiting, flush = Event(), learner.flush
+    learner.flush = lambda seconds: is_waiting.set() or flush(seconds)
+    return is_waiting
+
+
+def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
+    """Count the examples of two learners, of which one pauses after its first step until the other one waits."""
+    with cluster.make("slow", budget=Budget(tokens=epochs * size)) as slow, cluster.make("fast") as fast:
+        readers = [Reader(toy, size, batch_size, **options) for toy in (slow, fast)]
+        seen = readers[0].train(1) + readers[1].train(1)
+        is_waiting = on_first_flush(fast.learner)
+        with ThreadPoolExecutor(1) as pool:
+            of_fast = pool.submit(readers[1].train)
+            assert is_waiting.wait(WAIT_SECONDS)
+            seen += readers[0].train()
+            slow.learner.flush()
+            return Counter(seen + of_fast.result())
+
+
+@pytest.mark.parametrize(("epochs", "num_workers"), [(1, 0), (1, 1), (3, 0)])
+def test_learners_of_different_speeds_train_each_example_once_per_epoch(make_cluster, epochs, num_workers):
+    counts = train_beside_a_slow_peer(make_cluster(), 40, epochs, 1, num_workers=num_workers)
+    assert counts == dict.fromkeys(range(40), epochs)
+
+
+def test_only_the_padding_of_each_learners_last_step_displaces_examples(make_cluster):
+    counts = train_beside_a_slow_peer(make_cluster(), 3001, 1, 50, num_workers=1, prefetch_factor=6)
+    assert 3001 - len(counts) <= counts.total() - len(counts) < 2 * 50
+
+
+def test_a_waiting_learner_takes_over_the_examples_of_a_peer_that_leaves(make_cluster):
+    cluster = make_cluster()
+    with cluster.make("stays", budget=Budget(tokens=40)) as toy, ThreadPoolExecutor(1) as pool:
+        is_waiting = on_first_flush(toy.learner)
+        with cluster.make("leaves") as peer:
+            seen = Reader(peer, 40, 4).train(2)
+            rest = pool.submit(Reader(toy, 40, 4).train)
+            assert is_waiting.wait(WAIT_SECONDS)
+        assert sorted(seen + rest.result()) == list(range(40))
+
+
+def test_examples_are_repeated_to_replace_lost_work(make_cluster):
+    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    cluster.kill_broker()
+    cluster.lease_seconds = 2.0
+    cluster.start_broker()
+    dead = cluster.make("dead", budget=Budget(tokens=40))
+    dead.learner.start()
+    lost = Reader(dead, 40, 4).train(3)
+    dead.learner.close()
+    with cluster.make("survivor") as toy:
+        seen = Reader(toy, 40, 4).train()
+        while not toy.learner.is_finished:  # it may have counted on the dead learner's work
+            toy.learner.flush(0.02)
+            seen += Reader(toy, 40, 4).train()
+    assert len(seen) == 40
+    assert {*seen, *lost} == set(range(40))
+
+
+def test_a_learner_with_unequal_tokens_per_example_goes_on_to_the_next_epoch(make_cluster):
+    with make_cluster().make(budget=Budget(tokens=80)) as toy:
+        reader, seen, is_waiting = Reader(toy, 40, 4), [], on_first_flush(toy.learner)
+        for batch in reader.batches:
+            reader.sampler.step(tokens=4 if seen else 8)  # the first step alone suggests a budget of one epoch
+            seen += batch
+        assert not is_waiting.is_set()
+    assert Counter(Counter(seen).values()) == {2: 36, 1: 4}
+
+
 @pytest.mark.long
-def test_training_continues_without_the_broker(make_world):
-    world = make_world()
-    with world.make(drain_timeout_seconds=0.1) as toy:
+@pytest.mark.parametrize("kind", ["TransformersScript", "LightningScript"])
+@pytest.mark.filterwarnings("ignore:::(lightning|torch|transformers|accelerate).*")
+def test_callbacks_of_different_speeds_train_each_example_once(make_cluster, tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(os, "environ", os.environ.copy())  # the frameworks set variables
+    from support import framework_scripts
+
+    script, cluster = getattr(framework_scripts, kind), make_cluster()
+    slow, fast = (script(tmp_path / name, cluster, name, size=60) for name in ("slow", "fast"))
+    has_paused, is_waiting, flush = Event(), Event(), Learner.flush
+    monkeypatch.setattr(Learner, "flush", lambda learner, seconds: is_waiting.set() or flush(learner, seconds))
+
+    def pause(net, _):
+        if net.seen:
+            has_paused.set()
+            assert is_waiting.wait(WAIT_SECONDS)
+
+    slow.net.register_forward_pre_hook(pause)
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(slow.train)
+        assert has_paused.wait(WAIT_SECONDS)
+        pool.submit(fast.train).result()
+        first.result()
+    assert sorted(slow.net.seen + fast.net.seen) == list(range(60))
+    assert len(slow.net.seen) >= 12, "the batches that it held while it paused"
+
+
+@pytest.mark.long
+def test_training_continues_without_the_broker(make_cluster):
+    cluster = make_cluster()
+    with cluster.make(drain_timeout_seconds=0.1) as toy:
         reader = Reader(toy, 200, 10)
         reader.train(2)
-        world.kill_broker()
+        cluster.kill_broker()
         assert set(reader.train(30)) == set(range(200))
 
 
-def test_misuse_is_refused(make_world):
-    with make_world().make() as toy:
+def test_misuse_is_refused(make_cluster):
+    with make_cluster().make() as toy:
         reader = Reader(toy, 100, 4)
         for misuse, text in [
             (lambda: iter(reader.loader), "sampler.batches"),

@@ -26,18 +26,20 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.comm.run_record import explicit_settings, make_task, shared_task_settings
+from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.identity import IdentityLock, learner_seed
+from isles.workers.leases import STALL_SECONDS
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.trainer import SKIPPED_MAX, STALL_SECONDS, Trainer
+from isles.workers.training.trainer import SKIPPED_MAX, Trainer
 from isles.workers.training.worker import _Worker, rate_fractions
 
 
 class FakeLearner:
     """Leases whatever shards it is asked for, unless `has_shards` is false, and finishes after `num_steps_max`.
 
-    Once no more than `num_unmerged` steps are missing it has enough.
+    Once no more than `num_unmerged` steps are missing, the budget is reached.
     """
 
     merged_progress = 0.0
@@ -67,6 +69,10 @@ class FakeLearner:
         return self._shards
 
     @property
+    def is_awaiting_shards(self) -> bool:
+        return self.clock.now() < self._answer[0]
+
+    @property
     def progress(self) -> float:
         return self.num_steps / self.num_steps_max
 
@@ -93,7 +99,7 @@ class FakeLearner:
     def ignore_peers(self):
         self.num_unmerged = 0
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int]) -> None:
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int], *, total: int = 0) -> None:
         self.requests.append((num_wanted, dict(returned)))
         if self.has_shards:
             held = {shard: cursor for shard, cursor in self._answer[1].items() if shard not in returned}
@@ -137,14 +143,15 @@ class FakeTask:
         return loss
 
 
-class Bench:
-    """A trainer and everything around it; time passes only when it sleeps, `step_takes` seconds each step apart."""
+class Harness:
+    """A trainer with fake collaborators. Time passes only when it sleeps."""
 
     def __init__(
         self,
         learner: FakeLearner | None = None,
         task: FakeTask | None = None,
         optimizer: torch.optim.Optimizer | None = None,
+        is_deterministic: bool = False,
         **settings: Any,
     ) -> None:
         self.learner = learner or FakeLearner()
@@ -154,81 +161,85 @@ class Bench:
         self.clock = self.learner.clock = ManualClock()
         self.logger = ListLogger()
         self.is_stopped = False
-        self.trainer = Trainer(
+        self.settings = WorkerSettings.model_validate({"num_shards": 2, **settings})
+        self.is_deterministic = is_deterministic
+        self.trainer = self.make_trainer(FakeBatches())
+
+    def make_trainer(self, batches):
+        return Trainer(
             self.learner,  # type: ignore[arg-type]
             self.task,  # type: ignore[arg-type]
             self.model,
             self.optimizer,
-            FakeBatches(),
-            WorkerSettings.model_validate({"num_shards": 2, **settings}),
+            batches,
+            self.settings,
             name="us-0",
             logger=self.logger,
             should_stop=lambda: self.is_stopped,
             clock=self.clock,
             sleep=self.clock.advance,
+            is_deterministic=self.is_deterministic,
             rate_fractions=rate_fractions(self.optimizer),
         )
 
 
 def test_it_trains_until_the_run_is_finished() -> None:
-    bench = Bench()
-    assert bench.trainer.train()
-    assert bench.learner.num_steps == 10
-    assert bench.learner.tokens == 60
+    harness = Harness()
+    assert harness.trainer.train()
+    assert harness.learner.num_steps == 10
+    assert harness.learner.tokens == 60
 
 
 def test_it_takes_no_step_more_once_its_unmerged_work_fills_the_budget() -> None:
-    bench = Bench(FakeLearner(num_steps_max=10, num_unmerged=3))
-    assert bench.trainer.train()
-    assert bench.learner.num_steps == 7
-    assert not bench.learner.is_finished
+    harness = Harness(FakeLearner(num_steps_max=10, num_unmerged=3))
+    assert harness.trainer.train()
+    assert harness.learner.num_steps == 7
+    assert not harness.learner.is_finished
 
 
 @pytest.mark.parametrize(("is_connected", "num_training"), [(True, 0), (False, 1)])
 def test_the_wait_for_a_dead_outer_or_broker_ends_after_the_drain_timeout(is_connected, num_training):
-    bench = Bench(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
-    bench.learner.is_connected, bench.learner.workload = is_connected, Workload(num_training=num_training)
-    assert bench.trainer.train()
-    assert bench.clock.now() == pytest.approx(7.0, abs=0.2)
+    harness = Harness(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
+    harness.learner.is_connected, harness.learner.workload = is_connected, Workload(num_training=num_training)
+    assert harness.trainer.train()
+    assert harness.clock.now() == pytest.approx(7.0, abs=0.2)
 
 
 def test_a_slow_peer_is_awaited_past_the_drain_timeout_and_a_hung_one_is_replaced():
-    bench = Bench(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
-    bench.learner.workload = Workload(num_training=1)
-    assert bench.trainer.train()
-    assert bench.learner.num_steps == 10
-    assert bench.clock.now() == pytest.approx(STALL_SECONDS, abs=0.2)
+    harness = Harness(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
+    harness.learner.workload = Workload(num_training=1)
+    assert harness.trainer.train()
+    assert harness.learner.num_steps == 10
+    assert harness.clock.now() == pytest.approx(STALL_SECONDS, abs=0.2)
 
 
-def test_asked_to_stop_it_ends_after_the_step_under_way() -> None:
-    bench = Bench()
+def test_a_stop_request_ends_training_after_the_current_step() -> None:
+    harness = Harness()
 
     def stop(_: int) -> float:
-        bench.is_stopped = bench.task.num_losses == 3
+        harness.is_stopped = harness.task.num_losses == 3
         return 1.0
 
-    bench.task._factor = stop
-    assert not bench.trainer.train()
-    assert bench.learner.num_steps == 3
+    harness.task._factor = stop
+    assert not harness.trainer.train()
+    assert harness.learner.num_steps == 3
 
 
 def test_the_learning_rate_follows_the_progress_of_the_run_alone() -> None:
-    bench = Bench(FakeLearner(num_steps_max=4))
+    harness = Harness(FakeLearner(num_steps_max=4))
     rates: list[float] = []
-    step = bench.learner.step
-    bench.learner.step = lambda **given: (rates.append(bench.optimizer.param_groups[0]["lr"]), step(**given))  # type: ignore[assignment]
-    bench.trainer.train()
+    step = harness.learner.step
+    harness.learner.step = lambda **given: (rates.append(harness.optimizer.param_groups[0]["lr"]), step(**given))  # type: ignore[assignment]
+    harness.trainer.train()
     assert rates == [FakeTask.schedule.at(progress) for progress in (0.0, 0.25, 0.5, 0.75)]
 
 
 @pytest.mark.parametrize(
     ("made", "shares"), [((0.5, 0.05, 0.0), (1, 0.1, 0)), ((7.0, 7.0, 7.0), (1, 1, 1)), ((0.0, 0.0, 0.0), (1, 1, 1))]
 )
-def test_groups_of_parameters_keep_their_share_of_the_learning_rate(
-    made: tuple[float, ...], shares: tuple[float, ...]
-) -> None:
+def test_parameter_groups_keep_their_learning_rate_ratios(made: tuple[float, ...], shares: tuple[float, ...]) -> None:
     optimizer = torch.optim.SGD([{"params": [nn.Parameter(torch.ones(1))], "lr": rate} for rate in made])
-    Bench(FakeLearner(num_steps_max=4), optimizer=optimizer).trainer.train()
+    Harness(FakeLearner(num_steps_max=4), optimizer=optimizer).trainer.train()
     rate = FakeTask.schedule.at(0.75)
     assert [group["lr"] for group in optimizer.param_groups] == pytest.approx([rate * share for share in shares])
 
@@ -236,13 +247,13 @@ def test_groups_of_parameters_keep_their_share_of_the_learning_rate(
 def test_a_tensor_learning_rate_is_updated_in_place():
     rate = torch.tensor(7.0)
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
-    Bench(FakeLearner(num_steps_max=4), optimizer=optimizer).trainer.train()
+    Harness(FakeLearner(num_steps_max=4), optimizer=optimizer).trainer.train()
     assert optimizer.param_groups[0]["lr"] is rate
     assert float(rate) == pytest.approx(FakeTask.schedule.at(0.75))
 
 
-def as_rows_used_twice(parameter: Tensor) -> None:
-    """Gives it the gradient that a sparse embedding has."""
+def make_gradient_sparse(parameter: Tensor) -> None:
+    """Replace the gradient by a sparse one with duplicate rows, as a sparse embedding has."""
     assert parameter.grad is not None
     half = (parameter.grad / 2).to_sparse(1)
     places, values = torch.cat([half.indices()] * 2, 1), torch.cat([half.values()] * 2)
@@ -251,122 +262,143 @@ def as_rows_used_twice(parameter: Tensor) -> None:
 
 @pytest.mark.parametrize("is_sparse", [False, True])
 def test_gradients_are_clipped_to_the_norm_of_the_task(is_sparse: bool) -> None:
-    bench = Bench(FakeLearner(num_steps_max=1), FakeTask(lambda _: 1e6, gradient_norm_max=0.5))
+    harness = Harness(FakeLearner(num_steps_max=1), FakeTask(lambda _: 1e6, gradient_norm_max=0.5))
     if is_sparse:
-        bench.model.weight.register_post_accumulate_grad_hook(as_rows_used_twice)
-    before = [parameter.detach().clone() for parameter in bench.model.parameters()]
-    bench.trainer.train()
-    moved = [parameter.detach() - was for parameter, was in zip(bench.model.parameters(), before, strict=True)]
+        harness.model.weight.register_post_accumulate_grad_hook(make_gradient_sparse)
+    before = [parameter.detach().clone() for parameter in harness.model.parameters()]
+    harness.trainer.train()
+    moved = [parameter.detach() - was for parameter, was in zip(harness.model.parameters(), before, strict=True)]
     length = float(torch.nn.utils.get_total_norm(moved))
     assert math.isclose(length, 0.5 * FakeTask.schedule.at(0.0), rel_tol=1e-3)
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_a_step_whose_loss_is_not_finite_is_skipped_and_counts_no_token(bad: float) -> None:
-    bench = Bench(task=FakeTask(lambda number: bad if number == 4 else 1.0))
-    bench.trainer.train()
-    assert bench.trainer.num_skipped == 1
-    assert [tokens for tokens, _ in bench.learner.taken] == [6, 6, 6, 0, 6, 6, 6, 6, 6, 6]
-    assert all(torch.isfinite(parameter).all() for parameter in bench.model.parameters())
-    assert bench.logger.events().count("step.skipped") == 1
+    harness = Harness(task=FakeTask(lambda number: bad if number == 4 else 1.0))
+    harness.trainer.train()
+    assert harness.trainer.num_skipped == 1
+    assert [tokens for tokens, _ in harness.learner.taken] == [6, 6, 6, 0, 6, 6, 6, 6, 6, 6]
+    assert all(torch.isfinite(parameter).all() for parameter in harness.model.parameters())
+    assert harness.logger.events().count("step.skipped") == 1
 
 
-def test_a_finite_loss_with_a_gradient_that_is_not_is_skipped_as_well() -> None:
+def test_a_step_with_a_non_finite_gradient_is_skipped() -> None:
     class RootTask(FakeTask):
         def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
             return (super().loss(model, batch) * 0.0).sqrt()
 
-    bench = Bench(task=RootTask(gradient_norm_max=0.0))
-    bench.trainer.train()
-    assert bench.trainer.num_skipped == 10
-    assert all(torch.isfinite(parameter).all() for parameter in bench.model.parameters())
+    harness = Harness(task=RootTask(gradient_norm_max=0.0))
+    harness.trainer.train()
+    assert harness.trainer.num_skipped == 10
+    assert all(torch.isfinite(parameter).all() for parameter in harness.model.parameters())
 
 
-def test_a_loss_that_stays_nan_ends_the_worker_with_a_sentence() -> None:
-    bench = Bench(FakeLearner(num_steps_max=10 * SKIPPED_MAX), FakeTask(lambda _: math.nan))
+def test_a_loss_that_stays_nan_ends_the_worker_with_a_remedy() -> None:
+    harness = Harness(FakeLearner(num_steps_max=10 * SKIPPED_MAX), FakeTask(lambda _: math.nan))
     with pytest.raises(NonFiniteError, match="Lower the learning rate"):
-        bench.trainer.train()
-    assert bench.trainer.num_skipped == SKIPPED_MAX
+        harness.trainer.train()
+    assert harness.trainer.num_skipped == SKIPPED_MAX
 
 
 def test_a_paced_step_takes_its_time() -> None:
-    bench = Bench(step_seconds=0.25)
-    bench.trainer.train()
-    assert 2.5 <= bench.clock.now() < 2.6
+    harness = Harness(step_seconds=0.25)
+    harness.trainer.train()
+    assert 2.5 <= harness.clock.now() < 2.6
 
 
 def test_a_stop_ends_the_wait_of_a_paced_step() -> None:
-    bench = Bench(step_seconds=1000.0)
+    harness = Harness(step_seconds=1000.0)
 
     def sleep(seconds: float) -> None:
-        bench.clock.advance(seconds)
-        bench.is_stopped = bench.clock.now() > 1.0
+        harness.clock.advance(seconds)
+        harness.is_stopped = harness.clock.now() > 1.0
 
-    bench.trainer._sleep = sleep
-    bench.trainer.train()
-    assert bench.clock.now() < 2.0
+    harness.trainer._sleep = sleep
+    harness.trainer.train()
+    assert harness.clock.now() < 2.0
 
 
 def test_cursors_go_with_every_step() -> None:
-    bench = Bench(FakeLearner(num_steps_max=2))
-    bench.trainer.train()
-    assert [cursor for _, cursor in bench.learner.taken] == [{0: 1, 1: 1}, {0: 2, 1: 2}]
+    harness = Harness(FakeLearner(num_steps_max=2))
+    harness.trainer.train()
+    assert [cursor for _, cursor in harness.learner.taken] == [{0: 1, 1: 1}, {0: 2, 1: 2}]
 
 
 def test_finished_shards_are_exchanged_for_others() -> None:
-    bench = Bench(FakeLearner(num_steps_max=9), step_seconds=2.0)
-    bench.trainer.train()
-    assert bench.learner.requests == [(2, {}), (2, {0: 3, 1: 3}), (2, {2: 3, 3: 3})]
-    assert bench.learner.taken[-1][1] == {4: 1, 5: 1}
+    harness = Harness(FakeLearner(num_steps_max=9), step_seconds=2.0)
+    harness.trainer.train()
+    assert harness.learner.requests == [(2, {}), (2, {0: 3, 1: 3}), (2, {2: 3, 3: 3})]
+    assert harness.learner.taken[-1][1] == {4: 1, 5: 1}
 
 
 def test_a_deterministic_run_exchanges_shards_at_the_same_steps_however_long_the_answer_takes() -> None:
     runs = []
     for delay in (0.0, 0.7):
-        bench = Bench(FakeLearner(num_steps_max=8))
-        bench.trainer._is_deterministic = True
-        bench.learner.delay_until = lambda bench=bench, delay=delay: bench.clock.now() + delay
-        bench.learner.clock = bench.clock
-        bench.trainer.train()
-        runs.append([cursor for _, cursor in bench.learner.taken])
+        harness = Harness(FakeLearner(num_steps_max=8), is_deterministic=True)
+        harness.learner.delay_until = lambda harness=harness, delay=delay: harness.clock.now() + delay
+        harness.learner.clock = harness.clock
+        harness.trainer.train()
+        runs.append([cursor for _, cursor in harness.learner.taken])
     assert runs[0] == runs[1]
     assert runs[0][3] == {2: 1, 3: 1}
 
 
+def test_a_shard_that_is_leased_straight_back_is_read_for_another_pass():
+    harness = Harness(FakeLearner(num_steps_max=5), is_deterministic=True, num_shards=1)
+    reader = ShardReader(torch.zeros(9, dtype=torch.uint8), ShardPlan(9, 4, num_shards=1), 1)
+    harness.task.loss = lambda model, _: model(torch.ones(3)).mean()
+    harness.trainer = harness.make_trainer(reader)
+
+    def lease_back(num_wanted, returned, *, total):
+        harness.learner.requests.append(returned)
+        harness.learner._answer = (0.0, returned or {0: 0})
+
+    harness.learner.request_shards = lease_back
+    assert harness.trainer.train()
+    assert harness.learner.requests == [{}, {0: 2}, {0: 4}]
+
+
+def test_a_stream_that_ignores_its_shards_trains(monkeypatch):
+    monkeypatch.setattr(FakeBatches, "replace", lambda *_: None)
+    harness = Harness(step_seconds=1.0)
+    assert harness.trainer.train()
+    assert (harness.learner.num_steps, harness.learner.requests) == (10, [(2, {})])
+
+
 def test_without_an_answer_it_reads_on_and_does_not_ask_at_every_step() -> None:
-    bench = Bench(FakeLearner(num_steps_max=100), step_seconds=0.1)
-    bench.learner.request_shards(2, {})
-    bench.learner.has_shards = False
-    bench.trainer.train()
-    assert bench.learner.num_steps == 100
-    assert 5 <= len(bench.learner.requests) <= 12
+    harness = Harness(FakeLearner(num_steps_max=100), step_seconds=0.1)
+    harness.learner.request_shards(2, {})
+    harness.learner.has_shards = False
+    harness.trainer.train()
+    assert harness.learner.num_steps == 100
+    assert 5 <= len(harness.learner.requests) <= 12
 
 
 def test_a_learner_that_gets_no_data_gives_up_after_the_timeout() -> None:
-    bench = Bench(join_timeout_seconds=30.0)
-    bench.learner.has_shards = False
+    harness = Harness(join_timeout_seconds=30.0)
+    harness.learner.has_shards = False
     with pytest.raises(UnreachableError, match="no data shard within 30 s"):
-        bench.trainer.train()
-    assert bench.clock.now() < 31.0
+        harness.trainer.train()
+    assert harness.clock.now() < 31.0
 
 
 def test_a_worker_that_comes_to_a_finished_run_needs_no_data() -> None:
-    bench = Bench(FakeLearner(num_steps_max=1))
-    bench.learner.has_shards = False
-    bench.learner.num_steps = 1
-    assert bench.trainer.train()
-    assert bench.learner.taken == []
+    harness = Harness(FakeLearner(num_steps_max=1))
+    harness.learner.has_shards = False
+    harness.learner.num_steps = 1
+    assert harness.trainer.train()
+    assert harness.learner.taken == []
 
 
-def test_a_worker_that_has_enough_in_its_checkpoint_needs_no_data() -> None:
-    bench = Bench(FakeLearner(num_steps_max=5, num_unmerged=5))
-    bench.learner.has_shards = False
-    assert bench.trainer.train()
-    assert bench.learner.taken == []
+def test_a_worker_whose_checkpoint_fills_the_budget_needs_no_data() -> None:
+    harness = Harness(FakeLearner(num_steps_max=5, num_unmerged=5))
+    harness.learner.has_shards = False
+    assert harness.trainer.train()
+    assert harness.learner.taken == []
 
 
 class ScriptedWorker(_Worker):
-    """Finds these records at its broker, one after the other, and each time that it trains, this comes of it."""
+    """A worker that reads the given records in turn, and whose training attempts have the given outcomes."""
 
     records: list[RunRecord | None]
     outcomes: list[str | Exception]
@@ -383,7 +415,7 @@ class ScriptedWorker(_Worker):
         return outcome
 
 
-def worker_that(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
+def scripted_worker(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
     worker = ScriptedWorker(
         resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), torch.device("cpu")
     )
@@ -392,14 +424,14 @@ def worker_that(*outcomes: str | Exception, finds: list[RunRecord | None]) -> Sc
     return worker
 
 
-def test_work_that_was_counted_on_and_rejected_is_made_up_for() -> None:
-    worker = worker_that("unfinished", "unfinished", "done", finds=[record(), record(), record()])
+def test_rejected_work_is_replaced() -> None:
+    worker = scripted_worker("unfinished", "unfinished", "done", finds=[record(), record(), record()])
     worker.work()
     assert worker.outcomes == []
 
 
 def test_a_worker_that_started_the_run_and_is_not_finished_goes_on_with_its_record() -> None:
-    worker = worker_that("unfinished", "done", finds=[None, record()])
+    worker = scripted_worker("unfinished", "done", finds=[None, record()])
     worker.work()
     assert worker.trained == [None, record()]
 
@@ -408,21 +440,21 @@ def test_a_worker_that_started_the_run_and_is_not_finished_goes_on_with_its_reco
     "outcome", ["another run", RefusedError("another run"), ManifestMismatchError("another model")]
 )
 def test_a_worker_whose_run_was_started_by_another_takes_that_one(outcome: str | Exception) -> None:
-    worker = worker_that(outcome, "done", finds=[None, record()])
+    worker = scripted_worker(outcome, "done", finds=[None, record()])
     worker.work()
     assert worker.trained == [None, record()]
 
 
 def test_a_worker_that_is_fenced_does_not_try_again() -> None:
-    worker = worker_that(FencedError("a newer one"), finds=[None])
+    worker = scripted_worker(FencedError("a newer one"), finds=[None])
     with pytest.raises(FencedError):
         worker.work()
 
 
 def test_progress_is_logged_now_and_then_with_the_mean_loss() -> None:
-    bench = Bench(FakeLearner(num_steps_max=30), step_seconds=1.0, log_every_seconds=10.0)
-    bench.trainer.train()
-    lines = [fields for _, event, fields in bench.logger.records if event == "learner.progressed"]
+    harness = Harness(FakeLearner(num_steps_max=30), step_seconds=1.0, log_every_seconds=10.0)
+    harness.trainer.train()
+    lines = [fields for _, event, fields in harness.logger.records if event == "learner.progressed"]
     assert [line["steps"] for line in lines] == [11, 21]
     assert all(math.isfinite(line["loss"]) for line in lines)
 
@@ -474,7 +506,7 @@ def test_another_corpus_is_refused(tmp_path: Any) -> None:
         make_task(record(corpus_digest="1" * 64), "gpt", {"corpus": str(tmp_path)})
 
 
-def test_only_what_was_stated_on_purpose_must_agree_with_the_run() -> None:
+def test_only_explicit_settings_must_agree_with_the_run() -> None:
     models = {"run": RunSettings, "sync": SyncSettings, "task": TaskSettings}
     flags = {"run.id": "night", "run.seed": "8", "run.tokens": "1000", "sync.quorum": "2", "task.layers": "3"}
     stated = [Override(key, value, "a flag") for key, value in {**flags, "task.corpus": "/here"}.items()]
@@ -493,14 +525,14 @@ def test_only_what_was_stated_on_purpose_must_agree_with_the_run() -> None:
 
 
 def test_a_failed_fetch_is_a_stop_only_if_one_was_requested(monkeypatch):
-    bench, stops = Bench(), iter([False, True])
+    harness, stops = Harness(), iter([False, True])
 
     def fail(_):
-        bench.is_stopped = next(stops)
+        harness.is_stopped = next(stops)
         raise RuntimeError("the loader died")
 
     monkeypatch.setattr(FakeBatches, "next_batch", fail)
     with pytest.raises(RuntimeError, match="loader died"):
-        bench.trainer.train()
-    assert not bench.trainer.train()
-    assert bench.learner.taken == []
+        harness.trainer.train()
+    assert not harness.trainer.train()
+    assert harness.learner.taken == []
