@@ -17,19 +17,19 @@ RECORD = RunRecord(
 )
 
 
-def test_stated_settings_that_are_the_runs_make_no_difference() -> None:
+def test_matching_explicit_settings_are_no_difference() -> None:
     assert RECORD.first_difference({"sync.interval_steps": 24, "seed": 7, "task_settings.width": 64}) is None
     assert RECORD.first_difference({}) is None
 
 
 @pytest.mark.parametrize("key", ["sync.interval_steps", "seed", "budget.tokens", "task_settings.width"])
-def test_a_stated_setting_that_is_not_the_runs_is_named(key: str) -> None:
+def test_a_differing_explicit_setting_is_reported(key: str) -> None:
     difference = RECORD.first_difference({key: 25})
     assert difference is not None
     assert key in difference
 
 
-def test_a_stated_setting_that_the_run_does_not_know_is_named() -> None:
+def test_an_unknown_explicit_setting_is_reported() -> None:
     for key in ("sync.colour", "colour", "seed.x"):
         assert key in (RECORD.first_difference({key: 1}) or "")
 
@@ -40,7 +40,7 @@ def test_a_budget_is_tokens_or_rounds_and_not_both() -> None:
             Budget(**both)
 
 
-def test_progress_is_a_share_of_the_budget_and_never_more_than_all() -> None:
+def test_progress_is_a_fraction_of_the_budget_capped_at_one() -> None:
     assert Budget(tokens=200).progress(tokens_merged=50, rounds_committed=9) == 0.25
     assert Budget(rounds=10).progress(tokens_merged=50, rounds_committed=9) == 0.9
     assert Budget(rounds=10).progress(tokens_merged=50, rounds_committed=99) == 1.0

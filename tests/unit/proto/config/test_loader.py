@@ -85,7 +85,7 @@ def flag(key: str, value: str) -> Override:
     return Override(key, value, f"the flag {flag_name(key, 'kiln')}")
 
 
-def complaint(**sources: Any) -> str:
+def error_message(**sources: Any) -> str:
     with pytest.raises(ConfigError) as caught:
         resolve(MODELS, **sources)
     text = str(caught.value)
@@ -102,7 +102,7 @@ def test_without_any_source_everything_has_its_default() -> None:
     assert config.stated == {}
 
 
-def test_flags_win_over_variables_over_the_file_over_what_was_there_earlier(write: Write) -> None:
+def test_precedence_is_flags_then_variables_then_file_then_earlier_values(write: Write) -> None:
     earlier = [
         Override("kiln.shelves", 1, "earlier", is_text=False),
         Override("kiln.label", "old", "earlier", is_text=False),
@@ -114,7 +114,7 @@ def test_flags_win_over_variables_over_the_file_over_what_was_there_earlier(writ
     assert (made.label, made.glaze, made.shelves, made.name) == ("old", "celadon", 4, "flag")
 
 
-def test_what_is_stated_anywhere_wins_over_a_preset_that_is_stated_anywhere(write: Write) -> None:
+def test_an_explicit_setting_overrides_a_preset_from_any_source(write: Write) -> None:
     file = write("[sync]\nouter_momentum = 0.25\n")
     environment = {"ISLES_SYNC__INTERVAL_STEPS": "12"}
     config = resolve(MODELS, file=file, environment=environment, flags=[flag("sync.preset", "diloco")])
@@ -180,7 +180,7 @@ def test_a_free_section_takes_any_key_and_reads_numbers_as_numbers() -> None:
     assert config.stated_in("task") == {"fast": True, "depth": 3, "rate": 0.5, "word": "red fox"}
 
 
-def test_other_variables_than_ours_are_nobodys_business() -> None:
+def test_variables_without_the_prefix_are_ignored() -> None:
     resolve(MODELS, environment={"PATH": "x", "isles_kiln__shelves": "99", "ISLESKILN": "1"})
 
 
@@ -188,7 +188,7 @@ def test_other_variables_than_ours_are_nobodys_business() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "sentence"),
+    ("flags", "message"),
     [
         ([("kiln.shelves", "x")], "the flag --shelves: kiln.shelves = 'x' must be a whole number from 1 to 12"),
         ([("kiln.shelves", "13")], "the flag --shelves: kiln.shelves = '13' must be a whole number from 1 to 12"),
@@ -209,17 +209,17 @@ def test_other_variables_than_ours_are_nobodys_business() -> None:
         ([("oven.x", "1")], "the flag --oven.x: there is no section oven; the sections are kiln, sync, run"),
     ],
 )
-def test_a_wrong_flag_is_named_with_what_is_allowed(flags: list[tuple[str, str]], sentence: str) -> None:
-    assert complaint(flags=[flag(*pair) for pair in flags]) == sentence
+def test_an_invalid_flag_is_reported_with_the_allowed_values(flags: list[tuple[str, str]], message: str) -> None:
+    assert error_message(flags=[flag(*pair) for pair in flags]) == message
 
 
 def test_a_name_is_described_in_words_rather_than_by_a_pattern() -> None:
-    text = complaint(flags=[flag("kiln.name", "Über")])
+    text = error_message(flags=[flag("kiln.name", "Über")])
     assert "must be up to 64 lower-case letters" in text
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "sentence"),
+    ("variable", "value", "message"),
     [
         (
             "ISLES_KILN__SHELVES",
@@ -238,8 +238,8 @@ def test_a_name_is_described_in_words_rather_than_by_a_pattern() -> None:
         ),
     ],
 )
-def test_a_wrong_variable_is_named_with_what_is_allowed(variable: str, value: str, sentence: str) -> None:
-    assert complaint(environment={variable: value}) == sentence
+def test_an_invalid_variable_is_reported_with_the_allowed_values(variable: str, value: str, message: str) -> None:
+    assert error_message(environment={variable: value}) == message
 
 
 @pytest.mark.parametrize(
@@ -258,14 +258,12 @@ def test_a_wrong_variable_is_named_with_what_is_allowed(variable: str, value: st
         ("x = 1\nx = 2", "settings.toml is not valid TOML: "),
     ],
 )
-def test_a_wrong_file_is_named_with_what_is_allowed(write: Write, text: str, part: str) -> None:
-    assert part in complaint(file=write(text))
+def test_an_invalid_file_is_reported_with_the_allowed_values(write: Write, text: str, part: str) -> None:
+    assert part in error_message(file=write(text))
 
 
 @pytest.mark.parametrize("key", sorted(FORMER_SETTINGS))
-def test_a_setting_that_earlier_releases_had_stops_no_file_and_nothing_else_may_state_it(
-    write: Write, key: str
-) -> None:
+def test_an_obsolete_setting_is_ignored_in_files_and_refused_elsewhere(write: Write, key: str) -> None:
     section, _, name = key.partition(".")
     models = {section: KilnSettings}
     config = resolve(models, file=write(f"[{section}]\n{name} = true\nshelves = 3\n"))
@@ -274,21 +272,21 @@ def test_a_setting_that_earlier_releases_had_stops_no_file_and_nothing_else_may_
         resolve(models, flags=[flag(key, "true")])
 
 
-def test_a_file_that_is_not_there_is_said_to_be_missing(tmp_path: Path) -> None:
-    text = complaint(file=tmp_path / "none.toml")
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
+    text = error_message(file=tmp_path / "none.toml")
     assert "none.toml cannot be read: No such file" in text
 
 
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(b"\xff\xfe\x00")
-    assert "is not valid TOML" in complaint(file=path)
+    assert "is not valid TOML" in error_message(file=path)
 
 
 def test_a_huge_file_is_not_read(tmp_path: Path) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(b"#" * (2 << 20))
-    assert "is not a settings file" in complaint(file=path)
+    assert "is not a settings file" in error_message(file=path)
 
 
 @pytest.mark.parametrize("text", ["quorum=3", "sync.quorum", "=", ""])
@@ -304,14 +302,14 @@ def test_dashes_in_the_key_of_an_assignment_are_underscores_and_the_value_is_unt
 # ------------------------------------------------------------------------------------------------------------- the run
 
 
-def test_a_run_has_a_budget_even_if_nobody_gave_one() -> None:
+def test_a_run_has_a_default_budget() -> None:
     assert RunSettings().budget.tokens == DEFAULT_TOKENS
     assert RunSettings(tokens=5).budget.tokens == 5
     assert RunSettings(rounds=7).budget.rounds == 7
 
 
 def test_two_budgets_are_refused() -> None:
-    text = complaint(flags=[from_assignment("run.tokens=1"), from_assignment("run.rounds=1")])
+    text = error_message(flags=[from_assignment("run.tokens=1"), from_assignment("run.rounds=1")])
     assert text.startswith("run.tokens and run.rounds are two budgets for one run")
 
 
@@ -338,11 +336,11 @@ def test_a_setting_has_one_name_for_each_source() -> None:
         ("mark", f"{NAME_TEXT}, or empty"),
     ],
 )
-def test_what_a_setting_may_be_is_told_in_words(name: str, text: str) -> None:
+def test_allowed_values_are_described_in_words(name: str, text: str) -> None:
     assert allowed_values(KilnSettings, name) == text
 
 
-def test_a_bound_that_only_the_wire_needs_is_not_told() -> None:
+def test_wire_format_bounds_are_left_out_of_descriptions() -> None:
     assert allowed_values(RunSettings, "seed") == "a whole number of at least 0"
 
 
@@ -376,6 +374,6 @@ def test_any_value_survives_being_written(value: object) -> None:
     assert tomllib.loads(f"value = {toml_value(value)}")["value"] == value
 
 
-def test_what_no_setting_can_be_is_not_written() -> None:
+def test_unsupported_value_types_are_not_written() -> None:
     with pytest.raises(TypeError):
         toml_value({"a": 1})

@@ -52,7 +52,7 @@ def test_every_relation_is_about_times_that_exist() -> None:
     assert {name for one in RELATIONS for name in (one.longer, one.shorter)} <= all_times().keys()
 
 
-def test_somebody_can_mend_every_relation_but_those_between_constants() -> None:
+def test_every_relation_has_an_adjustable_side_unless_both_are_constants() -> None:
     assert all(
         not is_constant(one.longer) or not is_constant(one.shorter) or one.is_satisfied(CONSTANTS) for one in RELATIONS
     )
@@ -90,13 +90,13 @@ def test_a_process_does_not_begin_with_times_that_cannot_work(relation: Relation
 
 
 @pytest.mark.parametrize("relation", DOUBTS, ids=called)
-def test_times_that_somebody_may_want_are_said_and_taken(relation: Relation) -> None:
+def test_risky_timeouts_are_accepted_with_a_warning(relation: Relation) -> None:
     log = ListLogger()
     check_times(all_times() | {relation.longer: (relation.factor * all_times()[relation.shorter]) * 0.99}, log)
     assert log.events()[-2:] == ["timeouts.doubtful", "timeouts.checked"]
 
 
-def test_all_times_in_force_are_said_once() -> None:
+def test_effective_timeouts_are_logged_once() -> None:
     log = ListLogger()
     check_times({"worker.drain_timeout_seconds": 30.0} | broker_timeouts(Limits(outer_lease_seconds=4.0)), log)
     [(level, event, fields)] = log.records

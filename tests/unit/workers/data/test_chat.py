@@ -81,7 +81,7 @@ def test_only_replies_are_trained_in_version_1(template, expected, tokenizer, wr
     ],
     ids=["chatml", "trims", "always-prompts", "llama", "rewrites-replies", "rewrites-prompts", "never-prompts"],
 )
-def test_what_follows_the_generation_prompt_is_trained(template, expected, is_history_kept, tokenizer, write, load):
+def test_text_after_the_generation_prompt_is_trained(template, expected, is_history_kept, tokenizer, write, load):
     tokenizer.chat_template = template
     data = load(write("a.jsonl", [{"messages": CHAT}]), tokenizer)
     ids = data.train[0][0].tolist()

@@ -131,7 +131,7 @@ def test_images_keep_their_folders_as_classes(write):
     assert load_images(DataSettings(data="d")).labels == ("x", "y")
 
 
-def test_a_stored_run_is_told_what_it_ignores(write, load):
+def test_a_stored_run_warns_about_ignored_columns(write, load):
     warning = load(write("a.csv", FOLDERS["labels"]["a.csv"]), data_version=1).warnings[0]
     assert "column 'label'" in warning
     assert "keeps the rules that it started with" in warning

@@ -150,7 +150,7 @@ def test_an_offline_machine_fails_at_once(hub, go_offline, name, error):
 
 
 @pytest.mark.parametrize("load", [dataset, model])
-def test_what_is_cached_loads_without_the_hub(hub, go_offline, monkeypatch, load):
+def test_cached_files_load_without_the_hub(hub, go_offline, monkeypatch, load):
     load()
     hub.faults += [(429, {})] * 9
     assert load() == TEXT

@@ -117,7 +117,7 @@ def test_tables_label_images_that_lie_directly_in_split_folders(is_shared, write
         assert (items(data.train), items(data.validation)) == ([(0, 0), (1, 1)], [(2, 1)])
 
 
-def test_what_a_table_leaves_open_is_reported(write):
+def test_gaps_in_a_label_table_are_reported(write):
     for shade in range(5):
         write(f"d/{shade}.png", png(colour=shade))
     table = "file_name,kind,note\n0.png,a,x\n1.png,b,\n2.png,,\n3.png,a,\n3.png,b,\n9.png,a,\n"

@@ -84,7 +84,7 @@ def test_fewer_shards_than_rows_give_several_windows_each() -> None:
     assert subject.cursors == {2: 4}
 
 
-def test_the_cursor_alone_says_what_comes_next() -> None:
+def test_the_cursor_determines_the_next_window() -> None:
     whole = starts(reader({4: 0}, batch_size=1), 20)
     subject = reader({4: 0}, batch_size=1)
     first = starts(subject, 8)

@@ -142,7 +142,7 @@ def test_save_to_disk(datasets, load):
     assert texts(load("saved/extra", eval_data="saved")) == ("extra\n", "validation\n")
 
 
-def test_a_mixed_folder_names_what_it_skips(write, load):
+def test_a_mixed_folder_reports_skipped_files(write, load):
     write("d/a.jsonl.gz", gzip.compress(b'{"text": "a"}'))
     write("d/dev-notes.txt", "b".encode("utf-16"))
     skipped = [write(f"d/{name}", "x") for name in ("README.md", ".hidden", "make.py", "logo.png")]

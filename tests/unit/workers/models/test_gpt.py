@@ -36,7 +36,7 @@ def test_initialising_leaves_the_global_generator_alone() -> None:
     assert torch.equal(torch.rand(3), expected)
 
 
-def test_an_untrained_model_knows_nothing_about_the_next_byte() -> None:
+def test_an_untrained_model_predicts_bytes_uniformly() -> None:
     loss = model(config=GPTConfig()).loss(rows(1, length=128), rows(2, length=128))
     assert loss.item() == pytest.approx(math.log(256), abs=0.1)
 
@@ -45,7 +45,7 @@ def test_logits_have_one_row_per_byte() -> None:
     assert model()(rows(0, batch=2, length=7)).shape == (2, 7, 256)
 
 
-def test_no_position_sees_what_comes_after_it() -> None:
+def test_attention_is_causal() -> None:
     subject, text = model(), rows(3, batch=1)
     changed = text.clone()
     changed[0, 6:] = (changed[0, 6:] + 1) % 256
@@ -54,7 +54,7 @@ def test_no_position_sees_what_comes_after_it() -> None:
     assert not torch.allclose(before[0, 6:], after[0, 6:], atol=1e-6)
 
 
-def test_the_loss_is_the_mean_negative_log_chance_of_the_targets() -> None:
+def test_the_loss_is_the_mean_negative_log_likelihood() -> None:
     subject, inputs, targets = model(), rows(4), rows(5)
     chances = subject(inputs).double().softmax(-1).gather(-1, targets.unsqueeze(-1))
     assert subject.loss(inputs, targets).item() == pytest.approx(-chances.log().mean().item(), rel=1e-5)
@@ -118,6 +118,6 @@ def test_an_empty_prompt_is_continued() -> None:
         ({"width": 6, "heads": 2}, "width"),
     ],
 )
-def test_shapes_that_no_model_has_are_refused(fields: dict[str, int], named: str) -> None:
+def test_invalid_shapes_are_refused(fields: dict[str, int], named: str) -> None:
     with pytest.raises(ValueError, match=f"^{named} = "):
         GPTConfig(**fields)

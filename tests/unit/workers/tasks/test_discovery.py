@@ -37,7 +37,7 @@ def test_a_task_that_may_be_there_is_taken_without_running_its_module(name: str)
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence"),
+    ("name", "message"),
     [
         ("nomod:fn", "there is no module nomod"),
         ("package.nomod:fn", r"there is no module package\.nomod"),
@@ -47,8 +47,8 @@ def test_a_task_that_may_be_there_is_taken_without_running_its_module(name: str)
         ("broken:fn", r"broken\.py cannot be read as Python"),
     ],
 )
-def test_a_task_that_cannot_be_there_is_named_with_the_place(name: str, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_a_missing_task_is_reported_with_its_location(name: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         check_task(name)
 
 

@@ -145,13 +145,13 @@ def test_wrong_settings_are_refused_by_name(settings: dict[str, int | float | st
 
 
 @pytest.mark.parametrize("name", ["", "gtp", "a.b", "a:b:c", "a:", ":b", "../x:y", "a-b:c", "a:b()"])
-def test_names_that_name_no_task_are_refused(name: str) -> None:
+def test_invalid_task_names_are_refused(name: str) -> None:
     assert not is_task_name(name)
     with pytest.raises(ConfigError, match="is not a valid task name"):
         load_task(name)
 
 
-def test_a_task_of_ones_own_is_made_by_its_function(own_module: Path) -> None:
+def test_a_custom_task_is_made_by_its_function(own_module: Path) -> None:
     task = load_task("own_task_of_a_test:make", {"context": 8})
     assert task.settings["context"] == 8
     assert task.settings["layers"] == 1
@@ -167,7 +167,7 @@ def test_a_task_of_ones_own_is_made_by_its_function(own_module: Path) -> None:
         ("own_task_of_a_test:nothing", "returned an object of type NoneType that is not a task: it has no batches, "),
     ],
 )
-def test_a_fault_in_a_task_of_ones_own_is_named(own_module: Path, name: str, message: str) -> None:
+def test_an_error_in_a_custom_task_is_reported(own_module: Path, name: str, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         load_task(name)
 
@@ -178,7 +178,7 @@ def test_a_module_that_does_not_parse_is_named(own_module: Path) -> None:
         load_task("own_task_of_a_test:make")
 
 
-def test_a_mistaken_setting_in_a_task_of_ones_own_keeps_its_own_message(own_module: Path) -> None:
+def test_a_custom_task_keeps_its_own_message_for_an_invalid_setting(own_module: Path) -> None:
     with pytest.raises(ConfigError, match=r"no setting task\.colour"):
         load_task("own_task_of_a_test:make", {"colour": "red"})
 

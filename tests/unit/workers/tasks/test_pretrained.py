@@ -212,7 +212,7 @@ def test_the_record_cannot_allow_remote_code(tiny_model, chat_file):
         ("llama", {"lora_rank": 2, "from_scratch": True}, "would freeze random weights"),
     ],
 )
-def test_what_cannot_be_trained_is_refused(tiny_model, chat_file, kind, settings, message):
+def test_untrainable_models_and_settings_are_refused(tiny_model, chat_file, kind, settings, message):
     with pytest.raises(UsageError, match=message):
         task_of(tiny_model(kind), chat_file(), **settings)
 
