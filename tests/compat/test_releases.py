@@ -1,30 +1,44 @@
 """Programs written for a release keep working, and what it stored still opens. See `support.releases`."""
 
 import json
+import os
 import pkgutil
 import signal
 import subprocess
 import sys
-import tarfile
 from contextlib import suppress
 
 import click
 import pytest
+from safetensors.numpy import load_file
 
 from isles.ops.cli.main import isles as top_command
 from isles.ops.run_dir import choose_address
 from isles.ops.settings import section_models
 from isles.proto.observability.events import EVENTS
-from support.releases import ARCHIVES, ISLES, check_out, parameter_names
+from support.releases import ISLES, check_out, parameter_names, unpack
 
 pytestmark = pytest.mark.timeout(400)
+FIRST, SECOND = "2d94610", "a192928"
 
 
-@pytest.fixture(params=["2d94610"])
+def of_releases(*commits):
+    return pytest.mark.parametrize("release", commits, indirect=True)
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.fixture
 def release(request, tmp_path, monkeypatch):
     """The commit of a release, with its archive unpacked in the current folder."""
-    with tarfile.open(ARCHIVES / f"{request.param}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="tar")
+    unpack(request.param, tmp_path)
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
     monkeypatch.chdir(tmp_path)
     return request.param
 
@@ -40,6 +54,7 @@ def isles(*arguments):
     return result.stdout
 
 
+@of_releases(FIRST, long(SECOND))  # the callbacks import their frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -48,6 +63,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
+@of_releases(FIRST, SECOND)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -57,6 +73,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
+@of_releases(FIRST, SECOND)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -64,34 +81,109 @@ def test_released_settings_and_events_keep_their_fields(interface):
         assert set(fields) <= set(EVENTS[event]), event
 
 
-@pytest.mark.slow
-def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
-    before = json.loads((tmp_path / "run" / "summary.json").read_text())
+def resume(folder):
+    """Finish a stored run, check it, and return its summary and the steps that each learner took in all."""
+    before = json.loads((folder / "summary.json").read_text())
     assert 0 < before["progress"] < 1
-    after = json.loads(isles("up", "--run-dir=run", "--json"))
+    after = json.loads(isles("up", f"--run-dir={folder.name}", "--json"))
     assert (after["status"], after["starts"], after["restarts"]) == ("finished", 2, 0)
     assert before.keys() <= after.keys()
     assert after["corpus_digest"] == before["corpus_digest"]
-    logs = "".join(path.read_text() for path in (tmp_path / "run" / "logs").glob("*.jsonl"))
+    logs = "".join(path.read_text() for path in (folder / "logs").glob("*.jsonl"))
     assert "run.changed" not in logs
     assert "checkpoint.damaged" not in logs
     # Learners count on from their checkpoints.
-    drained = {
-        one["learner"]: one["tokens"] for one in map(json.loads, logs.splitlines()) if one["event"] == "learner.drained"
-    }
-    assert sum(drained.values()) == after["tokens_merged"]
-    isles("check", "run")
-    isles("replay", "run")
+    drained = {one["learner"]: one for one in map(json.loads, logs.splitlines()) if one["event"] == "learner.drained"}
+    assert sum(one["tokens"] for one in drained.values()) == after["tokens_merged"]
+    isles("check", folder.name)
+    isles("replay", folder.name)
+    return after, {name: one["steps"] for name, one in drained.items()}
+
+
+@pytest.mark.slow
+@of_releases(FIRST, long(SECOND))
+def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
+    resume(tmp_path / "run")
 
 
 @pytest.mark.long
+@of_releases(SECOND)
+def test_a_stored_lora_run_trains_on_exactly_the_rest_of_its_epoch(release, tmp_path):
+    assert "380 training examples with 9,795 tokens" in (tmp_path / "lora/logs/us-0.jsonl").read_text()
+    adapter = tmp_path / "lora/model/adapter_model.safetensors"
+    before = load_file(adapter)
+    summary, steps = resume(tmp_path / "lora")
+    # The chats differ in length, so other examples would give another sum.
+    assert (summary["tokens_merged"], steps) == (9795, {"us-0": 380 // 4})
+    after = load_file(adapter)
+    assert after.keys() == before.keys()
+    assert all((after[name] != before[name]).any() for name in before)
+
+
+@pytest.mark.long
+@of_releases(SECOND)
+def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(release, tmp_path):
+    _, steps = resume(tmp_path / "sharded")
+    files = list((tmp_path / "sharded/workers/us-0").glob(f"checkpoint-{steps['us-0']}-*-rank*.safetensors"))
+    assert len(files) == 2
+    # The only scalars are AdamW's step counts, which would have started again at 0 without the stored state.
+    assert {int(one) for file in files for one in load_file(file).values() if one.ndim == 0} == {steps["us-0"]}
+
+
+@pytest.mark.long
+@of_releases(FIRST, SECOND)
 def test_the_released_example_task_trains(release):
     flags = ("--task=examples.own_task:make", "--run-dir=spirals", "--workers=us=1", "--rounds=60")
     summary = json.loads(isles("up", *flags, "--json"))
     assert summary["val_loss_last"] < summary["val_loss_first"]
 
 
+@pytest.mark.soak
+@of_releases(SECOND)
+def test_the_released_minimal_task_trains(release):
+    flags = ("--task=examples.minimal_task:Sine", "--workers=2", "--epochs=20", "--batch-size=32")
+    summary = json.loads(isles("up", "sine", *flags, "--learning-rate=0.01", "--json"))
+    assert summary["val_loss_last"] < summary["val_loss_first"] / 10
+
+
+@of_releases(SECOND)
+@pytest.mark.parametrize(
+    ("script", "loss_max"),
+    [
+        long("accelerate_loop.py", 0.1),
+        soak("lightning_module.py", 0.1),
+        soak("transformers_trainer.py", 1.0),
+        soak("trl_sft.py", 2.0),
+        soak("multi_gpu.py ddp", 0.3),
+        soak("multi_gpu.py fsdp", 0.3),
+    ],
+)
+def test_a_released_example_script_learns_and_finishes_its_run(release, script, loss_max):
+    address, launcher = choose_address(""), []
+    environment = os.environ | {"ISLES_WORKER__BROKER": str(address), "HF_HUB_OFFLINE": "1"}
+    services = [["broker", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
+    processes = [subprocess.Popen([*ISLES, *arguments]) for arguments in services]
+    try:
+        if script.startswith("multi_gpu"):
+            launcher = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
+            launcher.append(f"--master-port={choose_address('').control_port}")
+            environment |= {
+                "ISLES_RUN__TOKENS": "100000",
+                "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
+            }
+        command = [sys.executable, *launcher, *f"examples/{script}".split()]
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
+        assert json.loads(isles("status", f"--broker={address}", "--timeout=60", "--json"))["progress"] == 1
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    assert float(result.stdout.split()[-1]) <= loss_max
+
+
 @pytest.mark.long
+@of_releases(FIRST, SECOND)
 def test_the_released_example_loop_trains_beside_a_learner_of_the_release(release, tmp_path):
     address, old = choose_address(""), check_out(release, tmp_path / "old")
     services = [

@@ -1,7 +1,6 @@
 """Processes of a release at the end of a run, and when its budget is raised, with today's broker."""
 
 import json
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -49,8 +48,6 @@ for line in sys.stdin:
 def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(release, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     address, old = choose_address(""), check_out(release, tmp_path / "old")
-    if (api := tmp_path / "old/isles/isles").is_dir():  # the top of the package, as an installation has it
-        shutil.copytree(api, api.parent, dirs_exist_ok=True)
     broker = ["broker", f"--port={address.control_port}", "--store=store", "--log-file=broker.jsonl"]
 
     def isles(*arguments, code=0):

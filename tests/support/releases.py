@@ -3,7 +3,8 @@
     python -P tests/support/releases.py COMMIT
 
 writes tests/compat/releases/COMMIT.tar.xz: the release's examples, a list of its names, flags, settings and events, and
-a small run with a relay that it stopped half-way. The keys in that run protect nothing.
+the small runs in `RUNS`, which it stopped half-way. Their data and base model are generated here, and their keys
+protect nothing. The archive of a release is written once: keys and timing differ each time.
 """
 
 import importlib
@@ -11,24 +12,44 @@ import inspect
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 from contextlib import suppress
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
 ISLES = [sys.executable, "-P", "-c", "from isles.ops.main import main; main()"]
-PUBLIC = {
-    "proto": "agreement clock codec digests errors logs manifest proofs route transport.interface transport.memory",
-    "workers": "data.corpus data.shards gpt_task learner models.gpt schedule task",
+PLACEHOLDER = b"/RELEASE_FOLDER"
+"""Stands for the folder of the recording in an archive's text files."""
+TEXT_SUFFIXES = {".json", ".jsonl", ".md", ".toml"}
+NUM_ROUNDS = 8
+"""Committed rounds after which a recorded run is stopped."""
+
+FIRST_MODULES = """proto.agreement proto.clock proto.codec proto.digests proto.errors proto.logs proto.manifest
+proto.proofs proto.route proto.transport.interface proto.transport.memory workers.data.corpus workers.data.shards
+workers.gpt_task workers.learner workers.models.gpt workers.schedule workers.task"""
+SECOND_MODULES = """integrations proto.auth.proofs proto.client.route proto.observability.logs proto.run_record
+proto.runtime.clock workers.tasks.base workers.tasks.discovery workers.tasks.gpt workers.tasks.settings
+workers.training.lr_schedule"""
+PUBLIC = {"2d94610": FIRST_MODULES, "a192928": f"{FIRST_MODULES} {SECOND_MODULES}"}
+EVENT_MODULES = {"2d94610": "isles.proto.events", "a192928": "isles.proto.observability.events"}
+
+GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
+FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
+RUNS = {
+    "2d94610": {"run": f"--workers=us=2 --relays {GPT} {FIXED}"},
+    "a192928": {
+        "run": f"--workers=us=2 {GPT} --sync.num-fragments=2",
+        "lora": f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl --lora-rank=2 --epochs=1 {FIXED}",
+        "sharded": f"--workers=us=1 --no-evaluator --ranks=2 --parallel=fsdp {GPT} {FIXED}",
+    },
 }
-RUN = (
-    "up --run-dir=run --workers=us=2 --relays --keep-tape --tokens=6000 --step-seconds=0.05 --task.corpus=corpus "
-    "--task.layers=1 --task.width=8 --task.heads=1 --task.context=8 --sync.interval-steps=8 --sync.num-fragments=2"
-)
+"""Release -> run folder -> flags of `isles up`."""
 
 
 def check_out(commit, folder):
@@ -36,8 +57,23 @@ def check_out(commit, folder):
     packed = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         archive.extractall(folder / "isles", filter="data")
+    if (api := folder / "isles" / "isles").is_dir():  # the top of the package, as an installation has it
+        shutil.copytree(api, api.parent, dirs_exist_ok=True)
     (folder / "isles" / "__init__.py").touch()
     return {**os.environ, "PYTHONPATH": str(folder)}
+
+
+def unpack(commit, folder):
+    """Unpack the archive of a release, as if its runs had been started in `folder`."""
+    with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
+        archive.extractall(folder, filter="tar")
+    replace_in_texts(folder, PLACEHOLDER, bytes(folder))
+
+
+def replace_in_texts(folder, old, new):
+    for path in folder.rglob("*"):
+        if path.suffix in TEXT_SUFFIXES and old in (text := path.read_bytes()):
+            path.write_bytes(text.replace(old, new))
 
 
 def parameter_names(value):
@@ -53,13 +89,14 @@ def command_flags(command, words=()):
         yield from command_flags(command.get_command(None, name), (*words, name))
 
 
-def describe_interface():
+def describe_interface(commit):
     """List what the imported version of isles offers."""
     names = {}
-    for path in (f"isles.{package}.{name}" for package, modules in PUBLIC.items() for name in modules.split()):
+    for path in (f"isles.{name}" for name in PUBLIC[commit].split()):
         module = importlib.import_module(path)
-        for name, value in vars(module).items():
-            if name[0] != "_" and getattr(value, "__module__", "").startswith(path):
+        exported = {name: getattr(module, name) for name in getattr(module, "__all__", ())}  # may be loaded lazily
+        for name, value in (vars(module) | exported).items():
+            if name[0] != "_" and (name in exported or getattr(value, "__module__", "").startswith(path)):
                 names[f"{path}:{name}"] = parameter_names(value)
                 members = [one for one in vars(value) if one[0] != "_"] if inspect.isclass(value) else []
                 names |= {f"{path}:{name}.{one}": parameter_names(getattr(value, one)) for one in members}
@@ -68,30 +105,76 @@ def describe_interface():
         "names": names,
         "flags": dict(command_flags(importlib.import_module("isles.ops.main").isles)),
         "settings": {name: list(model.model_fields) for name, model in sections.items()},
-        "events": dict(importlib.import_module("isles.proto.events").EVENTS),
+        "events": dict(importlib.import_module(EVENT_MODULES[commit]).EVENTS),
     }
 
 
-def record(commit, folder):
-    environment = check_out(commit, folder)
-    (folder / "isles" / "examples").rename(folder / "examples")
-    (folder / "interface.json").write_bytes(subprocess.check_output([sys.executable, "-P", __file__], env=environment))
+def write_inputs(folder):
+    """Write a corpus, chats of unequal lengths, and a tiny random Llama with a tokenizer for them."""
+    import tokenizers
+    import transformers
+
     (folder / "corpus").mkdir()
     (folder / "corpus" / "lines.txt").write_text("".join(f"line {number} of the corpus\n" for number in range(600)))
-    log = folder / "run" / "logs" / "broker.jsonl"
-    with subprocess.Popen([*ISLES, *RUN.split()], cwd=folder, env=environment) as process:
-        while process.poll() is None and (not log.exists() or log.read_text().count("round.committed") < 8):
+
+    words = [f"w{number}" for number in range(40)]
+    with (folder / "chats.jsonl").open("w") as file:
+        for number in range(400):
+            turns = {"user": words[number % 40], "assistant": " ".join(words[number % 7 : 8 + number % 31])}
+            messages = [{"role": role, "content": text} for role, text in turns.items()]
+            print(json.dumps({"messages": messages}), file=file)
+
+    vocabulary = {word: number for number, word in enumerate(["<unk>", "<eos>", "User", "Assistant", ":", *words])}
+    backend = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "<unk>"))
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, unk_token="<unk>", eos_token="<eos>")
+    tokenizer.save_pretrained(folder / "base")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    transformers.set_seed(0)
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(vocabulary), eos_token_id=1, **sizes))
+    model.bfloat16().save_pretrained(folder / "base")
+
+
+def run_half_way(folder, name, flags, environment):
+    command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
+    log = folder / name / "logs" / "broker.jsonl"
+    with subprocess.Popen(command, cwd=folder, env=environment) as process:
+        while process.poll() is None and (not log.exists() or log.read_text().count("round.committed") < NUM_ROUNDS):
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.05)
         process.terminate()
+    assert 0 < json.loads((folder / name / "summary.json").read_text())["progress"] < 1, name
+
+
+def without_owner(entry):
+    return entry.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+
+
+def record(commit, temporary):
+    environment = check_out(commit, temporary / "code") | {"HF_HOME": str(temporary / "cache")}
+    # The release reads its version from the installed metadata, which would otherwise be that of the working version.
+    project = tomllib.loads((temporary / "code" / "isles" / "pyproject.toml").read_text())["project"]
+    (metadata := temporary / "code" / "isles.dist-info").mkdir()
+    (metadata / "METADATA").write_text(f"Name: isles\nVersion: {project['version']}\n")
+    folder = temporary / "archive"
+    shutil.copytree(temporary / "code" / "isles" / "examples", folder / "examples")
+    describe = [sys.executable, "-P", __file__, "--interface", commit]
+    (folder / "interface.json").write_bytes(subprocess.check_output(describe, env=environment))
+    write_inputs(folder)
+    for name, flags in RUNS[commit].items():
+        run_half_way(folder, name, flags, environment)
+    replace_in_texts(folder, bytes(folder), PLACEHOLDER)
+    local = (bytes(temporary), bytes(ROOT), os.fsencode(sys.prefix))
+    leaks = [path for path in folder.rglob("*") if path.is_file() and any(one in path.read_bytes() for one in local)]
+    assert not leaks, f"These files contain a path of this machine: {leaks}"
     with tarfile.open(ARCHIVES / f"{commit}.tar.xz", "w:xz") as archive:
-        for name in ("corpus", "examples", "interface.json", "run"):
-            archive.add(folder / name, name)
+        for path in sorted(folder.iterdir()):
+            archive.add(path, path.name, filter=without_owner)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        with tempfile.TemporaryDirectory() as temporary:
-            record(sys.argv[1], Path(temporary))
+    if sys.argv[1] == "--interface":
+        json.dump(describe_interface(sys.argv[2]), sys.stdout)
     else:
-        json.dump(describe_interface(), sys.stdout)
+        with tempfile.TemporaryDirectory() as temporary:
+            record(sys.argv[1], Path(temporary).resolve())
