@@ -157,7 +157,7 @@ def _shared(url: IndexUrl, blobs: BlobsUrl | None, allow_list: bytes | None) -> 
             shared.update_value(INCOMPLETE, lambda _: b"")
         shared.prepare(is_copying=True)
         with shared.hold(is_copying=True) as store:
-            refuse_used()  # again, now that nobody else can write
+            refuse_used()  # again, now that no other process can write
             store.index.put_value(INCOMPLETE, b"")
             yield store
 
@@ -169,7 +169,7 @@ def _folder(folder: Path) -> Iterator[Store]:
     files.make_folder(staging)
     with ExitStack() as stack:
         stack.callback(StoreLock(folder).release)
-        _refuse_used(folder)  # again, now that nobody else can write
+        _refuse_used(folder)  # again, now that no other process can write
         for old in staging.glob(f"{INDEX_NAME}*"):
             old.unlink()
         with closing(Store(SqliteIndex(staging / INDEX_NAME), FolderBlobs(folder / BLOBS_NAME))) as store:

@@ -11,8 +11,9 @@ from isles.brokers.store.errors import StoreUnavailableError
 from isles.brokers.store.places import Place, is_leased
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, ReplayOutcome, StatusEntry, VersionEntry
-from isles.ops.cli.history import pages
+from isles.ops.audit.replay import replay_run
 from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.history import pages
 from isles.ops.monitor.history_reader import (
     BrokerHistoryReader,
     StoreHistoryReader,
@@ -118,19 +119,15 @@ def _manifest(reader: StoreHistoryReader | BrokerHistoryReader) -> Any:
 
 
 def _version(info: Any) -> VersionEntry:
-    ingredients = info.recipe.ingredients if info.recipe is not None else ()
-    made_from = tuple((one.id, one.tokens) for one in ingredients)
-    bases = tuple(one.base_version for one in ingredients)
+    inputs = info.recipe.ingredients if info.recipe is not None else ()
+    made_from = tuple((one.id, one.tokens) for one in inputs)
+    bases = tuple(one.base_version for one in inputs)
     return VersionEntry(info.version, info.epoch, info.tokens_total, made_from, bases)
 
 
 def _replay(reader: StoreHistoryReader | BrokerHistoryReader) -> tuple[list[ReplayOutcome] | None, str]:
     try:
-        from isles.ops.cli.replay import replay_run
-    except ImportError:
-        return None, "numpy is not installed here: replay needs it, although the broker does not"
-    try:
-        results = replay_run(reader, [head.fragment for head in reader.heads()], None, is_silent=True)
+        results = replay_run(reader, [head.fragment for head in reader.heads()])
     except ImportError:
         return None, "numpy is not installed here: replay needs it, although the broker does not"
     except (ConfigError, StoreUnavailableError):

@@ -29,7 +29,7 @@ class VersionEntry:
     version: int
     epoch: int
     tokens_total: int
-    ingredients: tuple[tuple[ContributionId, int], ...] = ()
+    inputs: tuple[tuple[ContributionId, int], ...] = ()
     """Merge inputs as (contribution, tokens)."""
     base_versions: tuple[int, ...] = ()
     """Base version of each merge input."""
@@ -120,9 +120,7 @@ class VersionAudit:
                 self.epoch_faults.append(
                     f"fragment {fragment}: version {version.version} has epoch {version.epoch} after {totals.epoch}"
                 )
-            tokens = (
-                tokens + sum(one for _, one in version.ingredients) if totals.num_versions else version.tokens_total
-            )
+            tokens = tokens + sum(one for _, one in version.inputs) if totals.num_versions else version.tokens_total
             if tokens != version.tokens_total and not has_miscounted:
                 has_miscounted = True
                 self.token_faults.append(
@@ -134,7 +132,7 @@ class VersionAudit:
             self._check_bases(fragment, version, newest_bases)
 
     def _check_inputs(self, fragment: int, version: VersionEntry, seen: _Seen) -> None:
-        for name, _ in version.ingredients:
+        for name, _ in version.inputs:
             if name.fragment != fragment:
                 self._misplaced.append(f"{name} is in a merge record of fragment {fragment}")
             elif seen.add(name):
@@ -150,14 +148,14 @@ class VersionAudit:
         A learner contributes to a fragment in order. After a restart it resumes from the base of its last accepted
         contribution or from the head.
         """
-        for (name, _), base in zip(version.ingredients, version.base_versions, strict=False):
+        for (name, _), base in zip(version.inputs, version.base_versions, strict=False):
             before = newest.get(name.learner, 0)
             if base < before or base >= version.version:
                 what = f"{name.learner}: fragment {fragment}: an input of version {version.version} is based on {base}"
                 self.base_faults.append(f"{what}, after {before}" if base < before else what)
             newest[name.learner] = max(before, base)
             self.num_bases += 1
-        self.learners.update(name.learner for name, _ in version.ingredients)
+        self.learners.update(name.learner for name, _ in version.inputs)
 
 
 Verdict = Literal["holds", "broken", "unknown"]
@@ -248,15 +246,36 @@ class Evidence:
     """The run is still live. Versions and rows then come from one snapshot taken after the logs were read."""
 
 
+RELEASED_KEYS: Final = {
+    "no contribution is merged twice": "no contribution is in two recipes",
+    "contribution states match the merge records": "rows agree with recipes",
+    "relayed contributions reached the broker": "what relays handed over is at the broker",
+    "token totals match the merge records": "tokens merged are the sum over the recipes",
+    "the history replays bit for bit": "the tape replays bit by bit",
+}
+"""Guarantee -> its earlier wording, which programs match in JSON output and logs."""
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Result of checking one guarantee. `promise` identifies the guarantee in JSON output and logs."""
+    """Result of checking one guarantee."""
 
-    promise: str
+    guarantee: str
+    """The guarantee as it is shown to users."""
     verdict: Verdict
     text: str
     at_end: str = ""
     """Clause naming the part that can only be checked after the run ends, if any."""
+
+    @property
+    def key(self) -> str:
+        """The guarantee's identifier in JSON output and logs, which never changes."""
+        return RELEASED_KEYS.get(self.guarantee, self.guarantee)
+
+
+def guarantee_of(key: str) -> str:
+    """Return the guarantee that has this identifier."""
+    return next((guarantee for guarantee, known in RELEASED_KEYS.items() if known == key), key)
 
 
 def check(evidence: Evidence) -> list[Finding]:
@@ -284,20 +303,20 @@ def check(evidence: Evidence) -> list[Finding]:
     ]
 
 
-def is_kept(findings: Iterable[Finding]) -> bool:
+def has_passed(findings: Iterable[Finding]) -> bool:
     """Return whether no guarantee is broken."""
     return all(finding.verdict != "broken" for finding in findings)
 
 
-def _finding(promise: str, faults: Sequence[str], text: str, at_end: str = "") -> Finding:
+def _finding(guarantee: str, faults: Sequence[str], text: str, at_end: str = "") -> Finding:
     if not faults:
-        return Finding(promise, "holds", text, at_end)
+        return Finding(guarantee, "holds", text, at_end)
     rest = f"; and {len(faults) - EXAMPLES_SHOWN} more" if len(faults) > EXAMPLES_SHOWN else ""
-    return Finding(promise, "broken", "; ".join(faults[:EXAMPLES_SHOWN]) + rest, at_end)
+    return Finding(guarantee, "broken", "; ".join(faults[:EXAMPLES_SHOWN]) + rest, at_end)
 
 
-def _unknown(promise: str, evidence: Evidence, what: str) -> Finding:
-    return Finding(promise, "unknown", evidence.missing.get(what, f"no data is available on {what}"))
+def _unknown(guarantee: str, evidence: Evidence, what: str) -> Finding:
+    return Finding(guarantee, "unknown", evidence.missing.get(what, f"no data is available on {what}"))
 
 
 # ------------------------------------------------------------------------------------------------------- the versions
@@ -315,9 +334,9 @@ def _epochs(audit: VersionAudit) -> Finding:
 
 
 def _commits(evidence: Evidence, audit: VersionAudit) -> Finding:
-    promise = "rounds that were announced exist"
+    guarantee = "rounds that were announced exist"
     if evidence.commits is None:
-        return _unknown(promise, evidence, "the broker's log")
+        return _unknown(guarantee, evidence, "the broker's log")
     faults, newest = [], dict[int, int]()
     for fragment, version, epoch in evidence.commits:
         if version <= newest.get(fragment, 0):
@@ -328,7 +347,7 @@ def _commits(evidence: Evidence, audit: VersionAudit) -> Finding:
             faults.append(f"fragment {fragment}: version {version} was announced and is not in the store")
         elif totals.epoch_of(version) != epoch:
             faults.append(f"fragment {fragment}: version {version} has another epoch than was announced")
-    return _finding(promise, faults, f"{len(evidence.commits)} announced rounds are in the store")
+    return _finding(guarantee, faults, f"{len(evidence.commits)} announced rounds are in the store")
 
 
 # -------------------------------------------------------------------------------------------------- the contributions
@@ -336,13 +355,13 @@ def _commits(evidence: Evidence, audit: VersionAudit) -> Finding:
 
 def _merged_once(audit: VersionAudit) -> Finding:
     text = f"{audit.num_merged} contributions, each in one"
-    return _finding("no contribution is in two recipes", audit.merge_faults, text)
+    return _finding("no contribution is merged twice", audit.merge_faults, text)
 
 
 def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
-    promise = "every accepted contribution is merged once, rejected, or pending at the head"
+    guarantee = "every accepted contribution is merged once, rejected, or pending at the head"
     if evidence.accepted is None:
-        return _unknown(promise, evidence, "the broker's log")
+        return _unknown(guarantee, evidence, "the broker's log")
     rejected = set(evidence.rejected)
     pending, superseded = _pending(evidence), _superseded(evidence)
     outcomes = Counter[str]()
@@ -365,7 +384,7 @@ def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
     always = ("merged", "rejected", "pending")
     text = ", ".join(f"{outcomes[outcome]} {outcome}" for outcome in (*always, *(outcomes.keys() - always)))
     at_end = "what becomes of the pending ones" if evidence.is_going_on and outcomes["pending"] else ""
-    return _finding(promise, faults, f"of {len(evidence.accepted)} accepted: {text}", at_end)
+    return _finding(guarantee, faults, f"of {len(evidence.accepted)} accepted: {text}", at_end)
 
 
 def _newest_accepted(evidence: Evidence) -> set[ContributionId]:
@@ -395,9 +414,9 @@ def _superseded(evidence: Evidence) -> set[ContributionId]:
 
 
 def _rows(evidence: Evidence, audit: VersionAudit) -> Finding:
-    promise = "rows agree with recipes"
+    guarantee = "contribution states match the merge records"
     if evidence.rows is None:
-        return _unknown(promise, evidence, "rows")
+        return _unknown(guarantee, evidence, "rows")
     faults = []
     for row in evidence.rows:
         found = audit.made_into.get(row.id)
@@ -405,7 +424,7 @@ def _rows(evidence: Evidence, audit: VersionAudit) -> Finding:
             faults.append(f"the row says {row.id} is in version {row.settled_in}, the merge records say {found}")
         elif row.state != "merged" and found is not None:
             faults.append(f"the row says {row.id} is {row.state}, and it is in version {found}")
-    return _finding(promise, faults, f"{len(evidence.rows)} rows")
+    return _finding(guarantee, faults, f"{len(evidence.rows)} rows")
 
 
 def _relayed(evidence: Evidence, audit: VersionAudit) -> Finding:
@@ -413,9 +432,9 @@ def _relayed(evidence: Evidence, audit: VersionAudit) -> Finding:
 
     The relay deletes its copy at that point. A status row never returns to an older contribution.
     """
-    promise = "what relays handed over is at the broker"
+    guarantee = "relayed contributions reached the broker"
     if evidence.relayed is None:
-        return _unknown(promise, evidence, "relays")
+        return _unknown(guarantee, evidence, "relays")
     known = {*audit.made_into, *evidence.rejected, *(evidence.accepted or ())}
     newest = {(row.id.learner, row.id.fragment): row.id for row in evidence.rows or ()}
     taken = {one.id for one in evidence.relayed}
@@ -425,14 +444,14 @@ def _relayed(evidence: Evidence, audit: VersionAudit) -> Finding:
         if one.answer != ACCEPTED or one.id in known:
             continue
         if evidence.rows is None:
-            return _unknown(promise, evidence, "rows")
+            return _unknown(guarantee, evidence, "rows")
         row = newest.get((one.id.learner, one.id.fragment))
         if row is None or (row.incarnation == one.id.incarnation and row.number < one.id.number):
             faults.append(f"{one.relay} forwarded {one.id}, and the broker does not have it")
     counts = Counter(handed_over.values())
     text = ", ".join(f"{counts[relay]} by {relay}" for relay in sorted(counts)) or "none yet"
     num_left = len(taken - handed_over.keys() - known)
-    return _finding(promise, faults, text + (f"; {num_left} did not get there by a relay" if num_left else ""))
+    return _finding(guarantee, faults, text + (f"; {num_left} did not get there by a relay" if num_left else ""))
 
 
 def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
@@ -444,7 +463,7 @@ def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
         faults.append(f"the summary counts {evidence.tokens_merged:.0f} merged tokens, the versions {merged:.0f}")
     at_end = "whether the summary counts as many tokens" if evidence.is_going_on else ""
     text = f"{merged:,.0f} tokens, mean over fragments"
-    return _finding("tokens merged are the sum over the recipes", faults, text, at_end)
+    return _finding("token totals match the merge records", faults, text, at_end)
 
 
 # ---------------------------------------------------------------------------------------- learners, restarts and replay
@@ -452,12 +471,12 @@ def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
 
 def _learners(evidence: Evidence, audit: VersionAudit) -> Finding:
     """Check that learners' versions never decrease, using the bases in merge records and the learners' logs."""
-    promise = "no learner applies an older version after a newer one"
+    guarantee = "no learner applies an older version after a newer one"
     if not audit.num_bases and not evidence.held:
-        return _unknown(promise, evidence, "versions of learners")
+        return _unknown(guarantee, evidence, "versions of learners")
     learners = audit.learners | {one.learner for one in evidence.held}
     text = f"bases of {audit.num_bases} contributions and {len(evidence.held)} log entries of {len(learners)} learners"
-    return _finding(promise, [*audit.base_faults, *_held_faults(evidence)], text)
+    return _finding(guarantee, [*audit.base_faults, *_held_faults(evidence)], text)
 
 
 def _held_faults(evidence: Evidence) -> Iterable[str]:
@@ -481,9 +500,9 @@ def _held_faults(evidence: Evidence) -> Iterable[str]:
 
 
 def _restarts(evidence: Evidence) -> Finding:
-    promise = "restarts are counted"
+    guarantee = "restarts are counted"
     if evidence.starts is None or not evidence.num_up_starts:
-        return _unknown(promise, evidence, "the log of `isles up`")
+        return _unknown(guarantee, evidence, "the log of `isles up`")
     faults = []
     for child in sorted(evidence.starts):
         logged = evidence.starts[child] - min(evidence.num_up_starts, evidence.starts[child])
@@ -495,13 +514,13 @@ def _restarts(evidence: Evidence) -> Finding:
             faults.append(f"{child} was restarted {logged} times, and {counted} were counted")
     num = sum(evidence.restarts_counted.values())
     at_end = "whether all restarts were counted, as the count is saved periodically" if evidence.is_going_on else ""
-    return _finding(promise, faults, "1 restart" if num == 1 else f"{num} restarts", at_end)
+    return _finding(guarantee, faults, "1 restart" if num == 1 else f"{num} restarts", at_end)
 
 
 def _replay(evidence: Evidence) -> Finding:
-    promise = "the tape replays bit by bit"
+    guarantee = "the history replays bit for bit"
     if evidence.replayed is None:
-        return _unknown(promise, evidence, "the version history")
+        return _unknown(guarantee, evidence, "the version history")
     names = [digest[:12] for digest in evidence.damaged_on_purpose]
     faults, losses = [], []
     for one in evidence.replayed:
@@ -513,7 +532,7 @@ def _replay(evidence: Evidence) -> Finding:
         elif one.difference:
             faults.append(f"fragment {one.fragment}: {one.difference}")
     num_versions = sum(max(0, one.last - one.first + 1) for one in evidence.replayed)
-    return _finding(promise, faults, "; ".join([f"{num_versions} versions recomputed", *losses]))
+    return _finding(guarantee, faults, "; ".join([f"{num_versions} versions recomputed", *losses]))
 
 
 def _in_order(numbers: Iterable[int]) -> str:

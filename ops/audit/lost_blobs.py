@@ -17,7 +17,7 @@ from isles.proto.errors import ConfigError
 if TYPE_CHECKING:
     from isles.brokers.store.shared import SharedStore
 
-PROMISE: Final = "the bucket matches the index"
+GUARANTEE: Final = "the bucket matches the index"
 
 
 class Comparison(NamedTuple):
@@ -72,13 +72,13 @@ def check_bucket(url: IndexUrl) -> Finding:
                 shared.claims().check()
             except IndexBehindError as error:
                 if shared.is_replica():
-                    return Finding(PROMISE, "unknown", "this replica lags behind the bucket: check on the primary")
-                return Finding(PROMISE, "broken", str(error))
+                    return Finding(GUARANTEE, "unknown", "this replica lags behind the bucket: check on the primary")
+                return Finding(GUARANTEE, "broken", str(error))
             except IndexMismatchError:
                 note = "; a broker would need `isles store adopt` to use this database or address"
             found = compare(shared)
         except (ConfigError, StoreUnavailableError) as error:
-            return Finding(PROMISE, "unknown", str(error))
+            return Finding(GUARANTEE, "unknown", str(error))
     faults = []
     if found.lost:
         outcome = "cannot resume without them" if found.needed else "can resume, and `isles store copy` can back it up"
@@ -87,5 +87,5 @@ def check_bucket(url: IndexUrl) -> Finding:
     if not found.has_marker:
         faults.append("the object isles-store is missing, until an active broker writes it again")
     if faults:
-        return Finding(PROMISE, "broken", f"{'; '.join(faults)}. Remove any expiry rule from the bucket.")
-    return Finding(PROMISE, "holds", f"all {found.num_blobs} blobs are in the bucket{note}")
+        return Finding(GUARANTEE, "broken", f"{'; '.join(faults)}. Remove any expiry rule from the bucket.")
+    return Finding(GUARANTEE, "holds", f"all {found.num_blobs} blobs are in the bucket{note}")

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from isles.ops.audit.invariants import Finding
+from isles.ops.audit.invariants import Finding, guarantee_of
 from isles.ops.chaos.plan import NETWORK_ROLES
 from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of, check_machine, role_of
@@ -96,18 +96,23 @@ class Project:
                 f"Cannot check the run: neither broker nor outer of the compose project {self._name} is running."
             )
         audited = [line for lines in self.logs().values() for line in lines if line["event"] in CHECKED]
-        words = ["isles", "check", "--json", "--timeout", f"{ANSWER_SECONDS:g}", "--broker", address, "--log", "-"]
+        command = ["isles", "check", "--json", "--timeout", f"{ANSWER_SECONDS:g}", "--broker", address, "--log", "-"]
         done = _docker(
-            *("exec", "--interactive", str(container["Id"]), *words),
+            *("exec", "--interactive", str(container["Id"]), *command),
             seconds=CHECK_SECONDS,
             may_fail=True,
             standard_input="".join(json.dumps(line) + "\n" for line in audited),
         )
         try:
             found = json.loads(done.stdout)["findings"]
-            return [Finding(one["promise"], one["verdict"], one["text"], one.get("at_end", "")) for one in found]
+            return [
+                Finding(guarantee_of(one["promise"]), one["verdict"], one["text"], one.get("at_end", ""))
+                for one in found
+            ]
         except (ValueError, KeyError, TypeError) as error:
-            raise UsageError(f"`{' '.join(words)}` failed in a container. Its output: {_short(done.stderr)}") from error
+            raise UsageError(
+                f"`{' '.join(command)}` failed in a container. Its output: {_short(done.stderr)}"
+            ) from error
 
     def _containers(self, *options: str) -> list[dict[str, Any]]:
         label = f"label=com.docker.compose.project={self._name}"

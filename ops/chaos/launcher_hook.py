@@ -12,11 +12,11 @@ from copy import copy
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.audit.invariants import is_kept
+from isles.ops.audit.invariants import has_passed
 from isles.ops.chaos.disk_faults import Ballast
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.proxy import Network
-from isles.ops.chaos.report import conclude
+from isles.ops.chaos.report import audit_run
 from isles.ops.chaos.runner import Runner
 from isles.ops.chaos.scheduler import link_to_relay
 from isles.ops.chaos.targets import FolderTargets, Targets, send_signal
@@ -78,7 +78,7 @@ class ChaosSession:
             store=folder.store,
             disk_filler=BrokerDiskFiller(folder.store, commands, targets),
             relay_store=folder.relay_store,
-            tell=self._messages.put,
+            on_message=self._messages.put,
         )
         self._thread = threading.Thread(target=self._work, name="chaos", daemon=True)
 
@@ -122,12 +122,12 @@ class ChaosSession:
         from isles.ops.format import show
 
         faults = self._runner.records()
-        _, measures, findings = conclude(
+        _, measures, findings = audit_run(
             self._folder, self.plan, faults, self._runner.damaged, self.logger, is_ended=True
         )
         if not is_silent:
             show(render(faults, measures, findings))
-        return is_kept(findings)
+        return has_passed(findings)
 
     def _work(self) -> None:
         self._runner.run(self._has_begun, self._is_ending)

@@ -138,8 +138,8 @@ class Fault(BaseModel):
         target = target or (f"region {self.region}" if self.region else "")
         any_target = "some relay" if self.kind == "disk-lost" else "some process"
         target = target or ("the run" if self.kind in WIDE_KINDS else any_target)
-        lasting = "" if self.kind in MOMENTARY_KINDS else f" for {self.seconds:g} s"
-        return f"{self.at:g} s: {self.kind} {target}{lasting}"
+        duration = "" if self.kind in MOMENTARY_KINDS else f" for {self.seconds:g} s"
+        return f"{self.at:g} s: {self.kind} {target}{duration}"
 
 
 class Plan(BaseModel):

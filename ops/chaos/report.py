@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.ops.audit.collect import collect_evidence
-from isles.ops.audit.invariants import Finding, check, is_kept
+from isles.ops.audit.invariants import Finding, check, has_passed
 from isles.ops.chaos.descriptions import names
 from isles.ops.chaos.metrics import ChaosMetrics, Effect, FaultRecord, Line, measure
 from isles.ops.chaos.plan import Plan
@@ -33,7 +33,7 @@ def as_json(
 ) -> dict[str, Any]:
     """Return the report as JSON-serialisable values."""
     return {
-        "is_kept": is_kept(findings),
+        "is_kept": has_passed(findings),
         "findings": findings_as_json(findings),
         "faults": [fault.model_dump(mode="json") for fault in faults],
         **measures.model_dump(mode="json"),
@@ -44,9 +44,7 @@ def as_json(
 
 
 def findings_as_json(findings: Iterable[Finding]) -> list[dict[str, str]]:
-    return [
-        {"promise": one.promise, "verdict": one.verdict, "text": one.text, "at_end": one.at_end} for one in findings
-    ]
+    return [{"promise": one.key, "verdict": one.verdict, "text": one.text, "at_end": one.at_end} for one in findings]
 
 
 def render(faults: Sequence[Any], measures: ChaosMetrics, findings: Sequence[Finding]) -> list[RenderableType]:
@@ -63,8 +61,8 @@ def render(faults: Sequence[Any], measures: ChaosMetrics, findings: Sequence[Fin
         parts += [_fail_overs(measures), Text()]
     goodput = measures.goodput
     if goodput.whole is not None:
-        words = [f"{rate(value)} {name}" for name, value in goodput.model_dump().items() if value is not None]
-        parts.append(Text("merged tokens per second: " + ", ".join(words)))
+        rates = [f"{rate(value)} {name}" for name, value in goodput.model_dump().items() if value is not None]
+        parts.append(Text("merged tokens per second: " + ", ".join(rates)))
     return [*parts, Text(), *render_findings(findings)]
 
 
@@ -74,7 +72,7 @@ def render_findings(findings: Sequence[Finding]) -> list[RenderableType]:
 
     table = _table("guarantee", "", "details")
     for one in findings:
-        table.add_row(one.promise, VERDICTS[one.verdict], one.text)
+        table.add_row(one.guarantee, VERDICTS[one.verdict], one.text)
     open_until_end = [one.at_end for one in findings if one.at_end]
     if not open_until_end:
         return [table]
@@ -88,12 +86,12 @@ def _faults(faults: Sequence[Any], effects: Sequence[Effect], began: float) -> T
         target = names(fault.targets)
         effect = found.get(fault.number)
         if effect is None:
-            fate = f"{target}: skipped: {fault.failure}".removeprefix(": ") if fault.failure else target
-            table.add_row(fault.kind, seconds_text(fault.began_unix - began), "", fate)
+            outcome = f"{target}: skipped: {fault.failure}".removeprefix(": ") if fault.failure else target
+            table.add_row(fault.kind, seconds_text(fault.began_unix - began), "", outcome)
             continue
         usual = [one.steps_per_second_before for one in effect.survivors]
         then = [one.steps_per_second_during for one in effect.survivors]
-        paces = f"{sum(usual) / len(usual):.2f} -> {sum(then) / len(then):.2f}" if usual else "none survived"
+        speeds = f"{sum(usual) / len(usual):.2f} -> {sum(then) / len(then):.2f}" if usual else "none survived"
         lost = max((one.steps_lost for one in effect.survivors), default=None)
         table.add_row(
             fault.kind,
@@ -102,7 +100,7 @@ def _faults(faults: Sequence[Any], effects: Sequence[Effect], began: float) -> T
             target,
             str(effect.rounds_committed),
             amount(effect.tokens_merged),
-            paces,
+            speeds,
             "" if lost is None else f"{max(0.0, lost):.1f}",
         )
     return table
@@ -139,7 +137,7 @@ CHECK_SECONDS: Final = 60.0
 """Timeout of each broker reply during the audit."""
 
 
-def conclude(
+def audit_run(
     folder: RunFolder,
     plan: Plan,
     faults: Sequence[FaultRecord],
@@ -159,8 +157,8 @@ def conclude(
     measures = measure(read_logs(folder), faults)
     found = as_json(plan.model_dump(mode="json", exclude_defaults=True), faults, measures, findings, known)
     atomic_write(folder.path / REPORT_NAME, json.dumps(found, indent=2) + "\n")
-    broken = [one.promise for one in findings if one.verdict == "broken"]
-    logger.info("run.checked", is_kept=is_kept(findings), broken=broken)
+    broken = [one.key for one in findings if one.verdict == "broken"]
+    logger.info("run.checked", is_kept=has_passed(findings), broken=broken)
     return found, measures, findings
 
 

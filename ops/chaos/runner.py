@@ -74,11 +74,11 @@ class Runner:
         store: Path | None = None,
         disk_filler: DiskFiller | None = None,
         relay_store: Callable[[str], Path] | None = None,
-        tell: Callable[[str], None] = lambda _text: None,
+        on_message: Callable[[str], None] = lambda _text: None,
     ) -> None:
         """Create a runner. Faults that need a missing network, store or disk filler are skipped with a message.
 
-        `relay_store` returns a relay's folder. `tell` receives a message for each fault, on the thread of `run`.
+        `relay_store` returns a relay's folder. `on_message` is called for each fault, on the thread of `run`.
         """
         self._rng = random.Random(plan.seed)
         self.scheduler = FaultScheduler(plan, self._rng)
@@ -94,7 +94,7 @@ class Runner:
         self._num_reset: Counter[int] = Counter()
         self._guards: dict[tuple[int, int], ThawGuard] = {}
         self._has_to_stop = False
-        self._on_message = tell
+        self._on_message = on_message
         self.shown: FaultProgress = shown(self.scheduler)
         """Display state. It is replaced atomically, so other threads may read it."""
         self._offset = clock.unix() - clock.now()

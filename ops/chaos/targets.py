@@ -67,8 +67,8 @@ class FolderTargets:
         return tuple(process for process in found if process is not None)
 
     def _process(self, name: str, pid: int) -> Process | None:
-        words = command_line(pid)
-        role = role_of(words)
+        arguments = command_line(pid)
+        role = role_of(arguments)
         if role == "broker" and name != "broker":
             role = "relay"  # relays also run as `isles broker`
         birth = birth_of(pid)
@@ -149,9 +149,9 @@ def check_machine() -> None:
         )
 
 
-def role_of(words: list[str]) -> Role | None:
+def role_of(arguments: list[str]) -> Role | None:
     """Return the role in a command line of the form `... isles ROLE ...`."""
-    for program, command in pairwise(words):
+    for program, command in pairwise(arguments):
         if Path(program).name == "isles" and command in ROLE_OF_COMMAND:
             return ROLE_OF_COMMAND[command]
     return None

@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import click
-from pydantic import BaseModel
 
 from isles.brokers.store.places import Place
+from isles.ops.admin.change import change_running, change_stopped, check_changeable
 from isles.ops.admin.reconfigure import (
     Changes,
-    RunningBroker,
-    changed,
-    check_budget,
-    differences,
     format_changes,
-    read_record,
-    record_overrides,
-    write_record,
 )
 from isles.ops.cli.options import (
     HeadedOption,
@@ -33,14 +25,12 @@ from isles.ops.cli.options import (
     shared_options,
 )
 from isles.ops.cli.store_options import PLACE
-from isles.ops.monitor.client import BrokerEndpoint, find_endpoint, key_option
+from isles.ops.monitor.client import find_endpoint, key_option
 from isles.ops.settings import LogSettings
-from isles.proto.config.loader import Config, Override, RunSettings, from_assignment, resolve
-from isles.proto.errors import ConfigError, StoreLockedError, UsageError
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.run_record import RunRecord
 
 SECTIONS: Final = ("run", "sync", "log")
-BUDGETS: Final = ("run.tokens", "run.rounds")
 NAMES_SHOWN: Final = 10
 TEXT: Final = """Raise the budget of a run, or change the sync settings of a stopped one.
 
@@ -102,54 +92,18 @@ def _change(
     if store is not None and is_running:
         raise click.UsageError("Pass either --store for a stopped run, or --broker or --run-dir for a running one.")
     requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
-    _check_changeable(assignments)
+    check_changeable(assignments)
     requested = replace(requested, stated={name: one for name, one in requested.stated.items() if name != "run.epochs"})
     if store is not None:
-        _change_stopped(store, requested)
+        record, changes, outdated = change_stopped(store, requested)
     else:
-        _change_running(find_endpoint(broker, key, run_dir), requested, timeout)
-    return 0
-
-
-def _change_stopped(store: Place, requested: Config) -> None:
-    try:
-        record = read_record(store)
-    except StoreLockedError as error:
-        remedy = "To raise the budget of a running broker, pass --broker instead of --store."
-        raise StoreLockedError(f"{str(error).rstrip('.')}. {remedy}") from error
-    if record is None:
-        raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
-    new = _changed_record(record, requested)
-    if changes := differences(record, new):
-        write_record(store, new)
-    _report(new, changes, requested)
-
-
-def _change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds: float) -> None:
-    with closing(endpoint.connect("change")) as connection:
-        broker = RunningBroker(connection, endpoint.address, timeout_seconds)
-        new = _changed_record(broker.record, requested)
-        changes = differences(broker.record, new)
-        if others := {key: pair for key, pair in changes.items() if key not in BUDGETS}:
-            raise UsageError(
-                f"Only the budget can change while the broker runs, not {format_changes(others)}. Nothing was "
-                "changed. Stop all processes and pass --store, or give the settings to `isles up`."
-            )
-        outdated = broker.raise_budget(new.budget).outdated if changes else ()
-    _report(new, changes, requested)
+        record, changes, outdated = change_running(find_endpoint(broker, key, run_dir), requested, timeout)
+    _report(record, changes, requested)
     if outdated:
         more = f" and {len(outdated) - NAMES_SHOWN} more" if len(outdated) > NAMES_SHOWN else ""
         names = ", ".join(outdated[:NAMES_SHOWN]) + more
         click.echo(f"warning: these run an older isles, and keep the old budget until restarted: {names}", err=True)
-
-
-def _changed_record(record: RunRecord, requested: Config) -> RunRecord:
-    check_budget(record, requested)
-    models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
-    own = [one for key, one in requested.stated.items() if _is_changeable(key)]
-    config = resolve(models, flags=[*record_overrides(record, requested), *own])
-    sync, budget = config.section("sync", SyncSettings), config.section("run", RunSettings).budget
-    return changed(record, sync, budget, requested.stated_in("sync"))
+    return 0
 
 
 def _report(record: RunRecord, changes: Changes, requested: Config) -> None:
@@ -164,16 +118,3 @@ def _report(record: RunRecord, changes: Changes, requested: Config) -> None:
         logger = make_logger("change", record.run, file=settings.file, level=settings.level)
         logger.info("run.changed", settings_epoch=epoch, changes=changes)
     click.echo(f"run {record.run}, settings epoch {epoch}: {format_changes(changes)}")
-
-
-def _is_changeable(key: str) -> bool:
-    return key.startswith("sync.") or key in BUDGETS
-
-
-def _check_changeable(assignments: Sequence[str]) -> None:
-    """Reject `--set` for a setting that cannot change. Files may hold such settings, since commands share them."""
-    for one in map(from_assignment, assignments):
-        if not _is_changeable(one.key) and not one.key.startswith("log."):
-            raise ConfigError(
-                f"{one.source}: {one.key} cannot be changed. You can only raise the budget or change [sync] settings."
-            )

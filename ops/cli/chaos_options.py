@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -21,14 +20,11 @@ from isles.ops.chaos.plan import (
     RandomPlan,
     draw,
     parse_kinds,
-    validate,
 )
+from isles.ops.chaos.plan_file import read_file
 from isles.ops.chaos.target_list import TargetList
-from isles.proto.config.loader import TOML_ERRORS
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import ConfigError
 
-PLAN_BYTES_MAX: Final = 16 << 20
-"""Larger than the largest valid plan."""
 RANDOM: Final = "random"
 """Plan name that requests a generated plan instead of a file."""
 DEFAULTS: Final = RandomPlan()
@@ -98,21 +94,3 @@ def read_plan(text: str, options: Mapping[str, Any], targets: TargetList, kinds:
         first = error.errors(include_url=False)[0]
         raise ConfigError(f"a random plan: {first['loc'][0]}: {first['msg'][:1].lower()}{first['msg'][1:]}") from error
     return draw(chosen, random.Random(chosen.seed))
-
-
-def read_file(path: Path) -> Plan:
-    """Load a plan file. Raises ConfigError if it is invalid and UsageError if it is unreadable."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(PLAN_BYTES_MAX + 1)
-    except OSError as error:
-        raise UsageError(
-            f"the plan {path} cannot be read ({error.strerror or error}): name a TOML file, or {RANDOM}"
-        ) from error
-    if len(data) > PLAN_BYTES_MAX:
-        raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
-    try:
-        tree = tomllib.loads(data.decode())
-    except TOML_ERRORS as error:
-        raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
-    return validate(tree, str(path))

@@ -52,7 +52,7 @@ def build(name: str) -> click.Command:
         from isles.brokers.store.urls import IndexUrl
         from isles.ops.audit.collect import collect_evidence
         from isles.ops.audit.invariants import check as check_invariants
-        from isles.ops.audit.invariants import is_kept
+        from isles.ops.audit.invariants import has_passed
         from isles.ops.audit.lost_blobs import check_bucket
         from isles.ops.chaos.report import REPORT_NAME, digests_in, findings_as_json, render_findings
         from isles.ops.format import show
@@ -67,11 +67,11 @@ def build(name: str) -> click.Command:
         if isinstance(run, IndexUrl):
             findings.append(check_bucket(run))
         if is_json:
-            found = {"is_kept": is_kept(findings), "is_going_on": evidence.is_going_on}
+            found = {"is_kept": has_passed(findings), "is_going_on": evidence.is_going_on}
             click.echo(json.dumps({**found, "findings": findings_as_json(findings)}, indent=2))
         else:
             show(render_findings(findings))
-        return 0 if is_kept(findings) else EXIT_CHECK_FAILED
+        return 0 if has_passed(findings) else EXIT_CHECK_FAILED
 
     return history_options(check)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,17 +13,14 @@ import click
 from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.goodput.published import CHIPS, LEARNERS
 from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenario, System
-from isles.proto.config.loader import Override, parse_count, public_key, resolve
+from isles.ops.planning.goodput.sweep import SECTION, Sweep, run_sweep
+from isles.proto.config.loader import Override, parse_count, public_key
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
     from isles.ops.planning.goodput.results import Outcome
 
-SECTION: Final = "goodput"
-"""Section name used in error messages. These settings exist only as flags."""
 SYSTEMS: Final[tuple[System, ...]] = ("data-parallel", "elastic", "decoupled")
-EVENTS_CHIPS_MAX: Final = 200_000
-"""Largest fleet for event-driven simulation: one month of it has 16,000 failures and a round every second."""
 
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "Fleet": (
@@ -121,27 +117,6 @@ class Counts(click.ParamType[tuple[int, ...]]):
         return count if count is not None and 1 <= count <= self._count_max else None
 
 
-@dataclass(frozen=True)
-class Sweep:
-    """The simulations requested on the command line."""
-
-    chips: tuple[int, ...]
-    learners: tuple[int, ...]
-    systems: tuple[System, ...]
-    has_rounds: bool
-    setting: str
-    """Name of the varied setting, or empty."""
-    values: tuple[str, ...]
-
-    def runs(self) -> Iterator[tuple[str, System, int, int]]:
-        """Yield (value of the varied setting, system, learners, chips) for each simulation."""
-        for value in self.values:
-            for chips in self.chips:
-                for system in self.systems:
-                    for count in self.learners if system == "decoupled" else (1,):
-                        yield value, system, count, chips
-
-
 def _run(  # a parameter for each option
     stated: Sequence[Override],
     chips: tuple[int, ...] | None,
@@ -171,7 +146,11 @@ def _run(  # a parameter for each option
         setting,
         values,
     )
-    varied = list(_outcomes(sweep, stated, is_by_events=is_by_events))
+    varied = []
+    with _progress(len(list(sweep.runs()))) as advance:
+        for result in run_sweep(sweep, stated, is_by_events=is_by_events):
+            varied.append(result)
+            advance()
     if is_json:
         click.echo(report.as_json(varied, setting))
     else:
@@ -193,52 +172,6 @@ def _varied(text: str | None) -> tuple[str, tuple[str, ...]]:
     if not equals or name not in known or not all(part.strip() for part in values.split(",")):
         raise UsageError(f"--vary {text:.80}: write it as quorum=1,4,8; the settings are {', '.join(known)}")
     return known[name], tuple(part.strip() for part in values.split(","))
-
-
-def _outcomes(sweep: Sweep, stated: Sequence[Override], *, is_by_events: bool) -> Iterator[tuple[str, Outcome]]:
-    """Yield each simulation's setting value and outcome. Systems on the same fleet share a failure trace."""
-    from isles.ops.planning.goodput.event_driven import GoodputSimulator
-    from isles.ops.planning.goodput.trace import Trace, draw
-    from isles.ops.planning.goodput.vectorised import simulate
-
-    runs = list(sweep.runs())
-    if is_by_events and max(sweep.chips) > EVENTS_CHIPS_MAX:
-        raise UsageError(f"--events supports at most {EVENTS_CHIPS_MAX:,} chips. Omit it for larger fleets.")
-    scenarios = [_scenario(stated, sweep.setting, *run) for run in runs]  # validate all before simulating
-    cached: tuple[Scenario, Trace] | None = None
-    with _progress(len(runs)) as advance:
-        for (value, system, _, _), scenario in zip(runs, scenarios, strict=True):
-            if cached is None or cached[0] != _fleet(scenario):
-                try:
-                    cached = _fleet(scenario), draw(scenario)
-                except ValueError as error:
-                    raise UsageError(str(error)) from error
-            if is_by_events:
-                yield value, GoodputSimulator(scenario, cached[1], system).run()
-            else:
-                yield value, simulate(scenario, cached[1], system, has_rounds=sweep.has_rounds)
-            advance()
-
-
-def _fleet(scenario: Scenario) -> Scenario:
-    """Return the cache key of a failure trace. The learner count matters only if whole learners can fail."""
-    return scenario if scenario.learner_failure_days else scenario.model_copy(update={"learners": 1})
-
-
-def _scenario(
-    stated: Sequence[Override], setting: str, value: str, system: System, learners: int, chips: int
-) -> Scenario:
-    given = [*stated]
-    if setting:
-        given.append(Override(f"{SECTION}.{setting}", value, f"--vary {setting}={value}"))
-    given += [
-        Override(f"{SECTION}.chips", str(chips), "--chips"),
-        Override(f"{SECTION}.learners", str(learners), "--learners"),
-    ]
-    scenario = resolve({SECTION: Scenario}, flags=given).section(SECTION, Scenario)
-    if scenario.learners > scenario.chips:
-        raise UsageError(f"{learners} learners cannot share {chips} chips: take fewer --learners or more --chips")
-    return scenario.for_system(system)
 
 
 def _print(varied: Sequence[tuple[str, Outcome]], sweep: Sweep, *, is_compared: bool) -> None:

@@ -17,11 +17,9 @@ from isles.ops.cli.options import (
     settings_command,
     shared_options,
 )
-from isles.ops.launcher.prepare import derived_keys
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Config, Override, RunSettings, resolve
-from isles.proto.errors import UsageError
+from isles.proto.config.loader import Config, Override, RunSettings
 from isles.workers.comm.run_record import task_name
 from isles.workers.tasks.base import PRETRAINED
 
@@ -91,6 +89,8 @@ def _init(
     key: Path | None,
     timeout: float,
 ) -> int:
+    from isles.ops.launcher.init_run import init_broker, init_folder, with_settings_of
+
     if (run_dir is None) == (broker is None):
         raise click.UsageError("give either --run-dir or --broker")
     if run_dir is not None:
@@ -98,67 +98,16 @@ def _init(
     requested = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
     if task_name(requested) == PRETRAINED:
         raise click.UsageError("--model already names the initial weights: pass it to `isles up` or `isles worker`")
-    config = _with_settings_of(weights, requested)
+    config = with_settings_of(weights, requested)
     if run_dir is not None:
-        _init_folder(run_dir, config, weights, timeout, has_port="broker.port" in requested.stated)
+        manifest = init_folder(run_dir, config, weights, timeout, has_port="broker.port" in requested.stated)
     else:
         assert broker is not None
-        click.echo(_started_message(config, weights, _start(BrokerEndpoint(broker, key), config, weights, timeout)))
-    return 0
-
-
-def _init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> None:
-    from isles.ops.admin.reconfigure import read_record
-    from isles.ops.launcher.run_config import bind_to_folder
-    from isles.ops.launcher.temporary_broker import temporary_broker
-    from isles.ops.run_dir import RunFolder, State, atomic_write
-
-    with RunFolder(run_dir) as folder:
-        if read_record(folder.store) is not None:
-            raise UsageError(
-                f"{run_dir} has a run already. Resume it with `isles up --run-dir {run_dir}`, or use another folder."
-            )
-        with temporary_broker(folder, timeout) as endpoint:
-            manifest = _start(endpoint, config, weights, timeout)
-        state = State()
-        bound = bind_to_folder(folder, state, config, has_port=has_port)
-        folder.write_state(state)
-        atomic_write(folder.config, bound.to_toml(derived_keys(bound)))
+        manifest = init_broker(BrokerEndpoint(broker, key), config, weights, timeout)
     click.echo(_started_message(config, weights, manifest))
-    click.echo(f"train it: isles up --run-dir {run_dir}")
-
-
-def _start(endpoint: BrokerEndpoint, config: Config, weights: Path, timeout: float) -> Manifest:
-    from isles.workers.training.initial_weights import start_run
-
-    connection = endpoint.connect("init")
-    try:
-        return start_run(config, weights, connection, address=endpoint.address, timeout_seconds=timeout)
-    finally:
-        connection.close()
-
-
-def _with_settings_of(weights: Path, requested: Config) -> Config:
-    """Fill in unset gpt task settings from the metadata of a weights file written by isles."""
-    from isles.ops.admin.export import read_description
-    from isles.workers.tasks.base import BUILT_IN
-    from isles.workers.tasks.sharing import ALWAYS_RECORDED
-
-    try:
-        description = read_description(weights)
-    except UsageError:
-        return requested
-    needed = description["task_settings"]
-    if requested.section("run", RunSettings).task != BUILT_IN or description["task"] != BUILT_IN:
-        return requested
-    if not isinstance(needed, dict):
-        return requested
-    earlier = [
-        Override(f"task.{name}", value, str(weights), is_text=False)
-        for name, value in needed.items()
-        if name in ALWAYS_RECORDED
-    ]
-    return resolve(section_models(), earlier=earlier, flags=requested.stated.values())
+    if run_dir is not None:
+        click.echo(f"train it: isles up --run-dir {run_dir}")
+    return 0
 
 
 def _started_message(config: Config, weights: Path, manifest: Manifest) -> str:

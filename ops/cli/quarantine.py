@@ -33,21 +33,12 @@ def build(name: str) -> click.Command:
         The broker quarantines a learner for `broker.quarantine_seconds` after `broker.quarantine_rejections`
         consecutive rejections. Fix the cause first: see the worker's last error or the log event `learner.quarantined`.
         """
+        from isles.ops.admin.quarantine import end_quarantine
         from isles.proto.ids import is_name
-        from isles.proto.messages import Done, Error, Pardon
 
         if not is_name(learner):
             raise UsageError(f"{learner!r:.80} is not a valid learner ID. `isles status` lists the learners.")
-        endpoint = find_endpoint(broker, key, run_dir)
-        connection = endpoint.connect("pardon")
-        try:
-            connection.wait_for_welcome(timeout, address=endpoint.address)
-            answer = connection.ask_and_wait(Pardon(learner=learner), timeout, address=endpoint.address)
-        finally:
-            connection.close()
-        if not isinstance(answer, Done):
-            text = answer.text if isinstance(answer, Error) else f"it answered {type(answer).__name__}"
-            raise UsageError(f"the broker at {endpoint.address} cannot unquarantine {learner}: {text}")
+        end_quarantine(find_endpoint(broker, key, run_dir), learner, timeout)
         click.echo(f"learner {learner} is no longer quarantined; restart its worker if it has exited")
         return 0
 

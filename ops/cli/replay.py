@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from isles.ops.audit.replay import replay_run
 from isles.ops.cli.history import broker_endpoint, chosen_fragments, history_options
 from isles.ops.cli.options import Number
-from isles.proto.errors import RemoteDataError, StoreError, UsageError
+from isles.proto.errors import StoreError
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
-    from isles.ops.monitor.history_reader import HistoryReader
-    from isles.outer.state.replay import Kind, Replayed, VersionRange
+    from isles.outer.state.replay import Kind, Replayed
 
 EXIT_CODES: Final[dict[Kind, int]] = {"differs": 1, "unreadable": StoreError.exit_code, "outrun": 8}
 """Exit code per kind of difference, in order of precedence."""
@@ -58,7 +58,7 @@ def build(name: str) -> click.Command:
         from isles.ops.monitor.history_reader import open_history
 
         with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
-            results = replay_run(reader, chosen_fragments(reader, fragment), to, is_silent=is_json)
+            results = replay_run(reader, chosen_fragments(reader, fragment), to, None if is_json else _progress_bar)
         is_equal = all(one.difference is None for one in results)
         if is_json:
             found = {"run": reader.record.run, "is_bit_equal": is_equal, "fragments": [as_json(one) for one in results]}
@@ -71,37 +71,14 @@ def build(name: str) -> click.Command:
     return history_options(replay)
 
 
-def replay_run(
-    reader: HistoryReader, fragments: Sequence[int], to_version: int | None, *, is_silent: bool
-) -> list[Replayed]:
-    """Replay the stored history of the given fragments. Raises UsageError if `to_version` does not exist yet."""
-    from isles.outer.state.replay import Difference, Replay, Replayed, find_replay_range
-
-    ranges: dict[int, VersionRange] = {}
-    results: dict[int, Replayed] = {}
-    for fragment in fragments:
-        try:
-            ranges[fragment] = find_replay_range(reader, fragment, to_version=to_version)
-        except RemoteDataError as error:
-            results[fragment] = Replayed(fragment, 0, 0, Difference(0, "unreadable", str(error)))
-    newest = max((version_range.last for version_range in ranges.values()), default=0)
-    if to_version is not None and ranges and to_version > newest:
-        raise UsageError(f"there is no version {to_version} yet: the newest is {newest}")
-    with progress(sum(one.num_versions for one in ranges.values()), is_silent=is_silent) as on_version:
-        replay = Replay(reader, reader.record, on_version)
-        for fragment, version_range in ranges.items():
-            results[fragment] = replay.run(version_range)
-    return [results[fragment] for fragment in fragments]
-
-
 @contextmanager
-def progress(total: int, *, is_silent: bool) -> Iterator[Callable[[int, int], None]]:
+def _progress_bar(total: int) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar if standard error is a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     console = Console(stderr=True)
-    if is_silent or not console.is_terminal:
+    if not console.is_terminal:
         yield lambda _fragment, _version: None
         return
     columns = (TextColumn("fragment {task.fields[fragment]}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())

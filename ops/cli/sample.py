@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-from isles.ops.admin.export import local_settings
+from isles.ops.admin.sampling import continuation
 from isles.ops.cli.options import Number
-from isles.proto.errors import UsageError
-from isles.workers.tasks.base import BUILT_IN_TASKS, PRETRAINED
-from isles.workers.tasks.sharing import adopt
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-
 
 DEFAULT_RUN_DIR: Final = Path("runs/demo")
 MODEL_FILE: Final = "model.safetensors"
@@ -112,77 +104,3 @@ SAMPLING: Final = (
     "trust_remote_code",
     "chat_template",
 )
-
-
-def continuation(
-    path: Path,
-    *,
-    prompt: str,
-    num_tokens: int,
-    temperature: float,
-    seed: int,
-    device: str,
-    task: str,
-    trust_remote_code: bool = False,
-    chat_template: str = "",
-) -> Iterator[str]:
-    """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task."""
-    description, tensors = read_parameters(path)
-    trained_on = description.get("task")
-    settings = description["task_settings"]
-    if task in BUILT_IN_TASKS and trained_on == PRETRAINED:
-        own = local_settings(path.parent, chat_template=chat_template) | {"trust_remote_code": trust_remote_code}
-        task, settings = PRETRAINED, adopt(settings, own)
-        if not settings["model"]:
-            raise UsageError(f"{path} was trained from a local model. Use `isles sample RUN`, which knows its path.")
-    if trained_on != task:
-        raise UsageError(
-            f"{path} was trained on the task {trained_on!r}: pass --task {trained_on} if you trust that code"
-        )
-
-    from isles.workers.tasks.discovery import load_task
-    from isles.workers.tensors.device import choose_device
-
-    loaded_task = load_task(task, settings)
-    model = loaded_task.build_model(int(description["seed"]))
-    load_parameters(model, tensors, path)
-    model = model.to(choose_device(device)).eval()
-    text = loaded_task.sample(model, prompt, num_tokens, temperature=temperature, seed=seed)
-    pieces = iter([text] if isinstance(text, str) else text)
-    yield prompt + next(pieces, "")  # print nothing until the prompt is accepted
-    yield from pieces
-
-
-def read_parameters(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Read the metadata and tensors of an exported file. Raises UsageError."""
-    from safetensors import SafetensorError
-    from safetensors.torch import load_file
-
-    from isles.ops.admin.export import read_description
-
-    description = read_description(path)
-    try:
-        return description, load_file(path)
-    except (SafetensorError, OSError) as error:
-        raise UsageError(f"{path} is not a readable safetensors file: {error}") from error
-
-
-def load_parameters(model: nn.Module, tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Load tensors by name. Frozen parameters may be absent, since the seed determines them.
-
-    Raises UsageError if the tensors do not match the model.
-    """
-    from isles.workers.tensors.names import renamer
-
-    rename = renamer(model, tensors)
-    keys = {rename(key): key for key in model.state_dict()}
-    state = {keys.get(name, name): values for name, values in tensors.items()}
-    try:
-        missing, unexpected = model.load_state_dict(state, strict=False)
-    except RuntimeError as error:
-        raise UsageError(f"{path} does not match the model: {' '.join(str(error).split())[:300]}") from error
-    names = {name for name, one in model.named_parameters() if one.requires_grad and one.numel()}
-    lacking = sorted(names & set(missing))
-    if lacking or unexpected:
-        which = f"lacks {lacking[0]!r}" if lacking else f"has the unexpected tensor {unexpected[0]!r}"
-        raise UsageError(f"{path} does not match the model: it {which}")

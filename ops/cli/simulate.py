@@ -158,9 +158,9 @@ def _trace(options: Options) -> int:
 
     assert options.seed is not None
     with without(options.without) if options.without else nullcontext():
-        world = Simulator(options.seed, note=click.echo)
-        click.echo(str(world.scenario))
-        report = world.run()
+        simulator = Simulator(options.seed, note=click.echo)
+        click.echo(str(simulator.scenario))
+        report = simulator.run()
     _print_report(report, options)
     return int(bool(report.fault))
 

@@ -10,7 +10,7 @@ from isles.ops.monitor.view import History, RegionView, RunView, Series, Timelin
 
 
 def state_document(view: RunView) -> dict[str, Any]:
-    """Return the current figures. The history and the timeline change less often and have their own documents."""
+    """Return the current metrics. The history and the timeline change less often and have their own documents."""
     return {
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},

@@ -142,7 +142,7 @@ class TimelineEvent:
 
 @dataclass(frozen=True)
 class RunView:
-    """Everything known about a run at one moment. While the broker is unreachable, the last figures are kept."""
+    """Everything known about a run at one moment. While the broker is unreachable, the last values are kept."""
 
     place: str
     """The broker address or run folder, for messages."""
@@ -156,7 +156,7 @@ class RunView:
     store: str = ""
     """Random store ID. If it changes, this is another run, and event sequence numbers start again."""
     unix: float = 0.0
-    """Time of the figures. For a stopped run, its last activity."""
+    """Time of the values. For a stopped run, its last activity."""
     started_unix: float | None = None
     progress: float = 0.0
     eta_seconds: float | None = None

@@ -131,7 +131,7 @@ class EndingChecker:
                 self._joined.update(one.incarnation for one in self._index.learners())
 
     def _on_state(self, state: RunState) -> None:
-        assert (state.budget, state.is_finished) == (self._budget, self._is_spent), "a client is told a wrong budget"
+        assert (state.budget, state.is_finished) == (self._budget, self._is_spent), "a client received a wrong budget"
         if state.final_versions:
             heads = tuple(head.version for head in self._index.heads())
             assert state.final_versions == heads, "the final versions are not the newest"

@@ -170,7 +170,7 @@ class InvariantChecker:
         assert [info.version for info in found] == [self.num_versions[fragment] + 1], "versions are not contiguous"
         [head] = found
         assert head.recipe is not None
-        ids = [ingredient.id for ingredient in head.recipe.ingredients]
+        ids = [merged.id for merged in head.recipe.ingredients]
         assert not self.merged.intersection(ids), "a contribution is merged twice"
         assert not self.rejected.intersection(ids), "a rejected contribution is merged"
         assert self.accepted.issuperset(ids), "a contribution is merged that was not accepted"
@@ -199,9 +199,9 @@ class InvariantChecker:
         self._current[role, name] = incarnation
 
     @staticmethod
-    def check_bases(before: Iterable[int | None], books: Iterable[FragmentSyncState]) -> None:
+    def check_bases(before: Iterable[int | None], fragments: Iterable[FragmentSyncState]) -> None:
         """Check that no fragment of a learner has a base version older than in `before`."""
-        for base, now in zip(before, books, strict=True):
+        for base, now in zip(before, fragments, strict=True):
             assert base is None or (now.base is not None and now.base >= base), "a learner goes to an older version"
 
     def check_fenced(self, role: str, name: str, incarnation: str) -> None:
@@ -223,9 +223,9 @@ class InvariantChecker:
         assert head.recipe is not None
         need = ("update", head.fragment, head.version)
         self._needs[head.update.digest].add(need)
-        for ingredient in head.recipe.ingredients:
-            self._needs[ingredient.digest].add(need)
-            self._pending.pop(ingredient.id, None)
+        for merged in head.recipe.ingredients:
+            self._needs[merged.digest].add(need)
+            self._pending.pop(merged.id, None)
 
     def _pending_with(self, digest: str) -> list[ContributionId]:
         """Return the pending contributions with this payload. Equal deltas share a digest."""

@@ -95,7 +95,7 @@ class ExactMergeBackend:
             return Screening(f"{contribution.id}: {error}", "payload")
         return Screening(POISON, "payload") if is_poisoned else Screening()
 
-    def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Sum:
+    def start_merge(self, record: MergeRecord, sync: SyncSettings) -> Sum:
         return Sum()
 
     def start_peaks(self) -> NoReturn:

@@ -50,20 +50,20 @@ def _without_the_fence(patch: Patch) -> None:
 
 
 def _comparing_numbers_at_restart(patch: Patch) -> None:
-    def compare(books: Any, row: Any) -> str:
-        if books.base is None:
+    def compare(fragment: Any, row: Any) -> str:
+        if fragment.base is None:
             return "start over"
         number = None if row is None else row.id.number
-        if books.open is not None and number == books.open.id.number:
+        if fragment.open is not None and number == fragment.open.id.number:
             return "go on"
-        return "drop open" if number == (None if books.last is None else books.last.number) else "start over"
+        return "drop open" if number == (None if fragment.last is None else fragment.last.number) else "start over"
 
     patch(state_machine, "compare_at_restart", compare)
 
 
 def _without_comparing_ids_at_restart(patch: Patch) -> None:
-    def compare(books: Any, row: Any) -> str:
-        return "start over" if books.base is None else "go on"
+    def compare(fragment: Any, row: Any) -> str:
+        return "start over" if fragment.base is None else "go on"
 
     patch(state_machine, "compare_at_restart", compare)
 
@@ -107,10 +107,10 @@ def _waiting_for_more_learners_than_live(patch: Patch) -> None:
 def _superseding_an_open_contribution(patch: Patch) -> None:
     original = SyncStateMachine._is_able
 
-    def is_able(self: SyncStateMachine, books: Any) -> bool:
-        open_one, books.open = books.open, None
-        able = original(self, books)
-        books.open = open_one
+    def is_able(self: SyncStateMachine, fragment: Any) -> bool:
+        open_one, fragment.open = fragment.open, None
+        able = original(self, fragment)
+        fragment.open = open_one
         return able
 
     patch(SyncStateMachine, "_is_able", is_able)

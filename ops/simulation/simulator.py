@@ -551,7 +551,7 @@ class Simulator:
         if self.timeline.now >= timers.heartbeat_at:
             timers.heartbeat_at = self.timeline.now + HEARTBEAT_SECONDS
             actor.heartbeat(now)
-        bases = [books.base for books in actor.session.fragments]
+        bases = [state.base for state in actor.session.fragments]
         if actor.session.is_draining:
             actor.boundary(now)
         else:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class GpuPlan:
-    """One worker's choice. Without room for any, only `text` and `gpu_bytes` are set.
+    """One worker's choice. If none fits, only `text` and `gpu_bytes` are set.
 
     Attributes:
         text: The choice, or why nothing fits and what would.

@@ -65,17 +65,17 @@ class _Fragment:
 
     def _merge(self, payload: bytes, blob: BlobRef, count: int) -> bytes:
         sync, ids = self._sync, [ContributionId(f"site-{number}", 0, "ab" * 8, 1) for number in range(count)]
-        ingredients = tuple(
+        inputs = tuple(
             MergeInput(id=one, digest=digest_of(payload), base_version=0, tokens=1, steps=1, weight=1.0) for one in ids
         )
-        recipe = MergeRecord(
-            ingredients=ingredients,
+        record = MergeRecord(
+            ingredients=inputs,
             fraction=1.0,
             merge_rule=sync.merge_rule,
             settings_digest=sync.digest,
             features=(FIXED_ORDER_SUMS,),
         )
-        merge = self._backend.start_merge(recipe, sync)
+        merge = self._backend.start_merge(record, sync)
         for one in ids:
             offer = Contribution(id=one, base_version=0, blob=blob, codec=sync.codec_up, tokens=1, steps=1, seconds=1.0)
             screening = self._backend.screen(offer, payload)

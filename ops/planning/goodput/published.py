@@ -37,4 +37,4 @@ def published(outcome: Outcome) -> int | None:
 
 def differences(outcomes: Iterable[Outcome]) -> list[float]:
     """Return simulated minus published goodput, in percentage points, for outcomes with a published value."""
-    return [100 * one.goodput - figure for one in outcomes if (figure := published(one)) is not None]
+    return [100 * one.goodput - value for one in outcomes if (value := published(one)) is not None]

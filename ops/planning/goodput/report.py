@@ -61,9 +61,9 @@ def goodput_table(outcomes: Sequence[Outcome], *, is_compared: bool) -> Table:
 
 
 def _cell(outcome: Outcome, is_compared: bool) -> str:
-    figure = published(outcome) if is_compared else None
+    value = published(outcome) if is_compared else None
     ours = f"{100 * outcome.goodput:.1f}"
-    return ours if figure is None else f"{ours} [dim]| {figure}[/]"
+    return ours if value is None else f"{ours} [dim]| {value}[/]"
 
 
 def comparison_text(outcomes: Sequence[Outcome]) -> str:

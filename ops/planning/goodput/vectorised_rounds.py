@@ -133,8 +133,8 @@ class SegmentStates:
             return taken, arrivals
         first = np.where(arrivals >= self.free[:, None], arrivals, np.inf).min(axis=1)
         first = np.where(np.isfinite(first), first, self.free)
-        heard = np.broadcast_to((first + self.scenario.message_seconds)[:, None], taken.shape)
-        requested = np.maximum(self.learners.boundary_after(heard), self.ready)
+        received = np.broadcast_to((first + self.scenario.message_seconds)[:, None], taken.shape)
+        requested = np.maximum(self.learners.boundary_after(received), self.ready)
         is_sooner = ~np.isfinite(self.pending) & (requested < taken)
         taken = np.where(is_sooner, requested, taken)
         return taken, np.where(is_sooner, self._arrival(taken), arrivals)

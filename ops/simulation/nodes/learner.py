@@ -55,7 +55,7 @@ UNAWARE_STEPS = 4
 class Checkpoint:
     """A consistent snapshot of a learner at a step boundary."""
 
-    books: tuple[FragmentSyncState, ...]
+    fragments: tuple[FragmentSyncState, ...]
     cursor: dict[int, int]
     num_steps: int
     accounts: dict[int, PendingDelta[Pair]]
@@ -94,7 +94,7 @@ class LearnerActor:
             self.learner,
             self.incarnation,
             is_automatic=self.is_automatic,
-            restored=None if kept is None else kept.books,
+            restored=None if kept is None else kept.fragments,
             cursor=None if kept is None else kept.cursor,
             num_steps=0 if kept is None else kept.num_steps,
         )
@@ -137,8 +137,8 @@ class LearnerActor:
 
     def ask_versions(self, now: float) -> None:
         """Request the latest version of every fragment, regardless of notifications."""
-        for books in self.session.fragments:
-            self._ask_version(books.fragment, now)
+        for state in self.session.fragments:
+            self._ask_version(state.fragment, now)
 
     def heartbeat(self, now: float) -> None:
         """Report liveness and progress to the broker."""

@@ -15,7 +15,7 @@ from isles.ops.audit.invariants import (
     StatusEntry,
     VersionEntry,
     check,
-    is_kept,
+    has_passed,
 )
 from isles.ops.chaos.report import render_findings
 from isles.proto.ids import ContributionId
@@ -54,12 +54,12 @@ def kept() -> Evidence:
 
 
 def verdicts(evidence: Evidence) -> dict[str, str]:
-    return {one.promise: one.verdict for one in check(evidence)}
+    return {one.key: one.verdict for one in check(evidence)}
 
 
 def broken(evidence: Evidence) -> list[str]:
     found = [one.text for one in check(evidence) if one.verdict == "broken"]
-    assert is_kept(check(evidence)) == (not found)
+    assert has_passed(check(evidence)) == (not found)
     return found
 
 
@@ -136,8 +136,8 @@ def test_what_cannot_be_read_is_unknown_and_not_broken() -> None:
         versions=kept().versions,
         missing={"the broker's log": "no log", "the version history": "no numpy", "rows": "running"},
     )
-    found = {one.promise: one for one in check(blind)}
-    assert is_kept(found.values())
+    found = {one.key: one for one in check(blind)}
+    assert has_passed(found.values())
     assert found["rounds that were announced exist"].text == "no log"
     assert found["the tape replays bit by bit"].text == "no numpy"
     assert found["rows agree with recipes"].verdict == "unknown"
@@ -178,7 +178,7 @@ def test_of_a_run_that_goes_on_what_was_settled_after_its_log_was_read_is_not_lo
     for newest in (later, again):
         evidence = replace(kept(), rows=(StatusEntry(newest, "pending"),), is_going_on=True)
         assert broken(evidence) == []
-        (told,) = [one for one in check(evidence) if "every accepted" in one.promise]
+        (told,) = [one for one in check(evidence) if "every accepted" in one.key]
         assert told.text.endswith("3 merged, 1 rejected, 0 pending, 1 settled since the log was read")
         assert any("accepted and then lost" in text for text in broken(replace(evidence, is_going_on=False)))
     older = replace(kept(), rows=(StatusEntry(THIRD, "rejected"),), is_going_on=True)
@@ -211,7 +211,7 @@ def test_a_blob_that_was_damaged_on_purpose_explains_a_tape_that_ends_there() ->
     assert broken(evidence) == [f"fragment 0: {text}"]
     explained = replace(evidence, damaged_on_purpose=("0123456789ab" + "0" * 52,))
     assert broken(explained) == []
-    (told,) = [one.text for one in check(explained) if "tape" in one.promise]
+    (told,) = [one.text for one in check(explained) if "replays" in one.key]
     assert told == "1 versions recomputed; fragment 0 only up to 1, as blob 0123456789ab was damaged on purpose"
 
 
@@ -219,7 +219,7 @@ def test_a_running_broker_that_lets_go_of_versions_before_they_are_reached_break
     text = "the run moves on faster than this machine recomputes"
     evidence = replace(kept(), replayed=(ReplayOutcome(0, 3, 2, text, is_outrun=True), ReplayOutcome(1, 1, 4)))
     assert broken(evidence) == []
-    (told,) = [one.text for one in check(evidence) if "tape" in one.promise]
+    (told,) = [one.text for one in check(evidence) if "replays" in one.key]
     assert told == f"4 versions recomputed; fragment 0 only up to 2: {text}"
 
 
@@ -239,7 +239,7 @@ LOST = ContributionId("us-0", 0, "aaaaaaaa", 9)
 
 def test_what_a_relay_handed_over_is_at_the_broker() -> None:
     assert len(verdicts(relayed())) == 11
-    (found,) = [one for one in check(relayed()) if "relays" in one.promise]
+    (found,) = [one for one in check(relayed()) if "relays" in one.key]
     assert (found.verdict, found.text) == ("holds", "1 by relay-us; 1 did not get there by a relay")
     later = ContributionId("us-0", 0, "cccccccc", 1)
     assert broken(relayed(RelayEntry("relay-us", later, "accepted"))) == [], "a row has room for one incarnation"

@@ -29,7 +29,7 @@ def line(num_versions: int, fragment: int = 0) -> Iterator[VersionEntry]:
 
 def test_versions_are_read_one_after_the_other_and_fragment_by_fragment() -> None:
     evidence = Evidence(versions={fragment: line(2000, fragment) for fragment in range(2)}, commits=((1, 1200, 3),))
-    found = {one.promise: one for one in check(evidence)}
+    found = {one.key: one for one in check(evidence)}
     assert {one.verdict for one in found.values()} == {"holds", "unknown"}
     assert found["versions are contiguous"].text == "4000 versions of 2 fragments, none missing"
     assert found["no contribution is in two recipes"].text == "32000 contributions, each in one"

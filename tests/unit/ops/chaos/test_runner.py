@@ -96,7 +96,7 @@ def test_each_fault_is_told_when_it_happens_and_shown_while_it_lasts(world: Worl
         {"at": 1.0, "kind": "freeze", "process": "us-0", "seconds": 2.0},
         {"at": 2.0, "kind": "corrupt"},
         {"at": 4.0, "kind": "kill"},
-        tell=lambda text: told.append((world.clock.now(), text.partition(". Pass --run-dir")[0])),
+        on_message=lambda text: told.append((world.clock.now(), text.partition(". Pass --run-dir")[0])),
     )
     shown = {}
 

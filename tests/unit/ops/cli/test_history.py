@@ -18,20 +18,12 @@ from isles.brokers.core.ledger import REJECTED_COUNTER, RUN_RECORD
 from isles.brokers.store.index import CommitStats, StoredLearner, StoredRow
 from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import read_record
-from isles.ops.cli.history import (
-    NAMES_SHOWN,
-    as_json,
-    clip_lines,
-    describe,
-    newest,
-    participants_text,
-    rejection_lines,
-    render,
-)
 from isles.ops.cli.replay import exit_code, format_result
 from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.history import as_json, describe, newest
 from isles.ops.monitor.history_reader import StoreHistoryReader, check_index, index_snapshot, open_history, store_of
 from isles.ops.monitor.rejections import find_rejections
+from isles.ops.terminal.history import NAMES_SHOWN, clip_lines, participants_text, rejection_lines, render
 from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
+from isles.ops.admin.sampling import load_parameters
 from isles.ops.cli import main, sample
-from isles.ops.cli.sample import load_parameters
 from isles.proto.errors import UsageError
 
 FILE = Path("model.safetensors")

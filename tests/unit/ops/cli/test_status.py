@@ -11,9 +11,9 @@ import pytest
 from rich.console import Console
 
 from isles.ops.cli import main
-from isles.ops.cli.status import as_json
 from isles.ops.dashboard.exporter import render as render_metrics
 from isles.ops.monitor.client import running_broker
+from isles.ops.monitor.status_json import as_json
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.status import render, render_screen

@@ -11,12 +11,14 @@ from rich.console import Console
 from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.index import CommitStats
 from isles.brokers.store.store import Store
-from isles.ops.cli import history, main
+from isles.ops.cli import main
 from isles.ops.dashboard import exporter
 from isles.ops.dashboard.documents import state_document
 from isles.ops.monitor.health import automatic_cycle_seconds
+from isles.ops.monitor.history import describe
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view_builder import ViewBuilder
+from isles.ops.terminal.history import sync_lines
 from isles.ops.terminal.status import render_line, render_screen
 from isles.proto.automatic import AUTO_GRACE, FIXED_BY
 from isles.proto.ids import ContributionId
@@ -101,13 +103,13 @@ def test_the_history_has_the_choices_of_each_version(store, capsys):
     [(None, [None, None, None, []]), (FIXED, [9, "", 0.3, []]), (EARLY, [6, "cap", 0.0, list(FIXED_BY)])],
 )
 def test_a_version_has_the_settings_only_where_nothing_was_chosen(recipe, values):
-    found = history.describe(RECORD, version(1, recipe))
+    found = describe(RECORD, version(1, recipe))
     assert [found[key] for key in ("interval_steps", "interval_limit", "momentum", "automatic")] == values
 
 
 def test_strings_from_the_outer_stay_text(view):
     names = {"merge_rule": "[/b]\x1b[2J", "interval_limit": "[red]new"}
-    [line] = history.sync_lines([history.describe(RECORD, version(1, LATE)) | names])
+    [line] = sync_lines([describe(RECORD, version(1, LATE)) | names])
     for text in (line, screen(replace(view, sync=view.sync.changed(**names)))):
         assert r"[/b]\x1b[2J" in text
         assert "[red]new" in text

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from isles.ops.cli.status import as_json
 from isles.ops.launcher.live import View, progress_line
 from isles.ops.launcher.live import render as render_view
+from isles.ops.monitor.status_json import as_json
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.status import render

@@ -1,0 +1,32 @@
+"""Load a fault plan from a TOML file."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+from typing import Final
+
+from isles.ops.chaos.plan import Plan, validate
+from isles.proto.config.loader import TOML_ERRORS
+from isles.proto.errors import ConfigError, UsageError
+
+PLAN_BYTES_MAX: Final = 16 << 20
+"""Larger than the largest valid plan."""
+
+
+def read_file(path: Path) -> Plan:
+    """Load a plan file. Raises ConfigError if it is invalid and UsageError if it is unreadable."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(PLAN_BYTES_MAX + 1)
+    except OSError as error:
+        raise UsageError(
+            f"the plan {path} cannot be read ({error.strerror or error}): name a TOML file, or random"
+        ) from error
+    if len(data) > PLAN_BYTES_MAX:
+        raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
+    try:
+        tree = tomllib.loads(data.decode("utf-8-sig"))
+    except TOML_ERRORS as error:
+        raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
+    return validate(tree, str(path))

@@ -1,0 +1,68 @@
+"""Create a run whose initial parameters are existing weights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from isles.ops.admin.export import read_description
+from isles.ops.admin.reconfigure import read_record
+from isles.ops.launcher.prepare import derived_keys
+from isles.ops.launcher.run_config import bind_to_folder
+from isles.ops.launcher.temporary_broker import temporary_broker
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.run_dir import RunFolder, State, atomic_write
+from isles.ops.settings import section_models
+from isles.proto.config.loader import Config, Override, RunSettings, resolve
+from isles.proto.errors import UsageError
+from isles.workers.tasks.base import BUILT_IN
+from isles.workers.tasks.sharing import ALWAYS_RECORDED
+
+if TYPE_CHECKING:
+    from isles.proto.manifest import Manifest
+
+
+def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> Manifest:
+    """Create a run in a folder, ready for `isles up`. Raises UsageError if the folder has one."""
+    with RunFolder(run_dir) as folder:
+        if read_record(folder.store) is not None:
+            raise UsageError(
+                f"{run_dir} has a run already. Resume it with `isles up --run-dir {run_dir}`, or use another folder."
+            )
+        with temporary_broker(folder, timeout) as endpoint:
+            manifest = init_broker(endpoint, config, weights, timeout)
+        state = State()
+        bound = bind_to_folder(folder, state, config, has_port=has_port)
+        folder.write_state(state)
+        atomic_write(folder.config, bound.to_toml(derived_keys(bound)))
+    return manifest
+
+
+def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path, timeout: float) -> Manifest:
+    """Create a run on a broker that has none."""
+    from isles.workers.training.initial_weights import start_run
+
+    connection = endpoint.connect("init")
+    try:
+        return start_run(config, weights, connection, address=endpoint.address, timeout_seconds=timeout)
+    finally:
+        connection.close()
+
+
+def with_settings_of(weights: Path, requested: Config) -> Config:
+    """Fill in unset gpt task settings from the metadata of a weights file written by isles."""
+    try:
+        description = read_description(weights)
+    except UsageError:
+        return requested
+    needed = description["task_settings"]
+    if requested.section("run", RunSettings).task != BUILT_IN or description["task"] != BUILT_IN:
+        return requested
+    if not isinstance(needed, dict):
+        return requested
+    earlier = [
+        Override(f"task.{name}", value, str(weights), is_text=False)
+        for name, value in needed.items()
+        if name in ALWAYS_RECORDED
+    ]
+    return resolve(section_models(), earlier=earlier, flags=requested.stated.values())
