@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from isles.ops.audit.invariants import Finding
 from isles.ops.chaos.compose import Project, normalize_logs
-from isles.ops.chaos.metrics import ChaosMetrics, measure
+from isles.ops.chaos.metrics import ChaosMetrics, FaultRecord, measure
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.report import as_json, audit_run
 from isles.ops.chaos.runner import Runner
@@ -36,7 +36,7 @@ PlanReader = Callable[[TargetList], Plan]
 class ChaosResult(NamedTuple):
     report: dict[str, Any]
     """The whole result as JSON values."""
-    faults: Sequence[Any]
+    faults: Sequence[FaultRecord]
     measures: ChaosMetrics
     findings: Sequence[Finding]
 

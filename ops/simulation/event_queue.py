@@ -61,7 +61,7 @@ class Timeline:
         """Append a message delivery to the trace."""
         self._entries += (self.now, receiver, sender, message.tag, message.request)
         if self._note is not None:
-            self._note(f"{self.now:9.4f} {receiver} hears {sender}: {_summarize(message)}")
+            self._note(f"{self.now:9.4f} {receiver} receives from {sender}: {_summarize(message)}")
 
     def trace_log(self, name: str, event: str, fields: Mapping[str, Any]) -> None:
         """Show a log event alongside the trace, without including it in the digest."""

@@ -79,7 +79,7 @@ class Scenario:
         specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
         manifest = Manifest.build(specs, {}, sync.num_fragments)
         record = RunRecord(
-            run="world",
+            run="trial",
             seed=seed,
             sync=sync,
             budget=Budget(tokens=1 << 40),

@@ -720,7 +720,7 @@ class Simulator:
 
     def _heal(self) -> None:
         """Start the fault-free phase: clear all faults and end the zombies."""
-        self.timeline.trace("CALM")
+        self.timeline.trace("faults end")
         self._is_fault_free = True
         self.network.heal()
         self.machine.heal()

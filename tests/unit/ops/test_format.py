@@ -50,7 +50,7 @@ def test_bytes_have_decimal_units(value: float, text: str) -> None:
 @pytest.mark.parametrize(
     ("value", "text"), [(0, "0.0 %"), (0.5, "50.0 %"), (0.9996, "99.9 %"), (0.99999, "99.9 %"), (1.0, "100 %")]
 )
-def test_only_all_is_a_hundred_percent(value: float, text: str) -> None:
+def test_only_completion_shows_as_100_percent(value: float, text: str) -> None:
     assert percent(value) == text
 
 
@@ -70,7 +70,7 @@ def test_a_duration_has_two_units_at_most(value: float, text: str) -> None:
     assert seconds_text(value) == text
 
 
-def test_one_thing_is_not_many() -> None:
+def test_counted_uses_singular_and_plural() -> None:
     texts = [counted(number, "round") for number in (0, 1, 2, 12_345)]
     assert texts == ["0 rounds", "1 round", "2 rounds", "12,345 rounds"]
 
@@ -79,20 +79,20 @@ def test_a_rate_has_three_digits_or_is_whole() -> None:
     assert (rate(0), rate(1.2345), rate(99.94), rate(12_345.6)) == ("0", "1.23", "99.9", "12,346")
 
 
-def test_a_line_of_bars_goes_from_the_highest_to_the_lowest() -> None:
+def test_sparkline_spans_the_value_range() -> None:
     assert sparkline([5.0, 1.0], 10) == BARS[-1] + BARS[0]
     assert sparkline([], 10) == ""
     assert sparkline([2.0, 2.0], 10) == BARS[0] * 2
 
 
 @given(st.lists(st.floats(0, 100), min_size=1, max_size=300), st.integers(1, 40))
-def test_a_line_of_bars_is_as_wide_as_asked_or_as_there_are_values(values: list[float], width: int) -> None:
+def test_sparkline_width(values: list[float], width: int) -> None:
     line = sparkline(values, width)
     assert len(line) == min(width, len(values))
     assert set(line) <= set(BARS)
 
 
-def test_a_reader_who_left_does_not_end_what_is_printed_for_him() -> None:
+def test_broken_pipe_does_not_exit_the_process() -> None:
     program = (
         "import sys; from isles.ops.format import make_console; console = make_console(); "
         "[console.print('line') for _ in range(3)]; sys.stderr.write('went on')"

@@ -44,15 +44,15 @@ def test_a_folder_is_free_again_after_its_process(tmp_path: Path) -> None:
         assert folder.logs.is_dir()
 
 
-@pytest.mark.parametrize("error", [UsageError("mend it"), KeyboardInterrupt(), None])
-def test_a_run_that_is_not_begun_leaves_nothing(tmp_path: Path, error: BaseException | None) -> None:
+@pytest.mark.parametrize("error", [UsageError("fix it"), KeyboardInterrupt(), None])
+def test_unstarted_run_leaves_no_folder(tmp_path: Path, error: BaseException | None) -> None:
     with contextlib.suppress(UsageError, KeyboardInterrupt), RunFolder(tmp_path / "runs" / "mine"):
         if error is not None:
             raise error
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_run_that_is_not_begun_leaves_what_others_put_there(tmp_path: Path) -> None:
+def test_unstarted_run_keeps_foreign_files(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     with RunFolder(tmp_path) as folder:
         (folder.workers / "precious").write_text("")
@@ -60,10 +60,10 @@ def test_a_run_that_is_not_begun_leaves_what_others_put_there(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("kept", ["config.toml", "state.json"])
-def test_a_run_that_was_begun_stays_whatever_ends_it(tmp_path: Path, kept: str) -> None:
+def test_started_run_keeps_its_folder_on_any_exit(tmp_path: Path, kept: str) -> None:
     with contextlib.suppress(UsageError), RunFolder(tmp_path / "run") as folder:
         (folder.path / kept).write_text("")
-        raise UsageError("mend it")
+        raise UsageError("fix it")
     assert sorted(path.name for path in folder.path.iterdir()) == sorted(["lock", "logs", "workers", kept])
 
 
@@ -71,21 +71,21 @@ def test_a_folder_that_never_was_used_is_not_locked(tmp_path: Path) -> None:
     assert not RunFolder(tmp_path / "none").is_locked()
 
 
-def test_a_folder_that_cannot_be_made_is_a_mistake_of_the_person(tmp_path: Path) -> None:
+def test_uncreatable_folder_is_a_usage_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="cannot be written"):
         RunFolder(tmp_path / "file" / "run").__enter__()
 
 
 @pytest.mark.parametrize("name", ["summary.json", "model.safetensors", "letter.txt"])
-def test_a_folder_of_somebody_elses_is_left_as_it_is(tmp_path: Path, name: str) -> None:
+def test_foreign_folder_is_left_unchanged(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("precious")
     with pytest.raises(UsageError, match="is not a run folder and is not empty"):
         RunFolder(tmp_path).__enter__()
     assert [path.name for path in tmp_path.iterdir()] == [name]
 
 
-def test_too_little_room_is_told_with_both_figures_and_what_to_set(tmp_path: Path) -> None:
+def test_low_disk_error_has_both_sizes_and_the_setting(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path)
     folder.check_disk_space(0)
     with pytest.raises(UsageError, match=r"has .* free, .* below 1000000 TB.*--set broker.disk_free_bytes_min"):
@@ -107,7 +107,7 @@ def test_a_file_that_the_disk_refuses_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["{", '{"unknown": 1}', "[]", '"text"'])
-def test_a_damaged_state_is_named_with_what_to_do(tmp_path: Path, text: str) -> None:
+def test_damaged_state_error_names_the_remedy(tmp_path: Path, text: str) -> None:
     (tmp_path / "state.json").write_text(text)
     with pytest.raises(UsageError, match="is damaged"):
         RunFolder(tmp_path).read_state()
@@ -122,7 +122,7 @@ def test_a_summary_that_cannot_be_read_counts_as_none(tmp_path: Path) -> None:
     assert folder.read_summary() == {"status": "finished"}
 
 
-def test_the_last_words_of_a_process_are_its_last_line_without_the_prefix(tmp_path: Path) -> None:
+def test_last_output_is_the_last_line_without_the_prefix(tmp_path: Path) -> None:
     with RunFolder(tmp_path) as folder:
         assert folder.last_output("outer") == ""
         folder.errors("outer").write_text("x" * 10_000 + "\nisles: the disk is full\n\n")

@@ -35,7 +35,7 @@ RECORD = RunRecord(
 
 
 def ask(**settings: Any) -> Config:
-    """What somebody asks for on the command line; dots are double underscores."""
+    """Build the settings of a command line. Double underscores stand for dots."""
     flags = [Override(key.replace("__", "."), str(value), f"the flag --{key}") for key, value in settings.items()]
     return resolve(MODELS, flags=flags)
 
@@ -58,10 +58,10 @@ def store(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
-# -------------------------------------------------------------------------------------------------- what is asked for
+# -------------------------------------------------------------------------------------------------- requested changes
 
 
-def test_what_is_not_asked_for_stays_as_the_record_has_it() -> None:
+def test_unrequested_settings_keep_their_stored_values() -> None:
     config = settings_after(ask())
     assert config.section("sync", SyncSettings) == RECORD.sync
     assert config.section("run", RunSettings).budget == RECORD.budget
@@ -71,7 +71,7 @@ def test_single_settings_are_replaced_and_the_others_stay() -> None:
     assert sync_after(ask(sync__codec_up="int8")) == RECORD.sync.model_copy(update={"codec_up": "int8"})
 
 
-def test_another_preset_brings_its_settings_but_no_other_number_of_fragments() -> None:
+def test_new_preset_applies_except_for_the_fragment_count() -> None:
     wanted = SyncSettings(preset="diloco", num_fragments=2, interval_steps=9)
     assert sync_after(ask(sync__preset="diloco", sync__interval_steps=9)) == wanted
 
@@ -85,7 +85,7 @@ def test_another_number_of_fragments_is_refused() -> None:
         record_overrides(RECORD, ask(sync__num_fragments=3))
 
 
-def test_the_same_number_of_fragments_may_be_said_again() -> None:
+def test_unchanged_fragment_count_is_accepted() -> None:
     assert sync_after(ask(sync__num_fragments=2)) == RECORD.sync
 
 
@@ -110,7 +110,7 @@ def test_another_budget_is_refused(settings: Mapping[str, Any], part: str) -> No
 # --------------------------------------------------------------------------------------------------------- the record
 
 
-def test_other_settings_begin_a_settings_epoch_and_the_old_ones_are_kept() -> None:
+def test_changed_settings_start_an_epoch_and_keep_the_old_ones() -> None:
     new = SyncSettings(interval_steps=9, num_fragments=2)
     record = changed(RECORD, new, RECORD.budget)
     assert (record.sync, record.past_sync) == (new, (RECORD.sync,))
@@ -118,7 +118,7 @@ def test_other_settings_begin_a_settings_epoch_and_the_old_ones_are_kept() -> No
     assert record.settings_epoch_of(new.digest) == 1
 
 
-def test_settings_that_come_back_are_the_newest_epoch_of_theirs() -> None:
+def test_restored_settings_resolve_to_their_newest_epoch() -> None:
     new = SyncSettings(interval_steps=9, num_fragments=2)
     record = changed(changed(RECORD, new, RECORD.budget), RECORD.sync, RECORD.budget)
     assert record.settings_epoch_of(RECORD.sync.digest) == 2
@@ -141,7 +141,7 @@ def test_a_record_never_gets_another_number_of_fragments() -> None:
         changed(RECORD, SyncSettings(num_fragments=3), RECORD.budget)
 
 
-def test_changes_are_told_with_what_was_and_what_is() -> None:
+def test_changes_show_old_and_new_values() -> None:
     new = changed(RECORD, SyncSettings(interval_steps=9, num_fragments=2, codec_up="int8"), Budget(rounds=32))
     found = differences(RECORD, new)
     assert format_changes(found) == "sync.interval_steps 6 -> 9, sync.codec_up step1.5 -> int8, run.rounds 16 -> 32"
@@ -157,7 +157,7 @@ def test_the_record_in_the_store_is_replaced(store: Path) -> None:
     assert read_record(store) == new
 
 
-def test_a_store_that_is_not_there_yet_is_not_made(tmp_path: Path) -> None:
+def test_missing_store_is_not_created(tmp_path: Path) -> None:
     assert read_record(tmp_path / "none") is None
     assert read_record(tmp_path) is None
     assert list(tmp_path.iterdir()) == []
@@ -172,7 +172,7 @@ def test_a_running_brokers_store_is_not_touched(store: Path) -> None:
         opened.close()
 
 
-def test_a_damaged_record_is_one_sentence(store: Path) -> None:
+def test_damaged_record_gives_a_clear_error(store: Path) -> None:
     opened = Store.open(store)
     with opened.index.transaction():
         opened.index.put_value(RUN_RECORD, b"{")

@@ -30,7 +30,7 @@ def folder(tmp_path: Path) -> RunFolder:
     return RunFolder(tmp_path)
 
 
-def say(folder: RunFolder, process: str, *lines: Mapping[str, Any]) -> None:
+def write_log(folder: RunFolder, process: str, *lines: Mapping[str, Any]) -> None:
     with folder.log(process).open("a", encoding="utf-8") as file:
         file.writelines(json.dumps(line) + "\n" for line in lines)
 
@@ -38,7 +38,7 @@ def say(folder: RunFolder, process: str, *lines: Mapping[str, Any]) -> None:
 def test_a_log_is_read_as_it_grows_and_only_in_whole_lines(folder: RunFolder) -> None:
     reader = LogReader(folder.log("broker"))
     assert reader.read() == []
-    say(folder, "broker", {"event": "a"})
+    write_log(folder, "broker", {"event": "a"})
     with folder.log("broker").open("a", encoding="utf-8") as file:
         file.write('{"event": "b"')
         file.flush()
@@ -48,14 +48,14 @@ def test_a_log_is_read_as_it_grows_and_only_in_whole_lines(folder: RunFolder) ->
     assert reader.read() == []
 
 
-def test_last_words_that_were_cut_short_are_left_out() -> None:
+def test_truncated_last_line_is_skipped() -> None:
     assert parse(b'{"event": "round.comm') is None
     assert parse(b"Killed") is None
     assert parse(b"[1]") is None
     assert parse(b'{"event": "a"}') == {"event": "a"}
 
 
-def test_a_line_behind_one_that_a_full_disk_cut_short_is_read() -> None:
+def test_line_after_a_truncated_one_is_read() -> None:
     found = parse(b'{"timestamp": "1", "event": "lost", "te{"timestamp": "2", "event": "kept"}')
     assert found == {"timestamp": "2", "event": "kept"}
     assert parse(b'{"timestamp": "1", "ev{"timestamp": "2", "even') is None
@@ -67,14 +67,14 @@ def test_the_time_of_a_line_is_read_or_zero() -> None:
 
 
 def test_logs_give_contributions_commits_starts_and_applied_versions(folder: RunFolder) -> None:
-    say(folder, "broker", ACCEPTED, {"event": "round.committed", "fragment": 1, "version": 3, "epoch": 2})
+    write_log(folder, "broker", ACCEPTED, {"event": "round.committed", "fragment": 1, "version": 3, "epoch": 2})
     child = {"event": "child.started", "child": "us-0", "pid": 1}
-    say(folder, "up", {"event": "process.started"}, child, child, {"event": "run.finished"})
+    write_log(folder, "up", {"event": "process.started"}, child, child, {"event": "run.finished"})
     applied = {"event": "version.applied", "learner": "us-0", "fragment": 1, "version": 3}
     joined = {"event": "learner.joined", "learner": "us-0", "versions": {"0": 5, "1": 4}}
     progressed = {"event": "learner.progressed", "learner": "us-0", "versions": [5, 6]}
     began = {"event": "process.started"}
-    say(folder, "us-0", began, applied, joined, progressed, applied, began, progressed)
+    write_log(folder, "us-0", began, applied, joined, progressed, applied, began, progressed)
     found = logged(folder)
     assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
     assert found["commits"] == [(1, 3, 2)]
@@ -89,17 +89,21 @@ def test_logs_give_contributions_commits_starts_and_applied_versions(folder: Run
     assert found["missing"] == {}
 
 
-def test_lines_that_somebody_has_damaged_are_left_out(folder: RunFolder) -> None:
-    say(folder, "broker", ACCEPTED, {**ACCEPTED, "number": "seven"}, {"event": "contribution.accepted"})
-    say(folder, "broker", {"event": "round.committed"}, {"event": "round.committed", "fragment": [], "version": 1})
-    say(folder, "us-0", {"event": "learner.joined", "versions": {"a": 1}}, {"event": "version.applied"})
-    say(folder, "us-0", {"event": "learner.progressed", "versions": ["x"]}, {"event": "learner.joined", "versions": 3})
+def test_damaged_lines_are_skipped(folder: RunFolder) -> None:
+    write_log(folder, "broker", ACCEPTED, {**ACCEPTED, "number": "seven"}, {"event": "contribution.accepted"})
+    write_log(
+        folder, "broker", {"event": "round.committed"}, {"event": "round.committed", "fragment": [], "version": 1}
+    )
+    write_log(folder, "us-0", {"event": "learner.joined", "versions": {"a": 1}}, {"event": "version.applied"})
+    write_log(
+        folder, "us-0", {"event": "learner.progressed", "versions": ["x"]}, {"event": "learner.joined", "versions": 3}
+    )
     found = logged(folder)
     assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
     assert found["commits"] == found["held"] == []
 
 
-def test_lines_of_all_processes_in_one_file_are_told_apart() -> None:
+def test_combined_log_is_split_by_process() -> None:
     def joined(learner: str, *versions: int) -> dict[str, Any]:
         held = {str(fragment): version for fragment, version in enumerate(versions)}
         return {"event": "learner.joined", "process": "worker", "learner": learner, "versions": held}
@@ -118,15 +122,15 @@ def test_lines_of_all_processes_in_one_file_are_told_apart() -> None:
     assert "no lines of a broker" in logged_in([progressed])["missing"]["the broker's log"]
 
 
-def test_a_log_that_cannot_be_read_is_one_sentence_and_strange_lines_are_left_out(tmp_path: Path) -> None:
+def test_unreadable_log_is_an_error_and_foreign_lines_are_skipped(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"the log .*nothing cannot be read"):
         read_lines(tmp_path / "nothing")
     (tmp_path / "log").write_text('Traceback\n{"event": "a"}\n[1]\n', encoding="utf-8")
     assert read_lines(tmp_path / "log") == [{"event": "a"}]
 
 
-def test_what_logs_do_not_say_is_named(folder: RunFolder) -> None:
-    say(folder, "us-0", {"event": "process.started"})
+def test_missing_evidence_is_named(folder: RunFolder) -> None:
+    write_log(folder, "us-0", {"event": "process.started"})
     found = logged(folder)
     assert found["accepted"] is found["commits"] is found["starts"] is None
     assert found["held"] == []
@@ -134,11 +138,11 @@ def test_what_logs_do_not_say_is_named(folder: RunFolder) -> None:
 
 
 def test_lines_of_all_processes_get_their_times(folder: RunFolder) -> None:
-    say(folder, "us-0", {"event": "a", "timestamp": "1970-01-01T00:00:05Z"})
+    write_log(folder, "us-0", {"event": "a", "timestamp": "1970-01-01T00:00:05Z"})
     assert read_logs(folder) == {"us-0": [{"event": "a", "timestamp": "1970-01-01T00:00:05Z", "unix": 5.0}]}
 
 
-def test_damage_that_an_earlier_report_tells_of_is_remembered(folder: RunFolder) -> None:
+def test_injected_damage_is_read_from_an_earlier_report(folder: RunFolder) -> None:
     assert damaged_before(folder) == []
     (folder.path / "chaos.json").write_text('{"damaged_on_purpose": ["' + "a" * 64 + '"]}', encoding="utf-8")
     assert damaged_before(folder) == ["a" * 64]
@@ -146,12 +150,10 @@ def test_damage_that_an_earlier_report_tells_of_is_remembered(folder: RunFolder)
     assert damaged_before(folder) == []
 
 
-def test_restarts_are_read_before_the_log_that_tells_of_them_first(
-    folder: RunFolder, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that happens in between is then logged and not yet counted, never the other way round."""
+def test_restart_counts_are_read_before_the_log(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restart between the two reads is then logged but not yet counted, which the audit accepts."""
     child = {"event": "child.started", "child": "us-0", "pid": 1}
-    say(folder, "up", {"event": "process.started"}, child)
+    write_log(folder, "up", {"event": "process.started"}, child)
     read = LogReader.read
 
     def read_late(reader: LogReader) -> list[Any]:
@@ -165,18 +167,18 @@ def test_restarts_are_read_before_the_log_that_tells_of_them_first(
 
 
 @pytest.mark.parametrize(("kind", "is_outrun"), [("differs", False), ("unreadable", False), ("outrun", True)])
-def test_a_tape_that_was_too_fast_is_told_from_one_that_is_wrong(kind: Any, is_outrun: bool) -> None:
+def test_pruned_history_is_distinguished_from_a_mismatch(kind: Any, is_outrun: bool) -> None:
     fact = _replayed(Replayed(1, 4, 6, Difference(7, kind, "why")))
     assert (fact.fragment, fact.first, fact.last, fact.difference) == (1, 5, 6, "why")
     assert fact.is_outrun is is_outrun
 
 
-def test_relays_say_what_they_took_and_handed_over_or_too_little(folder: RunFolder) -> None:
+def test_relay_logs_give_received_and_forwarded_contributions(folder: RunFolder) -> None:
     assert logged(folder)["relayed"] == ()
-    say(folder, "relay-us", {"event": "relay.started", "id": "relay-us"})
+    write_log(folder, "relay-us", {"event": "relay.started", "id": "relay-us"})
     found = logged(folder)
     assert (found["relayed"], "debug" in found["missing"]["relays"]) == (None, True)
     taken = {**ACCEPTED, "event": "contribution.kept", "id": "relay-us"}
-    say(folder, "relay-us", taken, {**taken, "event": "contribution.forwarded", "answer": "accepted"})
+    write_log(folder, "relay-us", taken, {**taken, "event": "contribution.forwarded", "answer": "accepted"})
     name = ContributionId("us-0", 1, "ab" * 8, 7)
     assert logged(folder)["relayed"] == (RelayEntry("relay-us", name), RelayEntry("relay-us", name, "accepted"))

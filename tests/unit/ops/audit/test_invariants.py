@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
+import re
 from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from rich.console import Console
 
 from isles.ops.audit.invariants import (
     Evidence,
@@ -15,9 +18,10 @@ from isles.ops.audit.invariants import (
     StatusEntry,
     VersionEntry,
     check,
+    guarantee_of,
     has_passed,
 )
-from isles.ops.chaos.report import render_findings
+from isles.ops.chaos.report import findings_as_json, render_findings
 from isles.proto.ids import ContributionId
 
 FIRST, SECOND, THIRD, LAST = (ContributionId("us-0", 0, "aaaaaaaa", number) for number in (1, 2, 3, 4))
@@ -69,7 +73,7 @@ def version(evidence: Evidence, number: int, new: VersionEntry | None) -> Eviden
     return replace(evidence, versions={0: versions})
 
 
-def test_a_run_that_lost_nothing_keeps_all_promises() -> None:
+def test_healthy_run_passes_all_checks() -> None:
     assert set(verdicts(kept()).values()) == {"holds"}
     assert len(verdicts(kept())) == 10
 
@@ -79,7 +83,7 @@ def held(evidence: Evidence, *more: HeldVersion) -> Evidence:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "expected"),
     [
         (lambda evidence: version(evidence, 1, None), "version 1 is missing"),
         (
@@ -127,11 +131,11 @@ def held(evidence: Evidence, *more: HeldVersion) -> Evidence:
         (lambda evidence: replace(evidence, replayed=(ReplayOutcome(0, 1, 1, "it differs"),)), "it differs"),
     ],
 )
-def test_each_broken_promise_is_found_and_named(change: Callable[[Evidence], Evidence], words: str) -> None:
-    assert any(words in text for text in broken(change(kept())))
+def test_each_violation_is_found_and_named(change: Callable[[Evidence], Evidence], expected: str) -> None:
+    assert any(expected in text for text in broken(change(kept())))
 
 
-def test_what_cannot_be_read_is_unknown_and_not_broken() -> None:
+def test_unreadable_evidence_gives_unknown() -> None:
     blind = Evidence(
         versions=kept().versions,
         missing={"the broker's log": "no log", "the version history": "no numpy", "rows": "running"},
@@ -141,45 +145,47 @@ def test_what_cannot_be_read_is_unknown_and_not_broken() -> None:
     assert found["rounds that were announced exist"].text == "no log"
     assert found["the tape replays bit by bit"].text == "no numpy"
     assert found["rows agree with recipes"].verdict == "unknown"
-    assert found["no learner applies an older version after a newer one"].verdict == "holds", "recipes have the bases"
+    assert found["no learner applies an older version after a newer one"].verdict == "holds", (
+        "merge records have the bases"
+    )
 
 
-def test_what_learners_held_is_unknown_only_where_nothing_was_merged_and_no_log_is_there() -> None:
-    promise = "no learner applies an older version after a newer one"
+def test_learner_check_is_unknown_only_without_merges_and_logs() -> None:
+    guarantee = "no learner applies an older version after a newer one"
     young = Evidence(versions={0: (VersionEntry(0, 0, 0),)})
-    assert verdicts(young)[promise] == "unknown"
-    assert verdicts(held(young, HeldVersion("us-0", 1, 0, 0)))[promise] == "holds"
+    assert verdicts(young)[guarantee] == "unknown"
+    assert verdicts(held(young, HeldVersion("us-0", 1, 0, 0)))[guarantee] == "holds"
 
 
-def test_a_checkpoint_of_a_learner_that_comes_back_may_be_old_until_it_has_joined() -> None:
+def test_restarted_learner_may_hold_old_versions_until_it_joins() -> None:
     back = (HeldVersion("us-0", 3, 0, 0, is_joining=True), HeldVersion("us-0", 3, 0, 1, is_joining=True))
     assert broken(held(kept(), *back, HeldVersion("us-0", 3, 0, 2))) == []
     again = HeldVersion("us-0", 3, 0, 0, is_joining=True)
     assert broken(held(kept(), *back, again)) == ["us-0: fragment 0: version 0 after 1"]
 
 
-def test_a_learner_of_a_deterministic_run_goes_through_the_versions_after_its_checkpoint_once_more() -> None:
+def test_deterministic_learner_may_repeat_versions_after_its_checkpoint() -> None:
     assert broken(replace(held(kept(), HeldVersion("us-0", 3, 0, 1)), is_deterministic=True)) == []
 
 
-def test_learners_are_told_apart_and_so_are_fragments() -> None:
+def test_versions_are_checked_per_learner_and_fragment() -> None:
     assert broken(held(kept(), HeldVersion("eu-0", 1, 0, 0), HeldVersion("us-0", 2, 1, 0))) == []
 
 
-def test_of_a_running_broker_the_newest_contribution_of_each_learner_may_be_pending() -> None:
+def test_newest_contribution_may_be_pending_in_a_live_run() -> None:
     assert broken(replace(kept(), rows=None)) == []
     lost = replace(kept(), rows=None, accepted=(FIRST, SECOND, THIRD, ContributionId("us-0", 0, "aaaaaaaa", 9), LAST))
     assert any("accepted and then lost" in text for text in broken(lost))
 
 
-def test_of_a_run_that_goes_on_what_was_settled_after_its_log_was_read_is_not_lost() -> None:
+def test_contribution_settled_after_the_log_was_read_is_not_lost() -> None:
     later = ContributionId("us-0", 0, "aaaaaaaa", 5)
     again = ContributionId("us-0", 0, "dddddddd", 1)
     for newest in (later, again):
         evidence = replace(kept(), rows=(StatusEntry(newest, "pending"),), is_going_on=True)
         assert broken(evidence) == []
-        (told,) = [one for one in check(evidence) if "every accepted" in one.key]
-        assert told.text.endswith("3 merged, 1 rejected, 0 pending, 1 settled since the log was read")
+        (finding,) = [one for one in check(evidence) if "every accepted" in one.key]
+        assert finding.text.endswith("3 merged, 1 rejected, 0 pending, 1 settled since the log was read")
         assert any("accepted and then lost" in text for text in broken(replace(evidence, is_going_on=False)))
     older = replace(kept(), rows=(StatusEntry(THIRD, "rejected"),), is_going_on=True)
     assert broken(older) == [f"{LAST} was accepted and then lost"], "a row never goes back"
@@ -187,7 +193,7 @@ def test_of_a_run_that_goes_on_what_was_settled_after_its_log_was_read_is_not_lo
     assert broken(not_the_newest) == [f"{THIRD} was accepted and then lost"]
 
 
-def test_of_a_run_that_goes_on_it_is_said_what_only_its_end_tells() -> None:
+def test_live_run_lists_checks_that_need_its_end() -> None:
     evidence = replace(kept(), is_going_on=True, has_ended_in_order=False, tokens_merged=None)
     assert set(verdicts(evidence).values()) == {"holds"}
     assert [one.at_end for one in check(evidence) if one.at_end] == [
@@ -205,39 +211,39 @@ def test_a_killed_supervisor_may_have_counted_fewer_restarts_than_there_were() -
     assert broken(replace(kept(), restarts_counted={}, has_ended_in_order=False)) == []
 
 
-def test_a_blob_that_was_damaged_on_purpose_explains_a_tape_that_ends_there() -> None:
+def test_injected_blob_damage_explains_a_partial_replay() -> None:
     text = "blob 0123456789ab in the store is damaged"
     evidence = replace(kept(), replayed=(ReplayOutcome(0, 1, 1, text),))
     assert broken(evidence) == [f"fragment 0: {text}"]
     explained = replace(evidence, damaged_on_purpose=("0123456789ab" + "0" * 52,))
     assert broken(explained) == []
-    (told,) = [one.text for one in check(explained) if "replays" in one.key]
-    assert told == "1 versions recomputed; fragment 0 only up to 1, as blob 0123456789ab was damaged on purpose"
+    (finding,) = [one.text for one in check(explained) if "replays" in one.key]
+    assert finding == "1 versions recomputed; fragment 0 only up to 1, as blob 0123456789ab was damaged on purpose"
 
 
-def test_a_running_broker_that_lets_go_of_versions_before_they_are_reached_breaks_no_promise() -> None:
+def test_pruning_during_replay_is_not_a_violation() -> None:
     text = "the run moves on faster than this machine recomputes"
     evidence = replace(kept(), replayed=(ReplayOutcome(0, 3, 2, text, is_outrun=True), ReplayOutcome(1, 1, 4)))
     assert broken(evidence) == []
-    (told,) = [one.text for one in check(evidence) if "replays" in one.key]
-    assert told == f"4 versions recomputed; fragment 0 only up to 2: {text}"
+    (finding,) = [one.text for one in check(evidence) if "replays" in one.key]
+    assert finding == f"4 versions recomputed; fragment 0 only up to 2: {text}"
 
 
-def test_only_a_few_examples_of_many_faults_are_told() -> None:
+def test_only_a_few_violations_are_listed() -> None:
     evidence = replace(kept(), accepted=tuple(ContributionId("eu-9", 0, "cccccccc", n) for n in range(50)))
     assert any("and 47 more" in text for text in broken(evidence))
 
 
 def relayed(*more: RelayEntry) -> Evidence:
-    """The same run with a relay that took two contributions, and has handed the first of them over."""
-    said = (RelayEntry("relay-us", SECOND), RelayEntry("relay-us", SECOND, "accepted"), RelayEntry("relay-us", LOST))
-    return replace(kept(), relayed=(*said, *more))
+    """The same run with a relay that received two contributions and forwarded the first."""
+    entries = (RelayEntry("relay-us", SECOND), RelayEntry("relay-us", SECOND, "accepted"), RelayEntry("relay-us", LOST))
+    return replace(kept(), relayed=(*entries, *more))
 
 
 LOST = ContributionId("us-0", 0, "aaaaaaaa", 9)
 
 
-def test_what_a_relay_handed_over_is_at_the_broker() -> None:
+def test_relayed_contributions_must_reach_the_broker() -> None:
     assert len(verdicts(relayed())) == 11
     (found,) = [one for one in check(relayed()) if "relays" in one.key]
     assert (found.verdict, found.text) == ("holds", "1 by relay-us; 1 did not get there by a relay")
@@ -247,8 +253,31 @@ def test_what_a_relay_handed_over_is_at_the_broker() -> None:
     assert text == f"relay-us forwarded {LOST}, and the broker does not have it"
 
 
-def test_relays_that_said_too_little_prove_nothing() -> None:
+def test_incomplete_relay_logs_give_unknown() -> None:
     silent = replace(kept(), relayed=None, missing={"relays": "they are silent"})
     assert verdicts(silent)["what relays handed over is at the broker"] == "unknown"
     unread = replace(relayed(RelayEntry("relay-us", LOST, "accepted")), rows=None)
     assert verdicts(unread)["what relays handed over is at the broker"] == "unknown"
+
+
+def test_table_has_plain_names_and_json_keeps_the_released_ones():
+    findings = check(relayed())
+    console = Console(file=io.StringIO(), width=200)
+    console.print(*render_findings(findings))
+    assert "the history replays bit for bit" in console.file.getvalue()
+    assert not re.search("tape|recipe", console.file.getvalue())
+    keys = [one["promise"] for one in findings_as_json(findings)]
+    assert keys == [
+        "versions are contiguous",
+        "epochs never go back",
+        "rounds that were announced exist",
+        "no contribution is in two recipes",
+        "every accepted contribution is merged once, rejected, or pending at the head",
+        "rows agree with recipes",
+        "what relays handed over is at the broker",
+        "tokens merged are the sum over the recipes",
+        "no learner applies an older version after a newer one",
+        "restarts are counted",
+        "the tape replays bit by bit",
+    ]
+    assert [guarantee_of(key) for key in keys] == [one.guarantee for one in findings]

@@ -20,7 +20,7 @@ def name(learner: int, number: int, fragment: int = 0) -> ContributionId:
 
 
 def line(num_versions: int, fragment: int = 0) -> Iterator[VersionEntry]:
-    """Versions of all learners, none of which exists before it is read."""
+    """Generate versions lazily, each merged from all learners."""
     yield VersionEntry(0, 0, 0)
     for version in range(1, num_versions + 1):
         merged = tuple((name(learner, version, fragment), 1) for learner in range(NUM_LEARNERS))
@@ -36,7 +36,7 @@ def test_versions_are_read_one_after_the_other_and_fragment_by_fragment() -> Non
     assert found["rounds that were announced exist"].verdict == "holds"
 
 
-def test_of_contributions_that_nobody_asks_for_nothing_is_remembered() -> None:
+def test_unrequested_contributions_are_not_kept_in_memory() -> None:
     audit = VersionAudit({name(0, 7)})
     audit.read(0, line(5000))
     assert audit.made_into == {name(0, 7): 7}
@@ -46,7 +46,7 @@ def test_of_contributions_that_nobody_asks_for_nothing_is_remembered() -> None:
 
 
 @given(st.lists(st.integers(0, 3000), max_size=60))
-def test_whatever_is_merged_twice_is_found_and_nothing_else(numbers: list[int]) -> None:
+def test_exactly_the_double_merges_are_found(numbers: list[int]) -> None:
     audit = VersionAudit(())
     versions = [VersionEntry(0, 0, 0)]
     versions += [VersionEntry(at, 0, 0, ((name(0, number), 0),)) for at, number in enumerate(numbers, start=1)]

@@ -20,7 +20,7 @@ from isles.proto.errors import UsageError
 
 DOCKER = """#!/bin/sh
 echo "$@" >> "$FAKE/calls"
-cat > "$FAKE/heard"
+cat > "$FAKE/stdin"
 cat "$FAKE/$1.out" 2>/dev/null
 cat "$FAKE/$1.err" >&2 2>/dev/null
 exit "$(cat "$FAKE/$1.code" 2>/dev/null || echo 0)"
@@ -40,24 +40,24 @@ def container(service: str = "worker-us", number: str = "1", **changes: Any) -> 
 
 
 class Docker:
-    """What the stand-in says, and what it was asked."""
+    """A fake `docker` program with preset replies, which records its calls."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def says(self, verb: str, out: str, *, err: str = "", code: int = 0) -> None:
+    def set_reply(self, verb: str, out: str, *, err: str = "", code: int = 0) -> None:
         (self._folder / f"{verb}.out").write_text(out, encoding="utf-8")
         (self._folder / f"{verb}.err").write_text(err, encoding="utf-8")
         (self._folder / f"{verb}.code").write_text(str(code), encoding="utf-8")
 
     def has(self, *containers: dict[str, Any]) -> None:
-        self.says("ps", "\n".join(one["Id"] for one in containers))
-        self.says("inspect", json.dumps(list(containers)))
+        self.set_reply("ps", "\n".join(one["Id"] for one in containers))
+        self.set_reply("inspect", json.dumps(list(containers)))
 
     @property
-    def heard(self) -> str:
-        """What came in last."""
-        return (self._folder / "heard").read_text(encoding="utf-8")
+    def last_input(self) -> str:
+        """Return the standard input of the last call."""
+        return (self._folder / "stdin").read_text(encoding="utf-8")
 
     @property
     def calls(self) -> list[str]:
@@ -85,7 +85,7 @@ def test_a_container_is_a_process_with_the_name_of_its_service_its_role_and_regi
     assert (broker.name, broker.role, broker.region) == ("isles-broker-1", "broker", "")
 
 
-def test_containers_that_are_not_ours_or_do_not_run_are_left_alone() -> None:
+def test_foreign_and_stopped_containers_are_ignored() -> None:
     gone = container(State={"Running": False, "Pid": 0})
     assert container_process(container(Path="postgres", Args=[])) is None
     assert container_process(gone) is None
@@ -93,20 +93,20 @@ def test_containers_that_are_not_ours_or_do_not_run_are_left_alone() -> None:
     assert container_process(gone, is_ended=True) == Process("worker-us", "worker", "us", 0)
 
 
-def test_a_project_is_what_docker_says_runs_of_it(docker: Docker) -> None:
+def test_project_lists_its_running_containers(docker: Docker) -> None:
     docker.has(container(number="2"), container(), container("db", Path="postgres"))
     assert [process.name for process in Project("isles").find()] == ["worker-us", "worker-us-2"]
     assert "label=com.docker.compose.project=isles" in docker.calls[0]
 
 
 @pytest.mark.parametrize(("state", "is_there"), [("running", True), ("restarting", True), ("exited", False)])
-def test_a_worker_that_is_about_to_be_started_again_is_still_there(state: str, is_there: bool, docker: Docker) -> None:
+def test_restarting_worker_is_still_listed(state: str, is_there: bool, docker: Docker) -> None:
     docker.has(container("broker", Args=["broker"]), container(State={"Running": False, "Pid": 0, "Status": state}))
     assert Project("isles").has_workers() == is_there
 
 
 @pytest.mark.parametrize(
-    ("fault", "words"),
+    ("fault", "expected"),
     [
         (
             'kind = "kill"\nprocess = "us-0"',
@@ -119,35 +119,35 @@ def test_a_worker_that_is_about_to_be_started_again_is_still_there(state: str, i
         ('kind = "corrupt"', "With Compose, use kill, kill-all, freeze"),
     ],
 )
-def test_a_plan_for_whom_a_project_does_not_have_is_refused_before_anything_happens(
-    fault: str, words: str, docker: Docker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_plan_with_unknown_target_is_refused_before_any_fault(
+    fault: str, expected: str, docker: Docker, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone = container(number="2", State={"Running": False, "Pid": 0})
     docker.has(container("broker", Args=["broker"]), gone)
     plan = tmp_path / "plan.toml"
     plan.write_text(f"[[fault]]\nat = 0\n{fault}\n", encoding="utf-8")
     assert run(["chaos", str(plan), "--compose", "isles"]) == 2
-    assert words in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
-def test_a_project_that_does_not_run_and_a_docker_that_fails_are_one_sentence(docker: Docker) -> None:
-    docker.says("ps", "")
+def test_stopped_project_and_docker_failure_give_clear_errors(docker: Docker) -> None:
+    docker.set_reply("ps", "")
     with pytest.raises(UsageError, match="No container of the compose project isles is running"):
         Project("isles").find()
-    docker.says("ps", "", err="Cannot connect to the\nDocker daemon", code=1)
+    docker.set_reply("ps", "", err="Cannot connect to the\nDocker daemon", code=1)
     with pytest.raises(UsageError, match="docker ps failed: Cannot connect to the Docker daemon"):
         Project("isles").find()
 
 
-def test_a_machine_without_docker_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_docker_gives_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda _: None)
     with pytest.raises(UsageError, match="needs `docker`, which was not found"):
         Project("isles").find()
 
 
-def test_logs_are_read_from_both_streams_and_what_is_no_line_of_ours_is_left_out(docker: Docker) -> None:
+def test_logs_are_read_from_both_streams_without_foreign_lines(docker: Docker) -> None:
     docker.has(container(State={"Running": False, "Pid": 0}))
-    docker.says("logs", '{"event": "a"}\nTraceback\n', err='{"event": "b"}\n')
+    docker.set_reply("logs", '{"event": "a"}\nTraceback\n', err='{"event": "b"}\n')
     assert Project("isles").logs() == {"worker-us": [{"event": "a"}, {"event": "b"}]}
     assert docker.calls[0].endswith("--all")
     assert docker.calls[-1].startswith("logs ")
@@ -158,17 +158,17 @@ def test_a_project_is_checked_in_the_container_of_an_outer(code: int, docker: Do
     outer = container("outer", Args=["outer"], Config={"Env": ["ISLES_OUTER__BROKER=tcp://broker:7700"]})
     docker.has(container("broker", Args=["broker"]), outer)
     found = {"findings": [{"promise": "p", "verdict": "holds", "text": "t"}]}
-    docker.says("exec", json.dumps(found), err="a warning", code=code)
-    docker.says("logs", '{"event": "round.committed"}\n{"event": "broker.started"}\n')
+    docker.set_reply("exec", json.dumps(found), err="a warning", code=code)
+    docker.set_reply("logs", '{"event": "round.committed"}\n{"event": "broker.started"}\n')
     assert Project("isles").check() == [Finding("p", "holds", "t")]
     asked = "isles check --json --timeout 60 --broker tcp://broker:7700 --log -"
     assert docker.calls[-1] == f"exec --interactive {outer['Id']} {asked}"
-    assert [json.loads(one)["event"] for one in docker.heard.splitlines()] == ["round.committed"] * 2
+    assert [json.loads(one)["event"] for one in docker.last_input.splitlines()] == ["round.committed"] * 2
 
 
 def test_without_an_outer_the_broker_is_asked_at_its_own_port(docker: Docker) -> None:
     docker.has(container("broker", Args=["broker"], Config={"Env": ["ISLES_BROKER__PORT=7711"]}))
-    docker.says("exec", "", err="isles: no broker answered", code=5)
+    docker.set_reply("exec", "", err="isles: no broker answered", code=5)
     with pytest.raises(UsageError, match=r"failed in a container\. Its output: isles: no broker answered"):
         Project("isles").check()
     assert "--broker tcp://127.0.0.1:7711 " in docker.calls[-1]
@@ -187,7 +187,7 @@ def line(unix: int, event: str, process: str, name: str, **fields: Any) -> dict[
 
 
 def test_restarts_survivors_and_fail_overs_of_a_project_are_measured_from_its_logs() -> None:
-    """The lines of all starts of a container are in one log; a learner there is called as the broker has named it."""
+    """One log covers all starts of a container, and learners have broker-assigned IDs."""
     steps = [
         line(at, "learner.progressed", "worker", "4f2a", steps=2 * at)
         for at in range(1, 30)
@@ -222,7 +222,7 @@ def test_restarts_survivors_and_fail_overs_of_a_project_are_measured_from_its_lo
 
 
 @pytest.mark.parametrize("is_in_command", [True, False])
-def test_a_relay_of_a_project_is_no_broker(is_in_command: bool) -> None:
+def test_relay_container_is_not_taken_for_the_broker(is_in_command: bool) -> None:
     home = "tcp://broker:7700"
     arguments = ["broker", "--upstream", home] if is_in_command else ["broker"]
     variables = ["ISLES_BROKER__REGION=us", *([] if is_in_command else [f"ISLES_BROKER__UPSTREAM={home}"])]

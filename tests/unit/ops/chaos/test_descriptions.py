@@ -28,7 +28,7 @@ def fault(kind: str, at: float = 0.0) -> Fault:
     return Fault.model_validate({"at": at, "kind": kind, **given})
 
 
-def test_every_kind_that_lasts_says_what_its_victims_are_meanwhile() -> None:
+def test_every_timed_fault_gives_its_targets_a_state() -> None:
     for kind in KINDS:
         active = shown(scheduler(fault(kind), fault("kill", 50.0))).active
         if kind in MOMENTARY_KINDS:
@@ -47,30 +47,30 @@ def test_a_region_is_named_instead_of_its_workers() -> None:
     assert shown(found).active == (ActiveFault("fault 1 of 1: cut us", 115.0, frozenset({"us-0", "us-1"}), "cut off"),)
 
 
-def test_what_hits_the_whole_run_names_nobody_and_tells_what_else_is_known() -> None:
+def test_run_wide_fault_shows_details_instead_of_targets() -> None:
     assert happened(scheduler(fault("kill-all")).injections[1], 1) == "fault 1 of 1: kill-all"
-    told = happened(scheduler(fault("corrupt")).injections[1], 1, "bit 0 of byte 7 of blob 0123456789ab")
-    assert told == "fault 1 of 1: corrupt (bit 0 of byte 7 of blob 0123456789ab)"
+    text = happened(scheduler(fault("corrupt")).injections[1], 1, "bit 0 of byte 7 of blob 0123456789ab")
+    assert text == "fault 1 of 1: corrupt (bit 0 of byte 7 of blob 0123456789ab)"
 
 
-def test_a_fault_that_did_not_happen_is_told_with_its_reason() -> None:
+def test_skipped_fault_shows_its_reason() -> None:
     found = scheduler(fault("kill"))
     found.handle(Failed(1, "it had ended already"), 100.0)
     assert happened(found.injections[1], 1) == "fault 1 of 1 is skipped: kill us-0: it had ended already"
 
 
-def test_whoever_is_not_there_is_still_named() -> None:
+def test_absent_target_is_still_named() -> None:
     found = scheduler(Fault(at=0.0, kind="kill", process="eu-7"))
     assert "kill eu-7: no such process was running" in happened(found.injections[1], 1)
 
 
-def test_of_many_names_some_are_told_and_the_others_counted() -> None:
+def test_long_name_list_is_truncated() -> None:
     assert names([]) == ""
     assert names(["a", "b"]) == "a, b"
     assert names(list("abcdef")) == "a, b, c, d and 2 more"
 
 
-def test_what_is_to_come_is_told_before_it_comes() -> None:
+def test_next_fault_is_announced() -> None:
     waiting = FaultScheduler(Plan(fault=(fault("kill", 3.0),)), random.Random(0))
     assert (shown(waiting).num_begun, shown(waiting).next_at, shown(waiting).is_over) == (0, None, False)
     assert begun(waiting.plan) == "the fault plan starts: 1 fault within 3.0 s"

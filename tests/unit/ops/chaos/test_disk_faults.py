@@ -24,7 +24,7 @@ def store(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_one_bit_of_one_payload_is_flipped_and_told(store: Path) -> None:
+def test_one_payload_bit_is_flipped_and_reported(store: Path) -> None:
     name, position = corrupt_blob(store, random.Random(1))
     expected = bytearray(100)
     expected[position] = 1
@@ -33,7 +33,7 @@ def test_one_bit_of_one_payload_is_flipped_and_told(store: Path) -> None:
             assert path.read_bytes() == (expected if path.name == name else bytes(100))
 
 
-def test_payloads_that_are_spared_stay_whole(store: Path) -> None:
+def test_excluded_payloads_are_not_damaged(store: Path) -> None:
     assert {corrupt_blob(store, random.Random(seed), [NAMES[0]])[0] for seed in range(9)} == {NAMES[1]}
     with pytest.raises(UsageError, match="there is no payload"):
         corrupt_blob(store, random.Random(1), NAMES)
@@ -60,11 +60,11 @@ def test_the_machines_own_file_system_is_not_filled(tmp_path: Path, monkeypatch:
     ballast.free()
 
 
-def test_a_lost_folder_is_out_of_the_way_before_anybody_can_start_in_it_again(store: Path) -> None:
+def test_lost_folder_is_renamed_before_a_restart_can_use_it(store: Path) -> None:
     was_there: list[bool] = []
     assert lose_folder(store, lambda: was_there.append(store.exists())) == 4
     assert was_there == [False]
     assert list(store.parent.glob(f"{store.name}*")) == []
     with pytest.raises(UsageError, match="could not be removed"):
         lose_folder(store, lambda: was_there.append(True))
-    assert was_there == [False], "nobody is killed for a disk that was not lost"
+    assert was_there == [False], "no process is killed for a disk that was not lost"

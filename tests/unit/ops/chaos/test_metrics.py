@@ -14,7 +14,7 @@ def at(unix: float, event: str, **fields: Any) -> dict[str, Any]:
 
 
 def worker(start: float, end: float, rate: float, *, pause: tuple[float, float] = (0.0, 0.0)) -> list[dict[str, Any]]:
-    """A learner that takes `rate` steps per second, but none during the pause, and says so each second."""
+    """A learner that takes `rate` steps per second, but none during the pause, and logs every second."""
     lines = [at(start, "process.started"), at(start, "process.loaded", seconds=1.0)]
     steps, unix = 0.0, start
     while unix <= end:
@@ -28,7 +28,7 @@ def fault(began: float, ended: float, kind: str, *targets: str, number: int = 1,
     return FaultRecord(number=number, kind=kind, targets=targets, began_unix=began, ended_unix=ended, **more)
 
 
-def test_a_survivor_that_did_not_notice_loses_no_step() -> None:
+def test_unaffected_survivor_loses_no_steps() -> None:
     logs = {"us-0": worker(0, 60, 10), "us-1": worker(0, 60, 10), "broker": [at(5, "broker.started")]}
     (effect,) = measure(logs, [fault(30, 30, "kill", "us-0")]).effects
     (survivor,) = effect.survivors
@@ -37,13 +37,13 @@ def test_a_survivor_that_did_not_notice_loses_no_step() -> None:
     assert survivor.steps_per_second_during == pytest.approx(10)
 
 
-def test_a_survivor_that_stood_still_loses_what_it_would_have_done() -> None:
+def test_stalled_survivor_loses_its_expected_steps() -> None:
     logs = {"us-0": worker(0, 60, 10), "us-1": worker(0, 60, 10, pause=(32, 36))}
     measures = measure(logs, [fault(30, 30, "kill", "us-0")])
     assert measures.steps_lost_most == pytest.approx(40)
 
 
-def test_who_is_hit_later_counts_up_to_then() -> None:
+def test_survivor_counts_until_a_later_fault_hits_it() -> None:
     logs = {"us-0": worker(0, 60, 10), "us-1": worker(0, 60, 10, pause=(36, 50))}
     faults = [fault(30, 30, "kill", "us-0"), fault(36, 50, "freeze", "us-1", number=2)]
     first, second = measure(logs, faults).effects
@@ -52,7 +52,7 @@ def test_who_is_hit_later_counts_up_to_then() -> None:
 
 
 @pytest.mark.parametrize("own", [(36.5, 50.0), (20.0, 29.5)], ids=["hit later", "hit before"])
-def test_the_time_of_a_fault_of_ones_own_is_not_counted_as_lost_to_another(own: tuple[float, float]) -> None:
+def test_own_downtime_is_not_attributed_to_another_fault(own: tuple[float, float]) -> None:
     silent = [one for one in worker(0, 60, 10, pause=own) if not own[0] <= one["unix"] < own[1]]
     faults = sorted(
         (fault(30, 30, "kill", "us-0"), fault(*own, "freeze", "us-1", number=2)), key=lambda one: one.began_unix
@@ -63,11 +63,11 @@ def test_the_time_of_a_fault_of_ones_own_is_not_counted_as_lost_to_another(own: 
 
 
 def test_a_fault_that_did_not_happen_has_no_effect() -> None:
-    measures = measure({"us-0": worker(0, 60, 10)}, [fault(30, 30, "kill", "us-0", failure="nobody was there")])
+    measures = measure({"us-0": worker(0, 60, 10)}, [fault(30, 30, "kill", "us-0", failure="no such process")])
     assert measures.effects == ()
 
 
-def test_a_restart_is_taken_apart() -> None:
+def test_restart_is_split_into_phases() -> None:
     up = [at(0, "process.started"), at(1, "child.started", child="us-0"), at(20, "child.started", child="us-0")]
     own = [
         at(2, "process.loaded"), at(3, "contribution.sent"), at(21, "process.started"), at(24, "process.loaded"),
@@ -87,7 +87,7 @@ def test_a_restart_is_taken_apart() -> None:
         (fault(22, 26, "freeze", "broker"), 1),
         (fault(24.2, 30, "cut", "eu-0"), None),
         (fault(26, 30, "cut", "us-0"), None),
-        (fault(24.2, 30, "cut", "us-0", failure="nobody was there"), None),
+        (fault(24.2, 30, "cut", "us-0", failure="no such process"), None),
     ],
 )
 def test_a_restart_that_another_fault_hits_names_that_fault(hit: FaultRecord, disturbed_by: int | None) -> None:
@@ -98,7 +98,7 @@ def test_a_restart_that_another_fault_hits_names_that_fault(hit: FaultRecord, di
     assert restart.disturbed_by == disturbed_by
 
 
-def test_a_restart_that_came_to_nothing_says_so() -> None:
+def test_unfinished_restart_has_no_timings() -> None:
     up = [at(1, "child.started", child="us-0"), at(20, "child.started", child="us-0")]
     (restart,) = measure({"up": up, "us-0": [at(2, "process.loaded")]}, []).restarts
     assert restart.loading_seconds is None
@@ -123,7 +123,7 @@ def test_merged_tokens_are_those_that_were_added_mean_over_fragments() -> None:
     assert rounds.between(9, 20) == (0, 0.0)
 
 
-def test_goodput_is_told_apart_before_and_during_the_faults() -> None:
+def test_goodput_is_measured_before_and_during_faults() -> None:
     totals = [100 * n if n <= 10 else 500 + 50 * n for n in range(31)]
     broker = [at(float(n), "round.committed", fragment=0, tokens=total) for n, total in enumerate(totals)]
     goodput = measure({"broker": broker}, [fault(10, 10, "kill", "us-0"), fault(28, 30, "freeze", "us-0")]).goodput
@@ -131,13 +131,13 @@ def test_goodput_is_told_apart_before_and_during_the_faults() -> None:
     assert goodput.whole == pytest.approx(2000 / 30, abs=0.01)
 
 
-def test_logs_that_say_nothing_give_no_figures() -> None:
+def test_empty_logs_give_no_metrics() -> None:
     measures = measure({}, [fault(1, 1, "kill", "us-0")])
     assert measures.goodput.whole is None
     assert measures.steps_lost_most == 0
 
 
-def test_a_relay_joins_when_it_has_its_link_and_what_hits_it_disturbs_its_region() -> None:
+def test_relay_restart_ends_at_its_link_and_affects_its_region() -> None:
     settings = {"us-0": {"region": "us"}, "eu-0": {"region": "eu"}}
     logs = {name: [at(0, "process.started", settings=one), at(42, "process.loaded")] for name, one in settings.items()}
     logs["relay-us"] = [at(40.5, "relay.started", region="us"), at(41, "link.joined")]

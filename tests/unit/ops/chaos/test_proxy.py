@@ -15,8 +15,8 @@ from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
 
-PATIENCE_SECONDS = 20.0
-"""Far above what anything here takes."""
+TIMEOUT_SECONDS = 20.0
+"""Far longer than any operation in these tests."""
 SHORT_SECONDS = 0.2
 """Long enough that an unhindered byte would have come."""
 
@@ -66,8 +66,8 @@ def network(echo: Echo) -> Iterator[Network]:
 
 
 def dial(network: Network, worker: str = "us-0") -> socket.socket:
-    found = socket.create_connection(("127.0.0.1", network.addresses[worker].control_port), PATIENCE_SECONDS)
-    found.settimeout(PATIENCE_SECONDS)
+    found = socket.create_connection(("127.0.0.1", network.addresses[worker].control_port), TIMEOUT_SECONDS)
+    found.settimeout(TIMEOUT_SECONDS)
     return found
 
 
@@ -98,20 +98,20 @@ def is_refused(network: Network) -> bool:
         return is_cut(connection)
 
 
-def test_every_worker_has_three_ports_of_its_own_and_they_lead_to_the_broker(network: Network) -> None:
+def test_each_worker_has_three_ports_to_the_broker(network: Network) -> None:
     ports = [port for one in network.addresses.values() for port in (one.control_port, one.bulk_port, one.events_port)]
     assert len(set(ports)) == 6
     for port in ports:
-        with socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS) as connection:
+        with socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS) as connection:
             connection.sendall(b"hello")
             assert receive(connection, 5) == b"hello"
 
 
-def test_what_has_passed_is_counted_in_each_direction_for_each_link(network: Network) -> None:
+def test_bytes_are_counted_per_link_and_direction(network: Network) -> None:
     with dial(network) as connection:
         connection.sendall(b"x" * 100_000)
         assert len(receive(connection, 100_000)) == 100_000
-    assert [network.num_bytes("us-0", way) for way in ("up", "down")] == [100_000, 100_000]  # type: ignore[arg-type]
+    assert [network.num_bytes("us-0", direction) for direction in ("up", "down")] == [100_000, 100_000]  # type: ignore[arg-type]
     assert network.num_bytes("eu-0", "up") == 0
 
 
@@ -121,10 +121,10 @@ def test_a_large_payload_passes_unchanged(network: Network) -> None:
         sender = threading.Thread(target=connection.sendall, args=(payload,))
         sender.start()
         assert receive(connection, len(payload)) == payload
-        sender.join(PATIENCE_SECONDS)
+        sender.join(TIMEOUT_SECONDS)
 
 
-def test_a_delay_makes_every_byte_late_both_ways(network: Network) -> None:
+def test_delay_applies_in_both_directions(network: Network) -> None:
     network.shape("us-0", LinkShape(delay_seconds=0.1))
     with dial(network) as connection:
         began = time.monotonic()
@@ -133,7 +133,7 @@ def test_a_delay_makes_every_byte_late_both_ways(network: Network) -> None:
         assert time.monotonic() - began >= 0.2
 
 
-def test_a_rate_is_kept(network: Network) -> None:
+def test_rate_limit_is_enforced(network: Network) -> None:
     network.shape("us-0", LinkShape(bytes_per_second=100_000))
     payload = b"x" * 20_000
     with dial(network) as connection:
@@ -155,11 +155,11 @@ def test_a_blackhole_holds_everything_back_and_loses_nothing(network: Network) -
         other.sendall(b"elsewhere")
         assert receive(other, 9) == b"elsewhere"
         network.shape("us-0", CLEAR)
-        connection.settimeout(PATIENCE_SECONDS)
+        connection.settimeout(TIMEOUT_SECONDS)
         assert receive(connection, 7) == b"into it"
 
 
-def test_a_reset_cuts_connections_and_new_ones_stand(network: Network) -> None:
+def test_reset_closes_connections_and_allows_new_ones(network: Network) -> None:
     with dial(network) as connection:
         connection.sendall(b"x")
         assert receive(connection, 1) == b"x"
@@ -170,7 +170,7 @@ def test_a_reset_cuts_connections_and_new_ones_stand(network: Network) -> None:
         assert receive(again, 1) == b"y"
 
 
-def test_a_link_that_refuses_cuts_old_connections_and_new_ones(network: Network) -> None:
+def test_refusing_link_closes_old_and_new_connections(network: Network) -> None:
     with dial(network) as connection:
         connection.sendall(b"x")
         assert receive(connection, 1) == b"x"
@@ -193,7 +193,7 @@ def test_a_worker_without_a_link_is_named(network: Network) -> None:
         network.shape("asia-0", CLEAR)
 
 
-def test_a_network_ends_under_connections_that_stand_and_may_be_ended_twice(echo: Echo) -> None:
+def test_close_works_with_open_connections_and_is_idempotent(echo: Echo) -> None:
     network = Network(echo.address, ["us-0"])
     network.start()
     with dial(network) as connection:

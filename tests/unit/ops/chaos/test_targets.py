@@ -33,15 +33,15 @@ def sleeper(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
-def say(folder: RunFolder, *lines: dict[str, object]) -> None:
+def write_log(folder: RunFolder, *lines: dict[str, object]) -> None:
     folder.logs.mkdir(parents=True, exist_ok=True)
     with folder.log("up").open("a", encoding="utf-8") as file:
         file.writelines(json.dumps(line) + "\n" for line in lines)
 
 
-def test_the_processes_of_a_run_folder_are_those_that_run(sleeper: subprocess.Popen[bytes], tmp_path: Path) -> None:
+def test_run_folder_lists_its_running_processes(sleeper: subprocess.Popen[bytes], tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
-    say(
+    write_log(
         folder,
         {"event": "process.started"},
         {"event": "child.started", "child": "broker", "pid": os.getpid()},  # no `isles broker`: pids are used again
@@ -55,7 +55,7 @@ def test_the_processes_of_a_run_folder_are_those_that_run(sleeper: subprocess.Po
     assert folder_targets.find() == ()
 
 
-def test_a_relay_is_told_from_the_broker_and_its_worker_from_others(tmp_path: Path) -> None:
+def test_relays_and_their_workers_are_identified(tmp_path: Path) -> None:
     script = tmp_path / "isles"
     script.write_text("import sys\nprint('up', flush=True)\nsys.stdin.read()\n", encoding="utf-8")
     folder = RunFolder(tmp_path / "run")
@@ -67,7 +67,7 @@ def test_a_relay_is_told_from_the_broker_and_its_worker_from_others(tmp_path: Pa
         started.append(process)
         assert process.stdout is not None
         process.stdout.readline()
-        say(folder, *({"event": "child.started", "child": child, "pid": process.pid} for child in children))
+        write_log(folder, *({"event": "child.started", "child": child, "pid": process.pid} for child in children))
     found = {
         one.name: (one.role, one.region, one.has_relay)
         for one in FolderTargets(folder, regions, {"us": "relay-us"}).find()
@@ -83,13 +83,13 @@ def test_a_relay_is_told_from_the_broker_and_its_worker_from_others(tmp_path: Pa
     }
 
 
-def test_processes_of_an_earlier_start_are_nobodys(sleeper: subprocess.Popen[bytes], tmp_path: Path) -> None:
+def test_processes_of_an_earlier_start_are_ignored(sleeper: subprocess.Popen[bytes], tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
-    say(folder, {"event": "child.started", "child": "us-0", "pid": sleeper.pid}, {"event": "process.started"})
+    write_log(folder, {"event": "child.started", "child": "us-0", "pid": sleeper.pid}, {"event": "process.started"})
     assert FolderTargets(folder, {}).find() == ()
 
 
-def test_a_signal_is_not_sent_to_another_process_of_the_same_number(sleeper: subprocess.Popen[bytes]) -> None:
+def test_reused_pid_is_not_signalled(sleeper: subprocess.Popen[bytes]) -> None:
     birth = birth_of(sleeper.pid)
     assert birth is not None
     with pytest.raises(UsageError, match="had ended already"):
@@ -101,7 +101,7 @@ def test_a_signal_is_not_sent_to_another_process_of_the_same_number(sleeper: sub
         send_signal(Process("us-0", "worker", "us", sleeper.pid, birth), signal.SIGKILL)
 
 
-def test_a_machine_that_cannot_tell_processes_apart_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_machine_without_process_identity_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("isles.ops.chaos.targets.PROCESSES", tmp_path / "nothing")
     with pytest.raises(UsageError, match="needs Linux"):
         FolderTargets(RunFolder(tmp_path), {})
@@ -109,7 +109,7 @@ def test_a_machine_that_cannot_tell_processes_apart_is_refused(monkeypatch: pyte
 
 def test_the_outer_that_has_the_lease_is_known(sleeper: subprocess.Popen[bytes], tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
-    say(folder, {"event": "child.started", "child": "us-0", "pid": sleeper.pid})
+    write_log(folder, {"event": "child.started", "child": "us-0", "pid": sleeper.pid})
     targets = FolderTargets(folder, {})
     assert [process.is_merging for process in targets.find()] == [False]
     folder.log("broker").write_text('{"event": "outer.leased", "outer": "us-0"}\n', encoding="utf-8")
@@ -132,9 +132,7 @@ guard.close()
 
 
 @pytest.mark.parametrize("end", ["closed", "killed"])
-def test_a_frozen_process_goes_on_when_whoever_froze_it_is_done_or_killed(
-    sleeper: subprocess.Popen[bytes], end: str
-) -> None:
+def test_frozen_process_resumes_when_the_injector_ends_or_is_killed(sleeper: subprocess.Popen[bytes], end: str) -> None:
     command = [sys.executable, "-c", FREEZER, str(sleeper.pid), end]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as freezer:
         _, status = os.waitpid(sleeper.pid, os.WUNTRACED)
@@ -145,7 +143,7 @@ def test_a_frozen_process_goes_on_when_whoever_froze_it_is_done_or_killed(
     assert os.WIFCONTINUED(status)
 
 
-def test_nobody_is_frozen_without_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_freeze_without_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets, "THAW", ("/nowhere/sh",))
     with pytest.raises(UsageError, match="us-0 was not frozen"):
         targets.ThawGuard(Process("us-0", "worker", "us", os.getpid()))

@@ -12,7 +12,7 @@ from isles.ops.cli import main
 
 @pytest.fixture
 def isles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
-    """Runs `isles keys ...` in the test's folder; what it printed."""
+    """Run `isles keys ...` in the test's folder and return its output."""
     monkeypatch.chdir(tmp_path)
 
     def run(*arguments: str, code: int = 0) -> str:

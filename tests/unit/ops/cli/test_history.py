@@ -110,26 +110,26 @@ def text_of(found: dict[str, Any], width: int) -> str:
 
 
 def found_in(store: Path) -> dict[str, Any]:
-    with open_history(store.parent, None, 1.0) as tape:
-        versions = {0: [describe(tape.record, info) for info in newest(tape, 0, None)]}
-        return as_json(tape.record, versions, tape.num_rejected, find_rejections(tape, store.parent))
+    with open_history(store.parent, None, 1.0) as reader:
+        versions = {0: [describe(reader.record, info) for info in newest(reader, 0, None)]}
+        return as_json(reader.record, versions, reader.num_rejected, find_rejections(reader, store.parent))
 
 
 # ------------------------------------------------------------------------------------------------------------- history
 
 
-def test_a_version_is_described_with_all_that_its_recipe_says(store: Path) -> None:
+def test_version_description_covers_the_merge_record(store: Path) -> None:
     (fragment,) = found_in(store)["fragments"]
-    told = fragment["versions"][2]
-    assert told["participants"] == ["eu-0", "us-0"]
-    assert (told["tokens"], told["fraction"], told["staleness"]) == (1000, 0.25, 1.0)
-    assert (told["waited_seconds"], told["grace_seconds"]) == (1.5, 0.5)
-    assert (told["settings_epoch"], told["is_checkpoint"], told["is_on_tape"]) == (0, False, True)
+    shown = fragment["versions"][2]
+    assert shown["participants"] == ["eu-0", "us-0"]
+    assert (shown["tokens"], shown["fraction"], shown["staleness"]) == (1000, 0.25, 1.0)
+    assert (shown["waited_seconds"], shown["grace_seconds"]) == (1.5, 0.5)
+    assert (shown["settings_epoch"], shown["is_checkpoint"], shown["is_on_tape"]) == (0, False, True)
     assert fragment["versions"][1]["is_checkpoint"]
     assert fragment["versions"][3]["settings_epoch"] == 1
 
 
-def test_the_outer_learning_rate_is_told_even_where_the_recipe_leaves_out_the_constant_one() -> None:
+def test_constant_outer_learning_rate_comes_from_the_settings() -> None:
     faster = NEW.model_copy(update={"outer_learning_rate": 0.25})
     record = RECORD.model_copy(update={"sync": faster})
     constant = make_version(1, ("us-0",), faster)
@@ -142,7 +142,7 @@ def test_the_outer_learning_rate_is_told_even_where_the_recipe_leaves_out_the_co
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_the_tables_fit_and_keep_every_figure(width: int, store: Path) -> None:
+def test_tables_fit_and_keep_every_value(width: int, store: Path) -> None:
     text = text_of(found_in(store), width)
     assert max(map(len, text.splitlines())) <= width
     for part in (
@@ -152,25 +152,25 @@ def test_the_tables_fit_and_keep_every_figure(width: int, store: Path) -> None:
         assert part in text, part
 
 
-def test_who_took_part_is_told_in_full_whatever_the_width(store: Path) -> None:
-    everybody = {"eu-0", "eu-1", "us-0", "us-1"}
-    told = {
-        "all 4": sorted(everybody),
+def test_participants_are_complete_at_any_width(store: Path) -> None:
+    full = {"eu-0", "eu-1", "us-0", "us-1"}
+    shown = {
+        "all 4": sorted(full),
         "3: all but us-0": ["eu-0", "eu-1", "us-1"],
         "2: eu-0 us-1": ["eu-0", "us-1"],
         "eu-1": ["eu-1"],
     }
-    assert {participants_text(learners, everybody): learners for learners in told.values()} == told
-    words = text_of(found_in(store), 80).split()
-    assert set(words) >= {"42", "eu-0", "us-0", *(f"a-learner-with-a-long-name-{n}" for n in range(40))}
-    assert "…" not in "".join(words)
+    assert {participants_text(learners, full): learners for learners in shown.values()} == shown
+    expected = text_of(found_in(store), 80).split()
+    assert set(expected) >= {"42", "eu-0", "us-0", *(f"a-learner-with-a-long-name-{n}" for n in range(40))}
+    assert "…" not in "".join(expected)
 
 
-def test_of_thousands_that_took_part_some_are_named() -> None:
-    everybody = [f"us-{number:04}" for number in range(4000)]
-    some = " ".join(everybody[:NAMES_SHOWN])
-    assert participants_text(everybody[:1500], set(everybody)) == f"1500: {some} and {1500 - NAMES_SHOWN} more"
-    assert participants_text(everybody[1500:], set(everybody)) == f"2500: all but {some} and {1500 - NAMES_SHOWN} more"
+def test_long_participant_list_is_truncated() -> None:
+    full = [f"us-{number:04}" for number in range(4000)]
+    some = " ".join(full[:NAMES_SHOWN])
+    assert participants_text(full[:1500], set(full)) == f"1500: {some} and {1500 - NAMES_SHOWN} more"
+    assert participants_text(full[1500:], set(full)) == f"2500: all but {some} and {1500 - NAMES_SHOWN} more"
 
 
 @pytest.fixture
@@ -183,8 +183,8 @@ def east_of_greenwich(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     time.tzset()
 
 
-def lines_told(*times: float) -> list[str]:
-    """What is printed for a fragment with a version at each time."""
+def printed_lines(*times: float) -> list[str]:
+    """Return the output for a fragment with a version at each time."""
     versions = [
         describe(RECORD, make_version(n, ("us-0",), NEW).model_copy(update={"committed_unix": at}))
         for n, at in enumerate(times, 1)
@@ -194,28 +194,28 @@ def lines_told(*times: float) -> list[str]:
 
 
 @pytest.mark.usefixtures("east_of_greenwich")
-def test_times_of_one_day_are_told_with_that_day_and_the_zone() -> None:
-    lines = lines_told(1e9, 1e9 + 60)
+def test_single_day_shows_its_date_and_time_zone() -> None:
+    lines = printed_lines(1e9, 1e9 + 60)
     assert "on 2001-09-09, times in EAST" in lines
     assert sum("2001" in line for line in lines) == 1
     assert any("06:46:40" in line for line in lines)
 
 
 @pytest.mark.usefixtures("east_of_greenwich")
-def test_where_times_are_of_several_days_each_day_is_told_once_before_its_versions() -> None:
+def test_each_date_is_shown_once_before_its_versions() -> None:
     midnight = 1e9 + 62_000  # 1e9 is 06:46:40 there
-    lines = lines_told(midnight - 1000, midnight - 500, midnight + 500, midnight + 100_000)
+    lines = printed_lines(midnight - 1000, midnight - 500, midnight + 500, midnight + 100_000)
     assert "from 2001-09-09 to 2001-09-11, times in EAST" in lines
     starts = ("2001-", "23:", "00:", "03:")
-    told = [part for line in lines for part in line.split() if part.startswith(starts) and "from" not in line]
-    assert told == ["2001-09-09", "23:43:20", "23:51:40", "2001-09-10", "00:08:20", "2001-09-11", "03:46:40"]
+    shown = [part for line in lines for part in line.split() if part.startswith(starts) and "from" not in line]
+    assert shown == ["2001-09-09", "23:43:20", "23:51:40", "2001-09-10", "00:08:20", "2001-09-11", "03:46:40"]
 
 
 def test_versions_whose_time_is_not_known_have_none() -> None:
-    assert not [line for line in lines_told(0.0) if "times in" in line]
+    assert not [line for line in printed_lines(0.0) if "times in" in line]
 
 
-def test_whose_contributions_were_scaled_down_is_said() -> None:
+def test_clipped_contributions_are_listed() -> None:
     def clip(info: VersionInfo, learner: str) -> VersionInfo:
         assert info.recipe is not None
         ingredients = [
@@ -233,12 +233,12 @@ def test_whose_contributions_were_scaled_down_is_said() -> None:
 
 
 def test_the_newest_versions_are_chosen(store: Path) -> None:
-    with open_history(store, None, 1.0) as tape:
-        assert [info.version for info in newest(tape, 0, 2)] == [2, 3]
-        assert [info.version for info in newest(tape, 0, 99)] == [0, 1, 2, 3]
+    with open_history(store, None, 1.0) as reader:
+        assert [info.version for info in newest(reader, 0, 2)] == [2, 3]
+        assert [info.version for info in newest(reader, 0, 99)] == [0, 1, 2, 3]
 
 
-def test_without_a_log_the_rejections_that_the_store_still_has_are_told(store: Path) -> None:
+def test_rejections_come_from_the_store_without_a_log(store: Path) -> None:
     found = found_in(store)
     assert found["num_rejected"] == 2
     assert found["rejections"] == [{"learner": "us-1", "fragment": 0, "number": 7, "reason": "tensor w is not finite"}]
@@ -247,7 +247,7 @@ def test_without_a_log_the_rejections_that_the_store_still_has_are_told(store: P
     assert "us-1, fragment 0, number 7: tensor w is not finite" in text
 
 
-def test_the_brokers_log_has_all_of_them(store: Path) -> None:
+def test_broker_log_gives_all_rejections(store: Path) -> None:
     log = store.parent / "logs" / "broker.jsonl"
     log.parent.mkdir()
     fields = {"event": "contribution.rejected", "learner": "us-1", "fragment": 0, "reason": "no"}
@@ -264,11 +264,11 @@ def test_the_brokers_log_has_all_of_them(store: Path) -> None:
         (5, [], "5 contributions were rejected; the broker only counts them, its log has the reasons."),
     ],
 )
-def test_what_is_known_of_rejections_is_said(num: int, known: list[dict[str, Any]], line: str) -> None:
+def test_rejection_lines(num: int, known: list[dict[str, Any]], line: str) -> None:
     assert line in list(rejection_lines(num, known))
 
 
-# ------------------------------------------------------------------------------------------------------------ the tape
+# -------------------------------------------------------------------------------------------------- the history reader
 
 
 def test_a_folder_without_a_store_is_refused(tmp_path: Path) -> None:
@@ -282,19 +282,19 @@ def test_a_store_without_a_run_is_refused(tmp_path: Path) -> None:
         StoreHistoryReader(tmp_path / "store")
 
 
-def test_a_store_of_another_format_is_refused_by_whoever_opens_it_in_one_sentence(store: Path) -> None:
+def test_unknown_store_format_is_refused_by_every_reader(store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute("UPDATE meta SET value = x'31' WHERE key = 'format'")
-    said = set()
+    messages = set()
     for open_it in (StoreHistoryReader, read_record, Store.open):
         with pytest.raises(StoreError, match="has format 1, but this build of isles supports only") as caught:
             open_it(store)
-        said.add(str(caught.value))
-    assert len(said) == 1
-    assert "broker" not in said.pop()
+        messages.add(str(caught.value))
+    assert len(messages) == 1
+    assert "broker" not in messages.pop()
 
 
-def test_a_folder_and_a_broker_are_one_too_many(store: Path) -> None:
+def test_folder_and_broker_together_are_refused(store: Path) -> None:
     for run, reach in ((store, BrokerEndpoint("tcp://127.0.0.1:1")), (None, None)):
         with pytest.raises(UsageError, match="either a run folder or a broker"), open_history(run, reach, 1.0):
             pass
@@ -313,7 +313,7 @@ def test_the_broker_of_a_store_that_is_in_use_is_asked(store: Path) -> None:
         opened.close()
 
 
-def test_a_snapshot_of_a_store_in_use_is_of_one_moment_and_in_nobodys_way(store: Path) -> None:
+def test_snapshot_of_a_live_store_is_consistent_and_blocks_no_writer(store: Path) -> None:
     broker = Store.open(store)
     try:
         with broker.index.transaction():
@@ -331,14 +331,14 @@ def test_a_snapshot_of_a_store_in_use_is_of_one_moment_and_in_nobodys_way(store:
         broker.close()
 
 
-def test_an_index_that_cannot_be_copied_is_one_sentence(store: Path) -> None:
+def test_failed_index_copy_gives_a_clear_error(store: Path) -> None:
     (store / "index.sqlite").write_bytes(b"no index at all" * 100)
-    sentence = r"The index of .* cannot be copied to .* \(file is not a database\)"
-    with pytest.raises(UsageError, match=sentence), index_snapshot(store):
+    message = r"The index of .* cannot be copied to .* \(file is not a database\)"
+    with pytest.raises(UsageError, match=message), index_snapshot(store):
         pytest.fail("there is nothing to read")
 
 
-def test_damage_anywhere_in_the_index_is_found_also_where_nobody_reads(store: Path) -> None:
+def test_damage_in_unread_index_pages_is_found(store: Path) -> None:
     path = store / "index.sqlite"
     whole = path.read_bytes()
     with closing(sqlite3.connect(path)) as database:
@@ -362,16 +362,16 @@ def test_damage_anywhere_in_the_index_is_found_also_where_nobody_reads(store: Pa
 def test_a_damaged_entry_is_named_and_those_before_it_can_be_read(column: str, store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute(f"UPDATE versions SET {column} = x'c1' WHERE version = 2")
-    tape = StoreHistoryReader(store)
+    reader = StoreHistoryReader(store)
     try:
-        assert [info.version for info in tape.versions(0, 0, 64)] == [0, 1]
+        assert [info.version for info in reader.versions(0, 0, 64)] == [0, 1]
         with pytest.raises(PayloadError, match=r"entry of version 2 of fragment 0 in the index .* is damaged"):
-            tape.versions(0, 2, 64)
+            reader.versions(0, 2, 64)
     finally:
-        tape.close()
+        reader.close()
 
 
-def test_a_damaged_record_is_one_sentence(store: Path) -> None:
+def test_damaged_record_gives_a_clear_error(store: Path) -> None:
     with closing(sqlite3.connect(store / "index.sqlite")) as database, database:
         database.execute("UPDATE meta SET value = x'7b' WHERE key = ?", (RUN_RECORD,))
     with pytest.raises(PayloadError, match=r"Cannot read the run record in the index of .*"):
@@ -379,17 +379,17 @@ def test_a_damaged_record_is_one_sentence(store: Path) -> None:
 
 
 def test_blobs_that_are_missing_or_too_long_are_refused(store: Path) -> None:
-    tape = StoreHistoryReader(store)
+    reader = StoreHistoryReader(store)
     try:
         with pytest.raises(PayloadError, match="is not in the store"):
-            tape.read(BLOB, bytes_max=10)
-        tape._store.index.put_blob(BLOB, 1.0)
+            reader.read(BLOB, bytes_max=10)
+        reader._store.index.put_blob(BLOB, 1.0)
         with pytest.raises(PayloadError, match=r"is missing in .*blobs"):
-            tape.read(BLOB, bytes_max=10)
+            reader.read(BLOB, bytes_max=10)
         with pytest.raises(PayloadError, match="has 4 bytes, expected at most 3"):
-            tape.read(BLOB, bytes_max=3)
+            reader.read(BLOB, bytes_max=3)
     finally:
-        tape.close()
+        reader.close()
 
 
 # -------------------------------------------------------------------------------------------------------------- replay
@@ -414,11 +414,11 @@ def test_blobs_that_are_missing_or_too_long_are_refused(store: Path) -> None:
         (Replayed(2, 4, 4, Difference(5, "outrun", "why")), "fragment 2: version 5 was not reached: why"),
     ],
 )
-def test_what_came_of_a_fragment_is_one_sentence(result: Replayed, text: str) -> None:
+def test_replay_result_is_one_line_per_fragment(result: Replayed, text: str) -> None:
     assert format_result(result) == text
 
 
-def test_the_exit_code_tells_a_difference_from_damage_and_both_from_a_tape_that_was_too_fast() -> None:
+def test_exit_code_distinguishes_mismatch_damage_and_pruning() -> None:
     good = Replayed(0, 0, 9)
     differs, unreadable, outrun = (
         Replayed(1, 0, 3, Difference(4, kind, "why")) for kind in ("differs", "unreadable", "outrun")

@@ -25,17 +25,17 @@ def modes(folder: Path) -> dict[str, int]:
     return {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
 
 
-def test_the_first_key_makes_the_folder_and_says_what_to_do_with_what(isles: Isles) -> None:
-    said = isles("new", "west-0", "--role", "worker")
+def test_first_key_creates_the_folder_and_prints_next_steps(isles: Isles) -> None:
+    printed = isles("new", "west-0", "--role", "worker")
     for part in (
         "made      keys/broker.key",
         "wrote     keys/west-0.key",
         "allowed   keys/allowed.toml  west-0 as worker",
     ):
-        assert part in said
-    assert "isles worker --broker ADDRESS --key keys/west-0.key" in said
-    assert "isles broker --keys keys" in said
-    assert "isles broker --keys keys" in said
+        assert part in printed
+    assert "isles worker --broker ADDRESS --key keys/west-0.key" in printed
+    assert "isles broker --keys keys" in printed
+    assert "isles broker --keys keys" in printed
     assert stat.S_IMODE(Path("keys").stat().st_mode) == 0o700
     assert modes(Path("keys")) == {"broker.key": 0o600, "allowed.toml": 0o644, "west-0.key": 0o600}
     key = read_client_key(Path("keys/west-0.key"))
@@ -47,10 +47,10 @@ def test_the_first_key_makes_the_folder_and_says_what_to_do_with_what(isles: Isl
 
 @pytest.mark.parametrize("role", ["worker", "outer", "relay", "operator"])
 def test_every_role_has_keys_and_no_secret_is_printed(isles: Isles, role: str) -> None:
-    said = isles("new", "one", "--role", role) + isles("rotate", "one") + isles("list") + isles("list", "--json")
+    printed = isles("new", "one", "--role", role) + isles("rotate", "one") + isles("list") + isles("list", "--json")
     secrets = [read_client_key(Path("keys/one.key")).secret, read_broker_key(Path("keys")).secret]
-    assert not any(secret in said for secret in secrets)
-    assert f"one as {role}" in said
+    assert not any(secret in printed for secret in secrets)
+    assert f"one as {role}" in printed
 
 
 def test_a_second_key_of_one_name_is_refused_unless_that_was_expected(isles: Isles) -> None:
@@ -76,16 +76,14 @@ def test_a_second_key_of_one_name_is_refused_unless_that_was_expected(isles: Isl
         (("revoke", "broker"), "cannot be revoked, only changed"),
     ],
 )
-def test_what_cannot_be_done_is_one_sentence_and_makes_nothing(
-    isles: Isles, tmp_path: Path, arguments: tuple[str, ...], text: str
-) -> None:
-    said = isles(*arguments, code=2)
-    assert text in said
-    assert said.count("\n") == 1
+def test_invalid_request_creates_nothing(isles: Isles, tmp_path: Path, arguments: tuple[str, ...], text: str) -> None:
+    printed = isles(*arguments, code=2)
+    assert text in printed
+    assert printed.count("\n") == 1
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_list_names_everybody_as_a_table_and_as_json(isles: Isles) -> None:
+def test_list_shows_all_keys_as_a_table_and_as_json(isles: Isles) -> None:
     for name, role in (("west-0", "worker"), ("west-1", "worker"), ("boss", "operator")):
         isles("new", name, "--role", role)
     isles("rotate", "west-0")
@@ -104,7 +102,7 @@ def test_a_list_names_everybody_as_a_table_and_as_json(isles: Isles) -> None:
     ]
 
 
-def test_a_rotated_key_is_let_in_beside_the_earlier_one_until_that_is_retired(isles: Isles) -> None:
+def test_old_and_rotated_keys_are_allowed_until_retirement(isles: Isles) -> None:
     isles("new", "west-0", "--role", "worker")
     old = read_client_key(Path("keys/west-0.key"))
     assert "isles keys revoke west-0 --old" in isles("rotate", "west-0")
@@ -115,7 +113,7 @@ def test_a_rotated_key_is_let_in_beside_the_earlier_one_until_that_is_retired(is
     assert "has one key only" in isles("revoke", "west-0", "--old")
 
 
-def test_a_rotation_that_is_never_finished_is_stopped(isles: Isles) -> None:
+def test_unfinished_rotations_are_limited(isles: Isles) -> None:
     isles("new", "west-0", "--role", "worker")
     for _ in range(KEYS_PER_NAME_MAX - 1):
         isles("rotate", "west-0")
@@ -134,7 +132,7 @@ def test_a_revoked_name_is_gone_with_all_its_keys_and_its_file(isles: Isles) -> 
 
 
 @pytest.mark.parametrize("change", [lambda path: path.write_text("x"), lambda path: path.chmod(0o644), Path.unlink])
-def test_a_file_that_cannot_be_used_is_mended_by_a_rotation(isles: Isles, change: Callable[[Path], object]) -> None:
+def test_rotation_replaces_an_unusable_key_file(isles: Isles, change: Callable[[Path], object]) -> None:
     isles("new", "west-0", "--role", "worker")
     change(Path("keys/west-0.key"))
     isles("rotate", "west-0")
@@ -145,16 +143,16 @@ def test_a_file_that_cannot_be_used_is_mended_by_a_rotation(isles: Isles, change
 # --------------------------------------------------------------------------------------------------- the broker's key
 
 
-def test_the_brokers_next_key_is_known_beside_the_present_one_until_that_is_retired(isles: Isles) -> None:
+def test_client_files_list_both_broker_keys_until_retirement(isles: Isles) -> None:
     for name in ("west-0", "west-1", "away"):
         isles("new", name, "--role", "worker")
     Path("keys/away.key").unlink()
     old = read_broker_key(Path("keys"))
-    said = isles("rotate", "broker")
+    printed = isles("rotate", "broker")
     new = read_broker_key(Path("keys"))
     assert new.public != old.public
-    assert "the files of away are not here" in said
-    assert new.public in said
+    assert "the files of away are not here" in printed
+    assert new.public in printed
     for name in ("west-0", "west-1"):
         assert read_client_key(Path(f"keys/{name}.key")).broker == (old.public, new.public)
     isles("rotate", "west-0")
@@ -165,7 +163,7 @@ def test_the_brokers_next_key_is_known_beside_the_present_one_until_that_is_reti
     assert "lists only the broker's current key" in isles("revoke", "broker", "--old")
 
 
-def test_the_key_that_the_broker_has_is_never_pushed_out_of_the_client_files(isles: Isles) -> None:
+def test_current_broker_key_stays_in_the_client_files(isles: Isles) -> None:
     isles("new", "west-0", "--role", "worker")
     for _ in range(2 * BROKER_KEYS_MAX):
         present = read_broker_key(Path("keys")).public
@@ -185,7 +183,7 @@ def test_a_client_file_that_is_damaged_keeps_the_brokers_key_from_changing(isles
     assert after == before | {"west-1.key": b"x"}
 
 
-# ------------------------------------------------------------------------------------------------------ being cut off
+# ------------------------------------------------------------------------------------------------------ interruptions
 
 
 def add(folder: Path, name: str = "west-0", role: KeyRole = "worker") -> Path:
@@ -194,7 +192,7 @@ def add(folder: Path, name: str = "west-0", role: KeyRole = "worker") -> Path:
 
 @pytest.mark.parametrize("write", ["write_allow_list", "write_broker_key", "write_client_key"])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_a_new_key_that_was_cut_off_can_be_had_afterwards(
+def test_interrupted_key_creation_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write: str, is_first: bool
 ) -> None:
     if not is_first:
@@ -222,7 +220,7 @@ def test_a_new_key_that_was_cut_off_can_be_had_afterwards(
     assert key.broker == (folder.broker_public(),)
 
 
-def test_a_folder_that_lost_the_brokers_key_is_not_given_another_one_unasked(tmp_path: Path) -> None:
+def test_lost_broker_key_is_not_replaced_implicitly(tmp_path: Path) -> None:
     add(tmp_path)
     (tmp_path / "broker.key").unlink()
     with pytest.raises(ConfigError, match="Restore the broker's key"):
@@ -231,13 +229,13 @@ def test_a_folder_that_lost_the_brokers_key_is_not_given_another_one_unasked(tmp
         KeyFolder(tmp_path).rotate("west-0", 6)
 
 
-def test_a_folder_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
+def test_uncreatable_folder_gives_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="cannot be a key folder"):
         add(tmp_path / "file")
 
 
-def test_commands_at_the_same_time_lose_no_entry(tmp_path: Path) -> None:
+def test_concurrent_commands_lose_no_entry(tmp_path: Path) -> None:
     names = [f"west-{number}" for number in range(12)]
     threads = [threading.Thread(target=add, args=(tmp_path, name)) for name in names]
     for thread in threads:

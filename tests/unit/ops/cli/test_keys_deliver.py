@@ -44,7 +44,7 @@ def test_each_process_gets_its_own_key_and_no_other(tmp_path: Path, keys: KeyFol
     assert found.name == "worker-us"
 
 
-def test_nobody_else_may_read_a_key(tmp_path: Path, keys: KeyFolder) -> None:
+def test_keys_are_readable_only_by_their_owner(tmp_path: Path, keys: KeyFolder) -> None:
     deliver(keys, wanted(tmp_path), 1)
     files = [*tmp_path.rglob("*.key")]
     assert len(files) == 6
@@ -59,7 +59,7 @@ def test_the_same_call_again_changes_nothing(tmp_path: Path, keys: KeyFolder) ->
     assert contents(tmp_path) == before
 
 
-def test_what_was_changed_in_the_key_folder_is_brought(tmp_path: Path, keys: KeyFolder) -> None:
+def test_key_folder_changes_are_propagated(tmp_path: Path, keys: KeyFolder) -> None:
     deliver(keys, wanted(tmp_path), 1)
     keys.rotate("worker-us", 2)
     keys.rotate_broker(2)
@@ -70,7 +70,7 @@ def test_what_was_changed_in_the_key_folder_is_brought(tmp_path: Path, keys: Key
         assert len(delivered.broker) == 2
 
 
-def test_a_key_whose_file_got_lost_is_replaced_and_let_in_no_more(tmp_path: Path, keys: KeyFolder) -> None:
+def test_lost_key_is_replaced_and_revoked(tmp_path: Path, keys: KeyFolder) -> None:
     deliver(keys, wanted(tmp_path), 1)
     lost = read_client_key(client_file(keys.path, "worker-us"))
     client_file(keys.path, "worker-us").unlink()
@@ -85,14 +85,14 @@ def test_a_key_never_changes_its_role(tmp_path: Path, keys: KeyFolder) -> None:
         deliver(keys, [Delivery("outer", "worker", tmp_path / "outer")], 2)
 
 
-@pytest.mark.parametrize("words", [["outer"], ["outer="], ["outer=boss"], ["../x=worker"], ["broker=worker"], []])
-def test_what_cannot_be_delivered_is_one_sentence(
-    tmp_path: Path, words: list[str], capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("arguments", [["outer"], ["outer="], ["outer=boss"], ["../x=worker"], ["broker=worker"], []])
+def test_invalid_delivery_gives_a_clear_error(
+    tmp_path: Path, arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(["keys", "deliver", "--keys", str(tmp_path / "keys"), *words]) == 2
-    said = capsys.readouterr().err.strip()
-    assert said.startswith("isles: ")
-    assert len(said.splitlines()) == 1
+    assert run(["keys", "deliver", "--keys", str(tmp_path / "keys"), *arguments]) == 2
+    printed = capsys.readouterr().err.strip()
+    assert printed.startswith("isles: ")
+    assert len(printed.splitlines()) == 1
 
 
 def test_a_run_folder_has_a_key_for_each_process_and_keeps_it(tmp_path: Path) -> None:

@@ -33,20 +33,20 @@ def run_raising(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], in
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (UsageError("mend it"), 2),
-        (StoreLockedError("mend it"), 2),
-        (RefusedError("mend it"), 3),
-        (FencedError("mend it"), 4),
-        (UnreachableError("mend it"), 5),
-        (click.ClickException("mend it"), 1),
+        (UsageError("fix it"), 2),
+        (StoreLockedError("fix it"), 2),
+        (RefusedError("fix it"), 3),
+        (FencedError("fix it"), 4),
+        (UnreachableError("fix it"), 5),
+        (click.ClickException("fix it"), 1),
     ],
 )
-def test_an_error_that_is_raised_on_purpose_is_a_sentence_and_its_code(
+def test_expected_error_prints_its_message_and_sets_its_exit_code(
     error: IslesError, code: int, run_raising: Callable[[BaseException], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_raising(error) == code
     out, err = capsys.readouterr()
-    assert (out, err) == ("", "isles: mend it\n")
+    assert (out, err) == ("", "isles: fix it\n")
 
 
 def test_a_text_of_several_lines_becomes_one(
@@ -61,38 +61,38 @@ def test_an_interrupt_is_exit_code_130(run_raising: Callable[[BaseException], in
     assert run_raising(click.Abort()) == 130
 
 
-def test_a_disk_without_room_for_what_is_printed_is_no_mistake_of_isles(
+def test_full_output_disk_is_not_an_internal_error(
     run_raising: Callable[[BaseException], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_raising(OSError(errno.ENOSPC, "No space left on device")) == 1
-    (sentence,) = capsys.readouterr().err.splitlines()
-    assert sentence.startswith("isles: the disk is full")
+    (message,) = capsys.readouterr().err.splitlines()
+    assert message.startswith("isles: the disk is full")
 
 
 @pytest.mark.parametrize("name", ["numpy", "torch", "torch.nn", "safetensors.torch", "zstandard"])
-def test_a_machine_without_what_training_needs_says_so(
+def test_missing_training_library_is_named(
     name: str, run_raising: Callable[[BaseException], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_raising(ModuleNotFoundError(f"No module named {name!r}", name=name)) == 2
-    (sentence,) = capsys.readouterr().err.splitlines()
-    assert f"needs {name.partition('.')[0]}, which is not installed here: run `pip install '.[train]'`" in sentence
+    (message,) = capsys.readouterr().err.splitlines()
+    assert f"needs {name.partition('.')[0]}, which is not installed here: run `pip install '.[train]'`" in message
 
 
-def test_a_module_of_isles_that_is_missing_is_a_mistake_of_isles(run_raising: Callable[[BaseException], int]) -> None:
+def test_missing_isles_module_is_an_internal_error(run_raising: Callable[[BaseException], int]) -> None:
     assert run_raising(ModuleNotFoundError("No module named 'isles.proto.x'", name="isles.proto.x")) == 70
 
 
-def test_a_mistake_of_ours_is_logged_with_its_traceback_and_told_in_a_sentence(
+def test_internal_error_is_logged_with_its_traceback_and_summarised(
     run_raising: Callable[[BaseException], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_raising(LookupError("no such thing")) == 70
-    log, sentence = capsys.readouterr().err.splitlines()
+    log, message = capsys.readouterr().err.splitlines()
     assert '"event": "process.failed"' in log
     assert "Traceback" in log
-    assert sentence == "isles: unexpected LookupError: no such thing (internal error; see the log)"
+    assert message == "isles: unexpected LookupError: no such thing (internal error; see the log)"
 
 
-def test_a_mistake_that_was_logged_already_is_not_logged_twice(
+def test_logged_error_is_not_logged_twice(
     run_raising: Callable[[BaseException], int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     error = LookupError("x")
@@ -101,7 +101,7 @@ def test_a_mistake_that_was_logged_already_is_not_logged_twice(
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
-def test_a_reader_that_left_is_no_error(
+def test_broken_pipe_is_not_an_error(
     run_raising: Callable[[BaseException], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdout", sys.stdout)
@@ -109,7 +109,7 @@ def test_a_reader_that_left_is_no_error(
 
 
 def options(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Option]]:
-    """All of a command and of those below it, with the words that lead to them."""
+    """Cover a command and its subcommands, with the arguments that select each."""
     context = click.Context(command)
     for option in command.params:
         if isinstance(option, click.Option):
@@ -121,11 +121,11 @@ def options(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tupl
             yield from options(below, (*path, name))
 
 
-def test_no_flag_takes_a_number_that_nothing_can_hold() -> None:
-    """Numbers of any length are Python's alone: what takes them further would end with a traceback."""
+def test_flags_reject_oversized_numbers() -> None:
+    """Python accepts integers of any size, but the libraries that receive them would raise."""
     of_plans = {"up --chaos-seed", "chaos --seed"}  # the plan that they become has the bound
     found = list(options(main.isles))
-    assert {words for words, option in found if isinstance(option.type, click.types.IntParamType)} == of_plans
+    assert {arguments for arguments, option in found if isinstance(option.type, click.types.IntParamType)} == of_plans
     bounded = [option for _, option in found if isinstance(option.type, Number)]
     assert len(bounded) > 5
     for option in bounded:
@@ -138,7 +138,7 @@ def test_no_flag_takes_a_number_that_nothing_can_hold() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "sentence"),
+    ("arguments", "message"),
     [
         (["statsu"], "isles: No such command 'statsu'; did you mean 'status'?"),
         (["keys", "lst"], "isles: No such command 'lst'; did you mean 'list'?"),
@@ -147,16 +147,14 @@ def test_no_flag_takes_a_number_that_nothing_can_hold() -> None:
         (["bogus"], "isles: No such command 'bogus'; see `isles --help`"),
     ],
 )
-def test_a_mistyped_word_is_answered_with_the_one_that_was_meant(
-    words: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main.run(words) == 2
+def test_typo_gets_a_suggestion(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(arguments) == 2
     error = capsys.readouterr().err
-    assert error.startswith(sentence)
+    assert error.startswith(message)
     assert error.count("\n") == 1
 
 
-def test_a_shell_that_completes_behind_a_mistyped_command_hears_no_complaint(
+def test_completion_after_an_unknown_command_is_silent(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name, value in {"_ISLES_COMPLETE": "bash_complete", "COMP_WORDS": "isles statsu --", "COMP_CWORD": "2"}.items():
@@ -168,7 +166,7 @@ def test_a_shell_that_completes_behind_a_mistyped_command_hears_no_complaint(
 
 
 @pytest.mark.parametrize("flag", ["--tokens", "--rounds", "--seed"])
-def test_a_run_takes_no_number_that_its_record_cannot_hold(
+def test_run_rejects_numbers_too_large_for_its_record(
     flag: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main.run(["up", "--run-dir", str(tmp_path / "run"), flag, str(10**23)]) == 2

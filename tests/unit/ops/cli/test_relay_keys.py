@@ -48,7 +48,7 @@ def test_a_relay_must_have_a_key_first_and_be_one(keys: KeyFolder) -> None:
     assert not keys.has_file("eu-1")
 
 
-def test_one_file_names_so_many_relays_and_no_more(keys: KeyFolder) -> None:
+def test_relays_per_key_file_are_limited(keys: KeyFolder) -> None:
     names = [f"relay-{number}" for number in range(RELAY_KEYS_MAX + 1)]
     for name in names:
         keys.add(name, "relay", 1)
@@ -119,15 +119,15 @@ def test_a_relays_next_key_is_noticed_by_a_running_process(keys: KeyFolder) -> N
 
 
 def test_new_names_relays_and_says_how_to_start(isles: Isles, tmp_path: Path) -> None:
-    said = isles("new", "relay-us", "--role", "relay")
-    assert "isles broker --upstream ADDRESS --key keys/relay-us.key --region REGION" in said
-    said = isles("new", "us-0", "--role", "worker", "--relay", "relay-us")
-    assert "isles worker --broker ADDRESS --key keys/us-0.key --relay ADDRESS" in said
+    printed = isles("new", "relay-us", "--role", "relay")
+    assert "isles broker --upstream ADDRESS --key keys/relay-us.key --region REGION" in printed
+    printed = isles("new", "us-0", "--role", "worker", "--relay", "relay-us")
+    assert "isles worker --broker ADDRESS --key keys/us-0.key --relay ADDRESS" in printed
     keys = KeyFolder(Path("keys"))
     assert relays(keys, "us-0") == (public(keys, "relay-us"),)
 
 
-def test_a_key_that_is_there_can_be_given_a_relay(isles: Isles, tmp_path: Path) -> None:
+def test_existing_key_can_be_given_a_relay(isles: Isles, tmp_path: Path) -> None:
     isles("new", "relay-us", "--role", "relay")
     isles("new", "us-0", "--role", "worker")
     again = ("new", "us-0", "--role", "worker", "--relay", "relay-us", "--if-missing")
@@ -138,7 +138,7 @@ def test_a_key_that_is_there_can_be_given_a_relay(isles: Isles, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("role", ["outer", "relay"])
-def test_only_who_may_come_through_a_relay_is_given_one(isles: Isles, role: str) -> None:
+def test_only_relayed_roles_get_a_relay(isles: Isles, role: str) -> None:
     isles("new", "relay-us", "--role", "relay")
     assert "connects directly to the broker" in isles("new", "x", "--role", role, "--relay", "relay-us", code=2)
     assert "connects directly to the broker" in isles("deliver", f"x={role}@relay-us", code=2)
@@ -147,12 +147,12 @@ def test_only_who_may_come_through_a_relay_is_given_one(isles: Isles, role: str)
 def test_a_rotated_relay_says_which_files_come_first(isles: Isles) -> None:
     isles("new", "relay-us", "--role", "relay")
     isles("new", "us-0", "--role", "worker", "--relay", "relay-us")
-    said = isles("rotate", "relay-us")
-    assert "keys/us-0.key  lists the new key" in said
-    assert "restart the relay" in said
+    printed = isles("rotate", "relay-us")
+    assert "keys/us-0.key  lists the new key" in printed
+    assert "restart the relay" in printed
 
 
-def test_a_delivery_names_relays_wherever_they_stand(isles: Isles, tmp_path: Path) -> None:
+def test_delivery_names_relays_in_any_order(isles: Isles, tmp_path: Path) -> None:
     call = ("deliver", "worker-us=worker@relay-us:us", "relay-us=relay:relay", "outer=outer:outer")
     isles(*call)
     delivered = read_client_key(tmp_path / "us" / "worker-us.key")
@@ -163,11 +163,11 @@ def test_a_delivery_names_relays_wherever_they_stand(isles: Isles, tmp_path: Pat
     assert len(read_client_key(tmp_path / "us" / "worker-us.key").relays) == 2
 
 
-def test_a_delivery_without_a_relay_leaves_what_is_named(isles: Isles, tmp_path: Path) -> None:
+def test_delivery_without_a_relay_keeps_existing_relays(isles: Isles, tmp_path: Path) -> None:
     isles("deliver", "worker-us=worker@relay-us", "relay-us=relay")
     assert isles("deliver", "worker-us=worker", "relay-us=relay") == ""
     assert len(read_client_key(tmp_path / "keys" / "worker-us.key").relays) == 1
 
 
-def test_a_delivery_from_a_relay_that_there_is_not_is_refused(isles: Isles) -> None:
+def test_delivery_with_an_unknown_relay_is_refused(isles: Isles) -> None:
     assert "has no relay key" in isles("deliver", "worker-us=worker@relay-eu", code=2)

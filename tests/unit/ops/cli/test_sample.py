@@ -26,7 +26,7 @@ def make_model() -> nn.Sequential:
 
 
 def exported(model: nn.Module) -> dict[str, torch.Tensor]:
-    """What `isles export` would write of it: what is synchronised and merged."""
+    """Return the synchronised tensors, which `isles export` would write."""
     return {name: torch.ones_like(one) for name, one in model.state_dict().items() if name[0] in "12"}
 
 
@@ -50,9 +50,7 @@ def test_a_file_of_another_model_is_refused_by_name() -> None:
         load_parameters(model, {**tensors, "2.weight": torch.ones(2)}, FILE)
 
 
-def test_a_text_is_printed_while_it_is_made(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_text_is_streamed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     printed = []
 
     def continuation(path: Path, **_: Any) -> Iterator[str]:

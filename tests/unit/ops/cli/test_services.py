@@ -20,14 +20,14 @@ from isles.proto.errors import ConfigError
 from isles.workers.settings import WorkerSettings
 
 
-def test_two_outers_without_names_are_told_apart_by_their_logs() -> None:
+def test_unnamed_outers_get_distinct_log_names() -> None:
     config = load_config(["outer", "log"], file=None, stated=[])
     names = [_named(config).section("outer", OuterSettings).id for _ in range(2)]
     assert all(name.startswith("outer-") for name in names)
     assert names[0] != names[1]
 
 
-def test_a_task_of_ones_own_is_given_its_settings_by_assignments() -> None:
+def test_custom_task_takes_settings_from_set() -> None:
     config = load_config(
         ["worker", "run", "task", "log"],
         file=None,
@@ -48,7 +48,7 @@ def test_every_process_takes_any_setting_of_its_own_by_an_assignment(name: str) 
     assert any("--set" in parameter.opts for parameter in build(name).params)
 
 
-def test_an_outer_that_has_a_name_is_called_by_it() -> None:
+def test_named_outer_keeps_its_name() -> None:
     config = load_config(["outer", "log"], file=None, stated=[Override("outer.id", "merger", "the flag --id")])
     assert _named(config).section("outer", OuterSettings).id == "merger"
 
@@ -83,7 +83,7 @@ print(should_stop.is_set())
 """
 
 
-def test_a_second_signal_while_the_first_is_handled_stops_nobody_from_stopping() -> None:
+def test_second_signal_during_the_handler_does_not_deadlock() -> None:
     command = [sys.executable, "-P", "-c", TWO_SIGNALS_AT_ONCE]
     result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
     assert result.stdout.strip() == "True"
@@ -109,7 +109,7 @@ print(child.exitcode)
 """
 
 
-def test_what_is_forked_to_load_data_can_be_terminated_or_its_parent_would_never_end() -> None:
+def test_forked_data_loader_can_be_terminated() -> None:
     command = [sys.executable, "-P", "-c", CHILD_OF_A_LIBRARY]
     result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
     assert result.stdout.strip() == str(-signal.SIGTERM)
@@ -129,7 +129,7 @@ signal.pause()
 """
 
 
-def test_a_process_ends_with_its_supervisor_also_where_no_further_thread_can_be_started() -> None:
+def test_process_exits_with_its_parent_even_at_the_thread_limit() -> None:
     command = [sys.executable, "-P", "-c", CHILD_WITHOUT_THREADS]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdin is not None

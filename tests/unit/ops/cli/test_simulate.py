@@ -15,18 +15,20 @@ def report(seed: int, fault: str = "") -> Report:
     return Report(seed, "ab" * 32, fault, 101, 21, 5002, 9000, 61.5)
 
 
-def advance(world: Simulator) -> Report:
-    """Little of a run."""
+def advance(simulator: Simulator) -> Report:
+    """Simulate a few events instead of a whole run."""
     for _ in range(100):
-        world.advance()
-    return report(world.scenario.seed)
+        simulator.advance()
+    return report(simulator.scenario.seed)
 
 
 @pytest.fixture
 def faults(monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
-    """Seed -> what goes wrong in it."""
+    """Seed -> the failure that it reports."""
     found: dict[int, str] = {}
-    monkeypatch.setattr(Simulator, "run", lambda world: report(world.scenario.seed, found.get(world.scenario.seed, "")))
+    monkeypatch.setattr(
+        Simulator, "run", lambda simulator: report(simulator.scenario.seed, found.get(simulator.scenario.seed, ""))
+    )
     return found
 
 
@@ -37,68 +39,66 @@ def simulated(capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, str
 
 
 @pytest.mark.usefixtures("faults")
-def test_seeds_in_which_all_is_well_end_with_0(capsys: pytest.CaptureFixture[str]) -> None:
-    code, said = simulated(capsys, "--seeds", "3", "--first", "7")
+def test_passing_seeds_exit_with_0(capsys: pytest.CaptureFixture[str]) -> None:
+    code, printed = simulated(capsys, "--seeds", "3", "--first", "7")
     assert code == 0
-    assert "3 seeds in" in said
-    assert "303 versions, 63 faults, 15,006 deliveries" in said
-    assert "in each at least 101, 21 and 5,002; 0 failed" in said
+    assert "3 seeds in" in printed
+    assert "303 versions, 63 faults, 15,006 deliveries" in printed
+    assert "in each at least 101, 21 and 5,002; 0 failed" in printed
 
 
 def test_a_seed_that_fails_is_printed_with_the_command_that_replays_it(
     faults: dict[int, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     faults[2] = "a contribution is merged twice"
-    code, said = simulated(capsys, "--seeds", "3")
+    code, printed = simulated(capsys, "--seeds", "3")
     assert code == 1
-    assert "seed 2 of isles" in said
-    assert "a contribution is merged twice" in said
-    assert "isles simulate faults --seed 2 --trace" in said
-    assert "1 failed" in said
+    assert "seed 2 of isles" in printed
+    assert "a contribution is merged twice" in printed
+    assert "isles simulate faults --seed 2 --trace" in printed
+    assert "1 failed" in printed
 
 
 def test_each_seed_is_a_line_of_json(faults: dict[int, str], capsys: pytest.CaptureFixture[str]) -> None:
     faults[1] = "oh"
-    code, said = simulated(capsys, "--seeds", "2", "--json")
-    lines = [json.loads(line) for line in said.splitlines()]
+    code, printed = simulated(capsys, "--seeds", "2", "--json")
+    lines = [json.loads(line) for line in printed.splitlines()]
     assert code == 1
     assert [(line["seed"], line["fault"]) for line in lines] == [(0, ""), (1, "oh")]
 
 
 @pytest.mark.usefixtures("faults")
-def test_a_file_is_told_how_far_it_is_and_json_is_nothing_but_reports(
+def test_redirected_output_gets_progress_lines_except_with_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(simulate, "LINE_SECONDS", 0.0)
-    _, said = simulated(capsys, "--seeds", "3")
-    assert [line.split(" in ")[0] for line in said.splitlines()] == [
+    _, printed = simulated(capsys, "--seeds", "3")
+    assert [line.split(" in ")[0] for line in printed.splitlines()] == [
         "so far 1 seeds",
         "so far 2 seeds",
         "so far 3 seeds",
         "3 seeds",
     ]
-    _, said = simulated(capsys, "--seeds", "3", "--json")
-    assert all(json.loads(line) for line in said.splitlines())
+    _, printed = simulated(capsys, "--seeds", "3", "--json")
+    assert all(json.loads(line) for line in printed.splitlines())
 
 
-def test_a_trace_tells_the_history_of_one_seed(
+def test_trace_prints_the_history_of_one_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Simulator, "run", advance)
-    code, said = simulated(capsys, "--seed", "4", "--trace")
+    code, printed = simulated(capsys, "--seed", "4", "--trace")
     assert code == 0
-    assert "seed 4: " in said
-    assert "broker hears l" in said
+    assert "seed 4: " in printed
+    assert "broker receives from l" in printed
 
 
 @pytest.mark.parametrize("flags", [("--trace",), ("--without", "luck")])
-def test_what_makes_no_sense_is_refused_with_a_reason(
-    flags: tuple[str, ...], capsys: pytest.CaptureFixture[str]
-) -> None:
-    code, said = simulated(capsys, *flags)
+def test_invalid_options_are_refused(flags: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
+    code, printed = simulated(capsys, *flags)
     assert code == 2
-    assert "--seed" in said or "fence" in said
+    assert "--seed" in printed or "fence" in printed
 
 
-def test_the_replay_is_of_this_code() -> None:
+def test_failure_report_names_the_code_version() -> None:
     assert simulate.code_version().startswith("isles ")

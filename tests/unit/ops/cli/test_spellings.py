@@ -109,12 +109,12 @@ def test_two_different_run_folders_are_rejected(name, tmp_path, capsys):
     assert "two run folders" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("words", [["folder"], ["--run-dir", "folder"]])
+@pytest.mark.parametrize("arguments", [["folder"], ["--run-dir", "folder"]])
 @pytest.mark.parametrize(("kind", "name"), [(click.Option, "--run-dir"), (click.Argument, "run")])
-def test_the_callback_gets_the_run_folder_in_either_form(kind, name, words):
+def test_the_callback_gets_the_run_folder_in_either_form(kind, name, arguments):
     declared = kind([name], type=click.Path(path_type=Path), default="other")
     built = add_spellings(click.Command("test", params=[declared], callback=dict))
-    assert built.main(words, standalone_mode=False) == {declared.name: Path("folder")}
+    assert built.main(arguments, standalone_mode=False) == {declared.name: Path("folder")}
 
 
 def test_a_file_from_an_unquoted_glob_is_not_taken_as_the_run_folder(capsys):
@@ -182,7 +182,9 @@ def test_an_error_names_a_renamed_setting_as_it_was_given(key):
     [("--keep-history", "--keep-tape"), ("--evaluator", "--has-evaluator"), ("--no-evaluator", "--no-has-evaluator")],
 )
 def test_an_old_flag_has_the_effect_of_the_new_one(new, old):
-    with_new, with_old, without = (command("up").make_context("up", words).params for words in ([new], [old], []))
+    with_new, with_old, without = (
+        command("up").make_context("up", arguments).params for arguments in ([new], [old], [])
+    )
     assert with_new == with_old != without
 
 

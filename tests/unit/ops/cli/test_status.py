@@ -78,7 +78,7 @@ def text_of(status: Status, width: int = 80) -> str:
     return console.file.getvalue()
 
 
-def test_the_tables_name_every_learner_fragment_lease_and_figure(status: Status) -> None:
+def test_tables_list_every_learner_fragment_lease_and_metric(status: Status) -> None:
     text = text_of(status)
     for part in (
         "run demo", "50.0 % done", "1 of 2 learners live", "2 pending", "us-0", "eu-0", "live", "gone", "2.0 s",
@@ -94,14 +94,14 @@ def test_the_tables_fit_eighty_columns_without_loss(status: Status) -> None:
 
 
 @pytest.mark.parametrize(("epoch", "text"), [(1, "settings were changed once;"), (2, "changed 2 times;")])
-def test_changes_of_the_settings_are_told(epoch: int, text: str, status: Status) -> None:
+def test_settings_changes_are_shown(epoch: int, text: str, status: Status) -> None:
     assert "settings were changed" not in text_of(status)
     assert text in text_of(status.model_copy(update={"settings_epoch": epoch}))
 
 
 @pytest.fixture
 def relayed(status: Status) -> Status:
-    """The same with a relay that has much to hand over, and one that has gone."""
+    """The same run, with one relay that has a backlog and one without a link."""
     facts = RelayFacts(
         region="us", num_clients=12, num_waiting=34, waiting_bytes=2 << 30, waiting_bytes_max=4 << 30,
         cache_bytes=5_000_000_000, round_trip_seconds=0.0817,
@@ -125,7 +125,7 @@ def test_without_relays_there_is_no_table_of_them(status: Status) -> None:
     assert "relay" not in text_of(status)
 
 
-def test_the_plain_values_name_the_relays(relayed: Status) -> None:
+def test_json_lists_the_relays(relayed: Status) -> None:
     found = json.loads(json.dumps(as_json(relayed, 1000.0)))["relays"]
     assert [(one["relay"], one["region"], one["is_live"], one["num_waiting"]) for one in found] == [
         ("relay-us", "us", True, 34),
@@ -138,7 +138,7 @@ def test_a_broker_without_a_run_says_so(status: Status) -> None:
     assert "has no run yet" in text_of(status.model_copy(update={"run": ""}))
 
 
-def test_the_plain_values_group_learners_by_region_with_their_ages(status: Status) -> None:
+def test_json_groups_learners_by_region_with_their_ages(status: Status) -> None:
     found = json.loads(json.dumps(as_json(status, 1000.0)))
     assert found["regions"]["eu"][0]["last_seen_seconds"] == 100.0
     assert found["regions"]["us"][0]["is_live"] is True
@@ -164,8 +164,8 @@ def answer(monkeypatch):
     return connect
 
 
-def test_the_newest_figures_are_asked_for(status, answer, capsys):
-    """A broker tells so many at a time; the oldest ones would be those of the beginning of the run."""
+def test_newest_metrics_are_requested(status, answer, capsys):
+    """A reply holds a limited number of metrics, and by default the oldest."""
     connection = answer(status)
     assert main.run(["status", "--broker", "mock", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["reports"][0]["value"] == 2.5
@@ -274,8 +274,8 @@ def test_only_check_fails_on_a_critical_verdict(healthy, answer, alert, flags, c
 def test_a_fault_of_the_store_is_shown_and_exported_with_its_cause(healthy, name, verdict):
     status = with_alert(healthy, name)
     assert view_of(healthy).health.verdict == "healthy"
-    for words in (f"{verdict}: S3 says ExpiredToken.", "Renew the key.", "1 standby broker"):
-        assert words in text_of(status, 120)
+    for expected in (f"{verdict}: S3 says ExpiredToken.", "Renew the key.", "1 standby broker"):
+        assert expected in text_of(status, 120)
     metrics = render_metrics(view_of(status)).decode()
     assert f'isles_store_fault_info{{cause="S3 says ExpiredToken.",name="{name}",run="demo"}} 1.0' in metrics
     assert 'isles_standby_brokers{run="demo"} 1.0' in metrics

@@ -22,7 +22,7 @@ def asked_for(**run_or_up: str) -> Config:
     return load_config(section_models(), file=None, stated=stated)
 
 
-def test_a_run_that_no_worker_has_begun_may_still_train_something_else(tmp_path: Path) -> None:
+def test_uninitialised_run_may_change_its_task(tmp_path: Path) -> None:
     with RunFolder(tmp_path) as folder:
         mistaken = asked_for(run__task="my:mistake", run__rounds="5", up__workers="one=1", task__size="3")
         folder.config.write_text(mistaken.to_toml())
@@ -54,9 +54,7 @@ def test_a_start_that_is_refused_leaves_no_folder_behind(
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_a_finished_run_whose_store_is_gone_is_not_told_again(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_finished_run_without_a_store_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "state.json").write_text("{}")  # which makes it a run folder
     (tmp_path / "summary.json").write_text('{"status": "finished"}')
     for more in ([], ["--rounds", "9"]):
@@ -72,7 +70,7 @@ def test_a_finished_run_whose_store_is_gone_is_not_told_again(
         (["--sync.interval-steps=7", "--chaos=random"], "sync.interval_steps 48 -> 7 and the faults of --chaos"),
     ],
 )
-def test_a_finished_run_says_what_nothing_would_come_of(
+def test_finished_run_refuses_ineffective_changes(
     more: list[str], vain: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     record = RunRecord(

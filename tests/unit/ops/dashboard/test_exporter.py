@@ -57,7 +57,7 @@ def test_a_metric_name_stays_one_label_value():
     assert values(view_of(LearnerView("a", "eu", "training", metrics={name: 1})), "custom_metric", "name") == {name: 1}
 
 
-def test_series_are_bounded_and_keep_what_matters(monkeypatch):
+def test_series_limit_keeps_the_important_series(monkeypatch):
     monkeypatch.setattr(exporter, "LEARNERS_MAX", 2)
     many = [LearnerView(f"w{n}", "eu", "training", metrics={f"own{n}": 1, "shared": 1}) for n in range(100)]
     view = view_of(LearnerView("old", "eu", "gone"), *many, LearnerView("dead", "eu", "silent"))

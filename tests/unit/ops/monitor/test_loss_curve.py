@@ -30,7 +30,7 @@ def test_the_last_loss_is_that_of_the_newest_versions_even_if_reported_earlier()
     assert LossCurve().last is None
 
 
-def test_other_figures_are_no_losses() -> None:
+def test_other_metrics_are_not_losses() -> None:
     curve = LossCurve.of([report(1, 0.5, 1, name="accuracy")])
     assert (curve.last, curve.points) == (None, [])
 
@@ -51,7 +51,7 @@ def test_few_losses_are_all_kept_and_many_evenly_with_both_ends(num_losses: int)
 
 
 @pytest.mark.parametrize("size", [1, 7, 100_000])
-def test_it_does_not_matter_how_many_come_at_once(size: int) -> None:
+def test_curve_is_independent_of_batching(size: int) -> None:
     reports = [report(number + 1, 5.0 - number / 1e4, number) for number in range(20_000)]
     curve = LossCurve()
     for begin in range(0, len(reports), size):

@@ -88,7 +88,7 @@ def test_a_folder_is_followed_through_stops_and_new_addresses(released):
 
 
 @pytest.mark.slow
-def test_figures_outlast_an_outage_but_not_a_change_of_the_run(released, tmp_path):
+def test_metrics_survive_an_outage_but_not_a_change_of_run(released, tmp_path):
     address = choose_address("")
     with RunSource(BrokerEndpoint(str(address))) as source:
         with broker(released / "store", address):

@@ -93,7 +93,7 @@ def test_logged_text_cannot_control_the_terminal(tail):
     assert tail(line(0, "data.warning", text="a\n\x1b]0;b", x="\ud800")) == [r"broker data.warning a \x1b]0;b x=\ud800"]
 
 
-def test_writers_with_the_same_id_are_told_apart(tail):
+def test_writers_with_the_same_id_are_distinguished(tail):
     old = "worker-eu-2 | " + line(0, "process.started", source=None, settings={"long": "x" * 1500})
     names = ["worker-eu-2", "broker", "broker@b"]
     assert tail(old + line(0, "process.started") + line(0, "process.started", host="b")) == [

@@ -36,7 +36,7 @@ def status() -> Status:
     )  # fmt: skip
 
 
-def test_each_warning_is_a_line_with_its_name_its_subject_its_age_and_what_it_means(status: Status) -> None:
+def test_alert_line_has_name_subject_age_and_text(status: Status) -> None:
     assert alert_lines(status) == [
         "round.alone for 1 min 00 s: what round.alone means",
         "learner.outdated us-1 for 1 min 00 s: what learner.outdated means",
@@ -61,14 +61,14 @@ def test_a_region_is_named_whose_relays_are_all_silent(status: Status) -> None:
     assert alert_lines(cut.model_copy(update={"progress": 1.0})) == alert_lines(status)
 
 
-def test_more_warnings_than_there_is_room_for_are_counted(status: Status) -> None:
+def test_alerts_beyond_the_limit_are_counted(status: Status) -> None:
     many = status.model_copy(update={"warnings": tuple(warning("learner.outdated", f"us-{n}") for n in range(9))})
     lines = alert_lines(many, num_max=4)
     assert len(lines) == 4
     assert lines[-1] == "and 6 warnings more: see `isles status`"
 
 
-def test_a_run_on_this_machine_shows_them_in_its_display_and_its_lines(status: Status) -> None:
+def test_up_shows_alerts_on_screen_and_in_progress_lines(status: Status) -> None:
     view = View(Path("runs/demo"), Budget(tokens=1000), {}, {}, started_at=0.0, run=ViewBuilder("here").build(status))
     console = Console(file=io.StringIO(), width=60)
     console.print(render_view(view, 40.0))
@@ -78,7 +78,7 @@ def test_a_run_on_this_machine_shows_them_in_its_display_and_its_lines(status: S
     assert "2 warnings: round.alone for 1 min 00 s, learner.outdated us-1" in progress_line(view)
 
 
-def test_the_status_shows_them_to_people_and_programs(status: Status) -> None:
+def test_status_shows_alerts_in_text_and_json(status: Status) -> None:
     console = Console(file=io.StringIO(), width=100)
     for part in render(ViewBuilder("here").build(status)):
         console.print(part)

@@ -13,14 +13,14 @@ from isles.ops.terminal import plotting
 FLEETS = ["simulate", "goodput", "--chips", "20k,40k", "--learners", "2", "--days", "1"]
 
 
-def test_where_matplotlib_is_missing_one_sentence_says_what_to_do(
+def test_missing_matplotlib_error_names_the_remedy(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(plotting, "find_spec", lambda name: None)
     assert run(["plan", "--plot", str(tmp_path / "plan.png")]) == 2
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert said.err.splitlines() == [
+    printed = capsys.readouterr()
+    assert printed.out == ""
+    assert printed.err.splitlines() == [
         (
             "isles: --plot needs matplotlib, which is not installed. Run "
             "`pip install '.[plot]'` in the isles checkout, or omit --plot."
@@ -29,21 +29,21 @@ def test_where_matplotlib_is_missing_one_sentence_says_what_to_do(
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    ("command", "expected"),
     [
         ([*FLEETS, "--compare"], {"decoupled, M = 2", "data parallel, elastic", "20 k", "× published"}),
         ([*FLEETS, "--vary", "quorum=1,2"], {"Goodput", "Participation", "quorum"}),
         (["plan"], {"Bandwidth", "Link utilisation by H", "data parallel", "198"}),
     ],
 )
-def test_a_figure_names_what_it_shows(
-    command: list[str], words: set[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_plot_is_labelled(
+    command: list[str], expected: set[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("matplotlib")
     path = tmp_path / "figure.svg"
     assert run([*command, "--plot", str(path)]) == 0
     texts = {element.text.strip() for element in ET.parse(path).iter() if element.text and element.text.strip()}
-    assert words <= texts
+    assert expected <= texts
     assert capsys.readouterr().out
 
 

@@ -21,37 +21,37 @@ def planned(capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, str]:
 
 
 def test_without_options_it_plans_the_published_case(capsys: pytest.CaptureFixture[str]) -> None:
-    code, said = planned(capsys)
+    code, printed = planned(capsys)
     assert code == 0
-    assert "5.00 G parameters at 8 sites" in said
-    assert "198" in said
-    assert "0.84" in said
-    assert "Published for this model and 8 sites: 198 against 0.84 Gbit/s." in said
+    assert "5.00 G parameters at 8 sites" in printed
+    assert "198" in printed
+    assert "0.84" in printed
+    assert "Published for this model and 8 sites: 198 against 0.84 Gbit/s." in printed
 
 
-def test_every_figure_fits_a_narrow_terminal(
+def test_every_value_fits_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("isles.ops.format.FILE_WIDTH", 80)
-    _, said = planned(capsys)
-    assert "$18.14 M" in said
-    assert "…" not in said
+    _, printed = planned(capsys)
+    assert "$18.14 M" in printed
+    assert "…" not in printed
 
 
-def test_links_that_are_too_thin_are_said_with_the_h_and_p_that_would_do(capsys: pytest.CaptureFixture[str]) -> None:
-    _, said = planned(capsys, "--codec-up", "int4", "--up-gbit", "0.2", "--num-fragments", "4")
-    assert "H = 24 is too short for these links: H = 111 keeps every one below 80 %" in said
-    assert "which requires P = " in said
+def test_slow_links_get_a_sufficient_h_and_p(capsys: pytest.CaptureFixture[str]) -> None:
+    _, printed = planned(capsys, "--codec-up", "int4", "--up-gbit", "0.2", "--num-fragments", "4")
+    assert "H = 24 is too short for these links: H = 111 keeps every one below 80 %" in printed
+    assert "which requires P = " in printed
 
 
-def test_a_round_trip_that_is_too_long_is_not_mended_by_any_p(capsys: pytest.CaptureFixture[str]) -> None:
-    _, said = planned(capsys, "--overlap-steps", "0.05")
-    assert "no P is enough, raise tau" in said
+def test_no_p_is_suggested_for_an_excessive_round_trip(capsys: pytest.CaptureFixture[str]) -> None:
+    _, printed = planned(capsys, "--overlap-steps", "0.05")
+    assert "no P is enough, raise tau" in printed
 
 
-def test_programs_get_one_object(capsys: pytest.CaptureFixture[str]) -> None:
-    code, said = planned(capsys, "--json", "--parameters", "350M", "--sites", "3", "--bits-up", "1.5")
-    plan = json.loads(said)
+def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
+    code, printed = planned(capsys, "--json", "--parameters", "350M", "--sites", "3", "--bits-up", "1.5")
+    plan = json.loads(printed)
     assert code == 0
     assert plan["settings"]["parameters"] == 350_000_000
     assert [(one["link"], one["direction"]) for one in plan["links"]] == [
@@ -63,7 +63,7 @@ def test_programs_get_one_object(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "words"),
+    ("flags", "expected"),
     [
         (("--parameters", "many"), "write it as 350M, 5B"),
         (("--sites", "0"), "must be a whole number from 1 to 1024"),
@@ -72,16 +72,14 @@ def test_programs_get_one_object(capsys: pytest.CaptureFixture[str]) -> None:
         (("--plot", "no/such/folder/figure.png"), "there is no folder"),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_a_sentence(
-    flags: tuple[str, ...], words: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    code, said = planned(capsys, *flags)
+def test_invalid_options_are_refused(flags: tuple[str, ...], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    code, printed = planned(capsys, *flags)
     assert code == 2
-    assert words in said
-    assert len(said.splitlines()) == 1
+    assert expected in printed
+    assert len(printed.splitlines()) == 1
 
 
-def test_sizes_are_read_as_people_write_them() -> None:
+def test_size_suffixes_are_parsed() -> None:
     assert [parse_size(text) for text in ("5B", "350M", "1.3T", "12", "0.5k")] == [
         5 * 10**9, 350 * 10**6, 1_300_000_000_000, 12, 500,
     ]  # fmt: skip

@@ -36,7 +36,7 @@ def process(name: str, **given: object) -> Process:
     return next(one for one in processes(settings(**given)) if one.name == name)
 
 
-def test_the_published_pair_comes_out_of_the_published_case() -> None:
+def test_published_case_gives_the_published_bandwidths() -> None:
     found = settings()
     assert (round(data_parallel_gbit(found)), round(published_gbit(found), 2)) == PUBLISHED_GBIT
 
@@ -45,14 +45,14 @@ def test_four_bits_without_scales_are_833_megabits() -> None:
     assert decoupled_gbit(5e9, 4, 24, 1.0) == pytest.approx(0.8333, abs=1e-4)
 
 
-def test_one_site_sums_up_nothing_and_more_sites_ever_more() -> None:
+def test_all_reduce_cost_is_zero_for_one_site_and_grows_with_sites() -> None:
     rates = [data_parallel_gbit(settings(sites=count)) for count in (1, 2, 8, 100)]
     assert rates[0] == 0
     assert rates == sorted(rates)
     assert rates[3] < 2 * rates[1]
 
 
-def test_the_broker_carries_what_all_sites_carry_together() -> None:
+def test_broker_traffic_is_the_sum_over_sites() -> None:
     up, down, arriving, leaving = loads(settings(sites=5, bits_up=2.0, bits_down=3.0))
     assert arriving.gbit == pytest.approx(5 * up.gbit)
     assert leaving.gbit == pytest.approx(5 * down.gbit)
@@ -60,7 +60,7 @@ def test_the_broker_carries_what_all_sites_carry_together() -> None:
     assert leaving.gigabytes(1) == pytest.approx(down.gigabytes(1))
 
 
-def test_what_leaves_a_site_is_paid_once() -> None:
+def test_egress_is_charged_once() -> None:
     found = settings(sites=4, bits_up=2.0, bits_down=2.0, days=10, egress_dollars_per_gb=0.1)
     sent = 4 * 2 * 5e9 * 2 / 8 / 1e9 / 24 * 86_400 * 10
     assert egress_dollars(loads(found), found) == pytest.approx(0.1 * sent)
@@ -89,7 +89,7 @@ sizes = st.fixed_dictionaries(
 
 
 @given(sizes)
-def test_the_h_that_is_called_enough_keeps_every_link_below_the_target_and_one_less_does_not(
+def test_suggested_h_is_the_smallest_that_meets_the_target(
     given_sizes: dict[str, object],
 ) -> None:
     found = settings(**given_sizes)
@@ -104,7 +104,7 @@ def test_the_h_that_is_called_enough_keeps_every_link_below_the_target_and_one_l
 
 
 @given(sizes)
-def test_the_p_that_is_called_enough_brings_a_fragment_up_and_down_in_time(given_sizes: dict[str, object]) -> None:
+def test_suggested_p_transfers_a_fragment_in_time(given_sizes: dict[str, object]) -> None:
     found = settings(**given_sizes)
     needed = needs(found)
     if needed.num_fragments is None:
@@ -118,7 +118,7 @@ def test_a_learner_keeps_anchors_and_residuals_only_where_the_rule_has_them() ->
     assert blend - rebase == 4 * 5e9
 
 
-def test_the_outer_keeps_on_disk_what_its_cache_does_not_hold() -> None:
+def test_outer_spills_to_disk_beyond_its_cache() -> None:
     small = process("outer", parameters=10**8)
     large = process("outer", parameters=10**10, num_fragments=100)
     assert small.disk_bytes == 0
@@ -132,14 +132,14 @@ def test_the_store_holds_more_for_more_sites_and_rarer_checkpoints() -> None:
     assert 28e9 < few < more < most
 
 
-def test_the_recipes_of_a_long_run_of_a_small_model_are_most_of_its_disk() -> None:
+def test_merge_records_dominate_the_disk_of_a_long_small_run() -> None:
     month = process("broker", parameters=10**6, days=30).disk_bytes
     year = process("broker", parameters=10**6, days=360).disk_bytes
     assert year == pytest.approx(12 * month, rel=0.1)
 
 
 def version_of(number: int, names: list[str]) -> VersionInfo:
-    """As it is committed in a run of months."""
+    """Use values as large as in a run of several months."""
     digest, share = f"{number:064x}", 1 / (number + 1)
     ingredients = tuple(
         MergeInput(

@@ -61,7 +61,7 @@ def test_given_settings_win_even_if_they_equal_the_defaults(plan, folder):
         ("--revision main", "need --model"),
     ],
 )
-def test_bad_input_is_one_sentence(flags, text, folder, capsys):
+def test_bad_input_gives_a_clear_error(flags, text, folder, capsys):
     assert run(["plan", *flags.format(folder).split()]) == 2
     assert text in capsys.readouterr().err
 

@@ -13,7 +13,7 @@ from isles.ops.planning.goodput.vectorised import simulate
 
 @pytest.fixture(scope="module")
 def table() -> list[Outcome]:
-    """All 30 figures, of ten days: 130,000 failures."""
+    """All 30 published cases, over ten days: 130,000 failures."""
     found = []
     for chips in CHIPS:
         trace = draw(Scenario(chips=chips, days=10))
@@ -22,11 +22,11 @@ def table() -> list[Outcome]:
     return found
 
 
-def test_every_published_figure_has_a_counterpart(table: list[Outcome]) -> None:
+def test_every_published_value_has_a_counterpart(table: list[Outcome]) -> None:
     assert len(table) == len(differences(table)) == 30
 
 
-def test_the_published_table_comes_out_with_a_mean_difference_of_at_most_two_points_and_none_above_five(
+def test_published_table_is_reproduced_within_two_points_mean_and_five_max(
     table: list[Outcome],
 ) -> None:
     found = [abs(one) for one in differences(table)]
@@ -44,10 +44,10 @@ def test_more_learners_are_better_and_more_chips_worse(table: list[Outcome]) -> 
         assert column == sorted(column, reverse=True)
 
 
-def test_the_run_of_many_learners_never_stands_still_as_a_whole(table: list[Outcome]) -> None:
+def test_many_learners_never_all_pause_at_once(table: list[Outcome]) -> None:
     assert all(one.uptime > 0.999 for one in table if one.system == "decoupled" and one.learners >= 8)
 
 
-def test_what_was_not_published_has_no_counterpart(table: list[Outcome]) -> None:
+def test_unpublished_case_has_no_reference_value(table: list[Outcome]) -> None:
     assert published(Outcome("decoupled", 3, CHIPS[0], 0.9, 1.0)) is None
     assert published(Outcome("decoupled", 4, 12_345, 0.9, 1.0)) is None

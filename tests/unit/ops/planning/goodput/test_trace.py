@@ -15,7 +15,7 @@ def scenario(**given: object) -> Scenario:
     return Scenario.model_validate({"chips": 40_000, "days": 30, "chip_failure_years": 0.5, **given})
 
 
-def test_the_same_seed_draws_the_same_trace_and_another_one_does_not() -> None:
+def test_trace_depends_only_on_the_seed() -> None:
     first, second, other = draw(scenario(seed=3)), draw(scenario(seed=3)), draw(scenario(seed=4))
     assert np.array_equal(first.times, second.times)
     assert np.array_equal(first.chips, second.chips)
@@ -23,7 +23,7 @@ def test_the_same_seed_draws_the_same_trace_and_another_one_does_not() -> None:
 
 
 @pytest.mark.parametrize("shape", [0.6, 1.0, 3.0])
-def test_a_fleet_has_as_many_failures_as_its_chips_should_have_whatever_their_distribution(shape: float) -> None:
+def test_failure_count_matches_the_rate_for_every_distribution(shape: float) -> None:
     asked = scenario(failure_shape=shape, return_minutes=1)
     expected = asked.chips * 30 / (0.5 * 365.25)
     assert draw(asked).times.size == pytest.approx(expected, rel=0.05)
@@ -74,25 +74,25 @@ def test_outages_and_deaths_do_not_overlap_themselves_and_come_as_often_as_asked
         assert all(before.start + before.seconds <= after.start for before, after in pairwise(mine))
 
 
-def test_nothing_but_chips_fails_unless_it_is_asked_for() -> None:
+def test_only_chips_fail_by_default() -> None:
     trace = draw(scenario())
     assert trace.stops == ()
     assert trace.broker_outages.size == trace.outer_outages.size == 0
 
 
-def test_more_failures_than_can_be_simulated_are_refused_with_what_to_do() -> None:
+def test_too_many_failures_are_refused_with_a_remedy() -> None:
     with pytest.raises(ValueError, match="Use fewer days or chips"):
         draw(scenario(chips=100_000_000, chip_failure_years=0.01))
 
 
-def test_equal_places_lose_nothing_in_lock_step_and_unequal_ones_do() -> None:
+def test_lock_step_loses_time_only_with_unequal_sites() -> None:
     assert lock_step_efficiency(scenario()) == pytest.approx(1.0)
     assert lock_step_efficiency(scenario(speed_spread=0.2)) < 0.9
     assert lock_step_efficiency(scenario(step_jitter=0.2)) < lock_step_efficiency(scenario(step_jitter=0.05)) < 1
     assert lock_step_efficiency(scenario(places=1, step_jitter=0.2)) == 1
 
 
-def test_learners_are_as_unequal_as_asked() -> None:
+def test_speed_spread_matches_the_setting() -> None:
     assert np.all(step_seconds(scenario(step_seconds=2.0), 5) == 2.0)
     steps = step_seconds(scenario(speed_spread=0.1), 2000)
     assert np.std(steps) == pytest.approx(0.1, rel=0.1)

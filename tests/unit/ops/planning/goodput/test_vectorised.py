@@ -27,7 +27,7 @@ BUSY = {
 
 
 def both(system: System, **given: object) -> tuple[Outcome, Outcome]:
-    """What the world and the fast path make of one trace."""
+    """Run the event-driven and the vectorised simulator on one trace."""
     scenario = Scenario.model_validate({**BUSY, **given}).for_system(system)
     trace = draw(scenario)
     return GoodputSimulator(scenario, trace, system).run(), simulate(scenario, trace, system, has_rounds=True)
@@ -43,11 +43,11 @@ def both(system: System, **given: object) -> tuple[Outcome, Outcome]:
     ],
 )
 def test_goodput_and_uptime_are_the_same_to_the_last_digits(system: System, given: dict[str, object]) -> None:
-    world, fast = both(system, interval_steps=600, num_fragments=1, **given)
-    assert fast.goodput == pytest.approx(world.goodput, abs=1e-9)
-    assert fast.uptime == pytest.approx(world.uptime, abs=1e-9)
-    assert fast.num_failures == world.num_failures > 100
-    assert 0 < world.goodput <= world.uptime + 1e-9
+    by_events, fast = both(system, interval_steps=600, num_fragments=1, **given)
+    assert fast.goodput == pytest.approx(by_events.goodput, abs=1e-9)
+    assert fast.uptime == pytest.approx(by_events.uptime, abs=1e-9)
+    assert fast.num_failures == by_events.num_failures > 100
+    assert 0 < by_events.goodput <= by_events.uptime + 1e-9
 
 
 @pytest.mark.parametrize(
@@ -63,33 +63,33 @@ def test_goodput_and_uptime_are_the_same_to_the_last_digits(system: System, give
         {"broker_failure_days": 0.01, "outer_failure_days": 0.01, "outer_outage_seconds": 40},
     ],
 )
-def test_rounds_take_as_many_learners_as_often_and_as_soon(given: dict[str, object]) -> None:
-    world, fast = both("decoupled", **given)
-    assert world.rounds is not None
+def test_round_statistics_match_the_event_simulation(given: dict[str, object]) -> None:
+    by_events, fast = both("decoupled", **given)
+    assert by_events.rounds is not None
     assert fast.rounds is not None
-    assert fast.rounds.participation == pytest.approx(world.rounds.participation, abs=0.03)
-    assert fast.rounds.per_hour == pytest.approx(world.rounds.per_hour, rel=0.06)
-    assert fast.rounds.merge_seconds == pytest.approx(world.rounds.merge_seconds, rel=0.12, abs=0.15)
+    assert fast.rounds.participation == pytest.approx(by_events.rounds.participation, abs=0.03)
+    assert fast.rounds.per_hour == pytest.approx(by_events.rounds.per_hour, rel=0.06)
+    assert fast.rounds.merge_seconds == pytest.approx(by_events.rounds.merge_seconds, rel=0.12, abs=0.15)
 
 
-def test_what_is_lost_with_the_memory_of_learners_is_about_the_same() -> None:
+def test_lost_work_matches_the_event_simulation() -> None:
     given = {"chips": 8, "chip_failure_years": 1e5, "learner_failure_days": 0.003, "learner_outage_seconds": 60}
-    world, fast = both("decoupled", **given, checkpoint_seconds=8, days=0.2)
-    assert world.lost > 0.005
-    assert fast.lost == pytest.approx(world.lost, rel=0.1)
-    assert fast.goodput == pytest.approx(world.goodput, abs=0.001)
+    by_events, fast = both("decoupled", **given, checkpoint_seconds=8, days=0.2)
+    assert by_events.lost > 0.005
+    assert fast.lost == pytest.approx(by_events.lost, rel=0.1)
+    assert fast.goodput == pytest.approx(by_events.goodput, abs=0.001)
 
 
 def test_a_learner_that_is_frozen_loses_time_and_no_work() -> None:
     scenario = Scenario(**{**BUSY, "chip_failure_years": 1e5})
     trace = replace(draw(scenario), stops=(Stop(1, 100.0, 648.0, loses_memory=False),))
-    world, fast = GoodputSimulator(scenario, trace, "decoupled").run(), simulate(scenario, trace, "decoupled")
-    assert world.lost == fast.lost == 0
-    assert world.goodput == pytest.approx(1 - 648 / (4 * trace.seconds))
-    assert fast.goodput == pytest.approx(world.goodput)
+    by_events, fast = GoodputSimulator(scenario, trace, "decoupled").run(), simulate(scenario, trace, "decoupled")
+    assert by_events.lost == fast.lost == 0
+    assert by_events.goodput == pytest.approx(1 - 648 / (4 * trace.seconds))
+    assert fast.goodput == pytest.approx(by_events.goodput)
 
 
-def test_who_dies_while_its_work_is_under_way_loses_it_and_what_the_store_has_is_kept() -> None:
+def test_learner_death_loses_in_flight_work_but_not_stored_work() -> None:
     scenario = Scenario(
         chips=2, learners=2, days=200 / 86_400, chip_failure_years=1e6, num_fragments=1, interval_steps=50,
         checkpoint_seconds=1e6, transfer_seconds=5, has_cues=False,
@@ -98,9 +98,9 @@ def test_who_dies_while_its_work_is_under_way_loses_it_and_what_the_store_has_is
     quiet = Trace(seconds=200.0, times=nothing, chips=np.empty(0, dtype=np.int64), returns=nothing)
 
     def lost(start: float) -> float:
-        world = GoodputSimulator(scenario, replace(quiet, stops=(Stop(0, start, 10.0),)), "decoupled")
-        return world.run().lost * 2 * 200
+        by_events = GoodputSimulator(scenario, replace(quiet, stops=(Stop(0, start, 10.0),)), "decoupled")
+        return by_events.run().lost * 2 * 200
 
     assert lost(40) == pytest.approx(40)
-    assert lost(54) == pytest.approx(54)  # handed in at 50, not there before 55
+    assert lost(54) == pytest.approx(54)  # submitted at 50, arrives at 55
     assert lost(56) == pytest.approx(6)

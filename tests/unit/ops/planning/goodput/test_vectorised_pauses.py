@@ -30,7 +30,7 @@ def elastic(*events: tuple[float, float]) -> list[tuple[float, float]]:
     return list(zip(found.starts.tolist(), found.ends.tolist(), strict=True))
 
 
-def test_a_group_that_is_not_elastic_mends_what_fails_during_a_restart_along_with_it() -> None:
+def test_inelastic_restart_absorbs_failures_during_it() -> None:
     found = lock_step_pauses(np.array([100.0, 130.0, 174.9, 200.0]), 10_000, 75)
     assert list(zip(found.starts, found.ends, strict=True)) == [(100, 175), (200, 275)]
 
@@ -47,7 +47,7 @@ def test_a_failure_takes_waiting_chips_back_in_its_own_pause() -> None:
     assert elastic((100, 500), (550, FAR)) == [(100, 120), (550, 570)]
 
 
-def test_what_fails_or_returns_during_a_pause_is_part_of_it() -> None:
+def test_events_during_a_pause_join_that_pause() -> None:
     assert elastic((100, 118), (110, FAR)) == [(100, 120)]
 
 
@@ -55,7 +55,7 @@ def test_a_chip_that_returns_as_the_pause_ends_waits() -> None:
     assert elastic((100, 120)) == [(100, 120), (240, 255)]
 
 
-def test_a_group_does_without_a_chip_from_its_failure_until_the_pause_that_takes_it_back() -> None:
+def test_failed_chip_is_absent_until_the_pause_that_readmits_it() -> None:
     times, returns = np.array([100.0]), np.array([500.0])
     found = elastic_pauses(times, returns, SCENARIO)
     assert missing_seconds(found, times, returns) == 620 - 120
@@ -71,7 +71,7 @@ def test_a_chip_that_returns_within_a_pause_is_not_missed() -> None:
     assert missing_seconds(elastic_pauses(times, returns, SCENARIO), times, returns) == 0
 
 
-def test_without_failures_nothing_stands_still() -> None:
+def test_no_pauses_without_failures() -> None:
     nothing = np.empty(0)
     for found in (elastic_pauses(nothing, nothing, SCENARIO), lock_step_pauses(nothing, 10_000, 75)):
         assert found.total == 0
@@ -79,13 +79,13 @@ def test_without_failures_nothing_stands_still() -> None:
         assert np.isinf(Clock(found).paused_since(np.array([7.0])))[0]
 
 
-def test_stretches_that_overlap_are_one_and_end_with_the_time() -> None:
+def test_overlapping_intervals_are_merged_and_clipped() -> None:
     found = Pauses.of(100, np.array([50.0, 10.0, 15.0, 90.0, 100.0]), np.array([60.0, 20.0, 30.0, 120.0, 130.0]))
     assert list(zip(found.starts, found.ends, strict=True)) == [(10, 30), (50, 60), (90, 100)]
     assert found.with_more(np.array([29.0]), np.array([51.0])).total == 60
 
 
-def test_the_run_stands_still_only_while_every_group_does() -> None:
+def test_run_pauses_only_while_every_group_does() -> None:
     one = Pauses.of(100, np.array([10.0, 50.0]), np.array([30.0, 60.0]))
     other = Pauses.of(100, np.array([20.0, 58.0]), np.array([40.0, 70.0]))
     third = Pauses.of(100, np.array([0.0]), np.array([25.0]))
@@ -94,13 +94,11 @@ def test_the_run_stands_still_only_while_every_group_does() -> None:
     assert all_paused_seconds([one, other, third]) == 5
 
 
-stretches = st.lists(st.tuples(st.floats(0, 900), st.floats(0.1, 80)), max_size=12)
+intervals = st.lists(st.tuples(st.floats(0, 900), st.floats(0.1, 80)), max_size=12)
 
 
-@given(stretches, st.lists(st.floats(0, 1000), min_size=1, max_size=20))
-def test_a_clock_counts_what_is_outside_the_pauses_and_leads_back(
-    given_pauses: list[tuple[float, float]], times: list[float]
-) -> None:
+@given(intervals, st.lists(st.floats(0, 1000), min_size=1, max_size=20))
+def test_clock_excludes_pauses_and_is_invertible(given_pauses: list[tuple[float, float]], times: list[float]) -> None:
     starts = np.array([one[0] for one in given_pauses])
     pauses = Pauses.of(1000, starts, starts + np.array([one[1] for one in given_pauses]))
     clock, asked = Clock(pauses), np.array(times)

@@ -40,7 +40,7 @@ def test_learners_never_wait_so_that_neither_quorum_nor_grace_changes_the_goodpu
     assert len(goodputs) == 1
 
 
-def test_without_failures_everybody_is_in_every_round_and_each_fragment_has_one_in_h_steps() -> None:
+def test_without_failures_every_learner_is_in_every_round() -> None:
     found = rounds(chip_failure_years=1e6)
     assert found.participation == pytest.approx(1.0)
     assert found.per_hour == pytest.approx(3600, rel=0.06)
@@ -53,13 +53,13 @@ def test_a_shorter_grace_window_takes_fewer_learners() -> None:
     assert shares[0] < 0.7 < shares[-1]
 
 
-def test_a_quorum_of_all_waits_for_whoever_stands_still_until_its_lease_is_over() -> None:
-    one, everybody = rounds(quorum=1), rounds(quorum=8)
-    assert everybody.participation > one.participation
-    assert everybody.merge_seconds > one.merge_seconds
+def test_full_quorum_waits_for_a_paused_learner_until_its_lease_expires() -> None:
+    one, full = rounds(quorum=1), rounds(quorum=8)
+    assert full.participation > one.participation
+    assert full.merge_seconds > one.merge_seconds
 
 
-def test_without_cues_and_grace_unequal_learners_drift_apart() -> None:
+def test_unequal_learners_drift_apart_without_sync_requests_and_grace() -> None:
     assert rounds(has_cues=False, grace_share=0.0, speed_spread=0.2).participation < 0.3
 
 
