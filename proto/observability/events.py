@@ -149,6 +149,10 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "child.died": ("child", "code", "restart_seconds"),
     "child.abandoned": ("child", "code", "text"),
     "child.killed": ("child",),
+    "host.progressed": ("child", "text"),
+    "host.connected": ("child", "ranks", "is_adopted"),
+    "host.failed": ("child", "text", "retry_seconds"),
+    "host.removed": ("child",),
     "run.stopping": ("status", "text"),
     "run.finished": ("status", "summary"),
     # up, chaos
