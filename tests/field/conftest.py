@@ -1,4 +1,4 @@
-"""A broker over ZeroMQ in a thread, and the lives of the other processes, from their settings to their exit codes."""
+"""A ZeroMQ broker in a thread, and fixtures that configure and run the other services."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from isles.workers.training import evaluator, worker
 
 
 class StopAfter(threading.Event):
-    """Set from the n-th look on."""
+    """An event that becomes set after `num_polls` calls of `is_set`."""
 
-    def __init__(self, num_looks: int) -> None:
+    def __init__(self, num_polls: int) -> None:
         super().__init__()
-        self._num_left = num_looks
+        self._num_left = num_polls
 
     def is_set(self) -> bool:
         self._num_left -= 1
@@ -32,7 +32,7 @@ class StopAfter(threading.Event):
 
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
-    """Of a broker that has no run yet."""
+    """The address of a broker without a run."""
     stop, settings = threading.Event(), BrokerSettings(store=tmp_path / "store", port=0)
     keywords = {"logger": ListLogger(), "should_stop": stop}
     thread = threading.Thread(target=service.serve, args=(settings,), kwargs=keywords)
@@ -48,7 +48,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 @pytest.fixture
 def configure(tmp_path: Path) -> Callable[..., Config]:
-    """Settings of all processes of a tiny run, whose broker is at an address."""
+    """Return a function that builds the settings of a tiny run for a broker address."""
     corpus = tmp_path / "corpus"
     corpus.mkdir()
     for number in range(20):
@@ -70,7 +70,7 @@ def configure(tmp_path: Path) -> Callable[..., Config]:
 
 @pytest.fixture
 def serve() -> Callable[..., int]:
-    """The life of a process that is told to stop, perhaps at the n-th look; its exit code."""
+    """Return a function that runs a service until an event or the n-th stop check, and returns its exit code."""
 
     def run(role: str, config: Config, when: int | threading.Event, log: ListLogger) -> int:
         stop = StopAfter(when) if isinstance(when, int) else when

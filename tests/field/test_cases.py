@@ -1,4 +1,4 @@
-"""The list of what people suffer names tests that exist."""
+"""Every failure mode in cases.toml names tests that exist."""
 
 from __future__ import annotations
 

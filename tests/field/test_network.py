@@ -1,4 +1,4 @@
-"""What goes wrong between processes: what the network may do to them, and what they say about it."""
+"""Network failures between processes, and the errors that report them."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ from isles.workers.comm.run_record import say_hello
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
-PATIENCE_SECONDS = 20.0
-"""Bound of a wait; nothing passes because of it."""
-NOBODY = "tcp://127.0.0.1:1"
-HINT = "Check that it is running and that its three ports"
+WAIT_SECONDS = 20.0
+"""Timeout of a wait. No test relies on its expiry."""
+UNREACHABLE = "tcp://127.0.0.1:1"
+ADVICE = "Check that it is running and that its three ports"
 
 LISTENERS = {
     "ops/dashboard/service.py": "the dashboard's HTTP port, which no training process needs",
@@ -56,7 +56,7 @@ LISTENERS = {
     "proto/transport/sockets.py": "inproc, by which a thread that waits is woken",
     "proto/transport/zmq_transport.py": "the broker's three sockets",
 }
-"""Whatever may listen, and why. Everybody else dials, so it works behind NAT and has no address of its own."""
+"""Files that may listen, with the reason. All other code only connects out, so it works behind NAT."""
 
 STARTERS = {
     "ops/chaos/compose.py": "asks docker",
@@ -66,12 +66,12 @@ STARTERS = {
     "ops/simulation/seeds.py": "seeds side by side",
     "workers/data/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers that torch forks",
 }
-"""Whatever may start processes, and why: no training process has a hidden helper."""
+"""Files that may start processes, with the reason. No training process has a hidden helper process."""
 
 
 @pytest.fixture(scope="module")
 def nodes() -> dict[str, list[ast.AST]]:
-    """Everything in each installed file."""
+    """The syntax nodes of each installed file."""
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     trees = {str(path.relative_to(ROOT)): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
     return {path: list(ast.walk(tree)) for path, tree in trees.items()}
@@ -93,17 +93,17 @@ def starts_processes(node: ast.AST) -> bool:
     return is_call and node.func.attr in {"fork", "posix_spawn", "spawnv"}  # type: ignore[attr-defined]
 
 
-def test_nobody_but_a_broker_listens_so_nobody_needs_an_address_that_others_reach(
+def test_only_listed_files_listen(
     nodes: dict[str, list[ast.AST]],
 ) -> None:
     assert {path for path in nodes if any(map(listens, nodes[path]))} == set(LISTENERS)
 
 
-def test_no_process_has_hidden_helpers(nodes: dict[str, list[ast.AST]]) -> None:
+def test_only_listed_files_start_processes(nodes: dict[str, list[ast.AST]]) -> None:
     assert {path for path in nodes if any(map(starts_processes, nodes[path]))} == set(STARTERS)
 
 
-# ------------------------------------------------------------------------------------- address, cause, and what to do
+# ------------------------------------------------------------------------------------------------------- error messages
 
 
 @pytest.mark.parametrize(
@@ -116,15 +116,15 @@ def test_no_process_has_hidden_helpers(nodes: dict[str, list[ast.AST]]) -> None:
         ["init", "--from", "weights.safetensors"],
     ],
 )
-def test_a_command_that_reaches_nobody_says_where_and_what_to_check(
+def test_command_reports_an_unreachable_broker_with_advice(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main.run([*arguments, "--broker", NOBODY, "--timeout", "0.2"]) == UnreachableError.exit_code
+    assert main.run([*arguments, "--broker", UNREACHABLE, "--timeout", "0.2"]) == UnreachableError.exit_code
     [line] = capsys.readouterr().err.splitlines()
-    assert f"No broker answered at {NOBODY} within 0.2 s. {HINT}" in line
+    assert f"No broker answered at {UNREACHABLE} within 0.2 s. {ADVICE}" in line
 
 
-def test_a_command_with_much_patience_for_a_model_has_less_for_nobody_at_all(
+def test_long_timeout_does_not_extend_the_wait_for_welcome(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     waits: list[float] = []
@@ -134,25 +134,27 @@ def test_a_command_with_much_patience_for_a_model_has_less_for_nobody_at_all(
         raise UnreachableError(f"no broker at {address}")
 
     monkeypatch.setattr(Connection, "wait_for_welcome", wait)
-    assert main.run(["init", "--from", "none", "--broker", NOBODY, "--timeout", "3000"]) == UnreachableError.exit_code
+    assert (
+        main.run(["init", "--from", "none", "--broker", UNREACHABLE, "--timeout", "3000"]) == UnreachableError.exit_code
+    )
     assert waits == [30.0]
-    assert NOBODY in capsys.readouterr().err
+    assert UNREACHABLE in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
-def test_a_process_that_reaches_nobody_says_where_and_what_to_check(
+def test_service_reports_an_unreachable_broker_with_advice(
     role: str, configure: Callable[..., Config], serve: Callable[..., int]
 ) -> None:
-    config = configure(NOBODY, **{f"{role}__join_timeout_seconds": "0.2"})
+    config = configure(UNREACHABLE, **{f"{role}__join_timeout_seconds": "0.2"})
     with pytest.raises(UnreachableError) as found:
         serve(role, config, 1000, ListLogger())
-    assert f"No broker answered at {NOBODY} within 0.2 s. {HINT}" in str(found.value)
+    assert f"No broker answered at {UNREACHABLE} within 0.2 s. {ADVICE}" in str(found.value)
 
 
-def test_a_process_that_is_let_in_logs_the_address_that_it_used(
+def test_service_logs_the_address_it_joined(
     address: str, configure: Callable[..., Config], serve: Callable[..., int]
 ) -> None:
-    class StopOnceIn(ListLogger):
+    class StopAfterJoin(ListLogger):
         def info(self, event: str, **fields: Any) -> None:
             super().info(event, **fields)
             if event == "broker.joined":
@@ -163,19 +165,19 @@ def test_a_process_that_is_let_in_logs_the_address_that_it_used(
     for role in ("worker", "evaluator", "outer"):
         stop = threading.Event()
         joined: list[str] = []
-        assert serve(role, config, stop, StopOnceIn()) == 0
+        assert serve(role, config, stop, StopAfterJoin()) == 0
         assert set(joined) == {address}
 
 
 def is_mentioned(handler: ast.ExceptHandler) -> bool:
-    """Whether what was caught is used for more than the `from` of an error."""
+    """Return whether the handler uses the caught error for more than `raise ... from`."""
     names = [node for line in handler.body for node in ast.walk(line) if isinstance(node, ast.Name)]
     causes = [node.cause for line in handler.body for node in ast.walk(line) if isinstance(node, ast.Raise)]
     return any(name.id == handler.name and name not in causes for name in names)
 
 
-def test_no_cause_is_dropped_from_an_error(nodes: dict[str, list[ast.AST]]) -> None:
-    """What the system said is in the sentence, wherever the class of the error does not say it all."""
+def test_reraised_errors_include_their_cause(nodes: dict[str, list[ast.AST]]) -> None:
+    """A handler of a broad exception class must put the original text in its message."""
     broad = {"OSError", "Error", "ZMQError", "SafetensorError", "Exception"}
     found = []
     for path, all_nodes in nodes.items():
@@ -189,8 +191,8 @@ def test_no_cause_is_dropped_from_an_error(nodes: dict[str, list[ast.AST]]) -> N
     assert found == []
 
 
-class Refusing(MemoryBroker):
-    """Lets a client in if it is told to, and refuses everything else with these words."""
+class RefusingBroker(MemoryBroker):
+    """Answers every request with `refusal`, optionally after welcoming the client."""
 
     def __init__(self, refusal: Message, *, is_welcoming: bool) -> None:
         super().__init__()
@@ -221,9 +223,9 @@ WAITS: dict[str, Callable[[Connection], object]] = {
 
 
 @pytest.mark.parametrize("wait", [name for name in WAITS if "welcome" in name])
-def test_a_refusal_says_which_broker_it_comes_from_and_repeats_its_words(wait: str) -> None:
+def test_refusal_names_the_broker_and_quotes_its_text(wait: str) -> None:
     refusal = Error(code="run", text="this broker serves run demo, outer x wants other: check the address")
-    broker = Refusing(refusal, is_welcoming=False)
+    broker = RefusingBroker(refusal, is_welcoming=False)
     connection = Connection(Hello(role="outer", id="x", incarnation="ab" * 8), broker.connect(), ManualClock())
     with pytest.raises(RefusedError) as found:
         WAITS[wait](connection)
@@ -231,8 +233,8 @@ def test_a_refusal_says_which_broker_it_comes_from_and_repeats_its_words(wait: s
 
 
 @pytest.mark.parametrize("wait", [name for name in WAITS if "welcome" not in name and "blob" not in name])
-def test_a_fence_says_which_broker_it_comes_from_and_who_is_meant(wait: str) -> None:
-    broker = Refusing(Fenced(), is_welcoming=True)
+def test_fenced_error_names_the_broker_and_the_client(wait: str) -> None:
+    broker = RefusingBroker(Fenced(), is_welcoming=True)
     connection = Connection(Hello(role="worker", id="us-0", incarnation="ab" * 8), broker.connect(), ManualClock())
     connection.wait_for_welcome(1.0, address="tcp://there:7700")
     with pytest.raises(RefusedError) as found:
@@ -241,10 +243,10 @@ def test_a_fence_says_which_broker_it_comes_from_and_who_is_meant(wait: str) -> 
     assert "worker us-0" in str(found.value)
 
 
-# -------------------------------------------------------------------------------------------------- bad and full links
+# ------------------------------------------------------------------------------------------- broken and congested links
 
 
-def test_a_connection_that_hangs_half_open_keeps_no_name(address: str) -> None:
+def test_half_open_connection_does_not_hold_an_id(address: str) -> None:
     network = Network(Address.parse(address), ["us-0"])
     network.start()
 
@@ -254,13 +256,13 @@ def test_a_connection_that_hangs_half_open_keeps_no_name(address: str) -> None:
 
     dead, again = dial("01", network.addresses["us-0"]), dial("02", Address.parse(address))
     try:
-        dead.wait_for_welcome(PATIENCE_SECONDS, address=address)
-        network.shape("us-0", LinkShape(is_blackhole=True))  # the broker's end stands and never hears of this
-        again.wait_for_welcome(PATIENCE_SECONDS, address=address)
-        assert isinstance(again.ask_and_wait(AskHeads(), PATIENCE_SECONDS, address=address), Heads)
+        dead.wait_for_welcome(WAIT_SECONDS, address=address)
+        network.shape("us-0", LinkShape(is_blackhole=True))  # the broker's end stays open
+        again.wait_for_welcome(WAIT_SECONDS, address=address)
+        assert isinstance(again.ask_and_wait(AskHeads(), WAIT_SECONDS, address=address), Heads)
         network.shape("us-0", CLEAR)
         with pytest.raises(FencedError):
-            dead.ask_and_wait(AskHeads(), PATIENCE_SECONDS, address=address)
+            dead.ask_and_wait(AskHeads(), WAIT_SECONDS, address=address)
     finally:
         dead.close()
         again.close()
@@ -276,20 +278,20 @@ def pair() -> Iterator[tuple[ZmqBroker, ZmqClient]]:
     broker.close()
 
 
-def say_until_heard(client: ZmqClient, broker: ZmqBroker, channel: Channel) -> bytes:
-    """The connection of the client, once it stands."""
+def wait_until_connected(client: ZmqClient, broker: ZmqBroker, channel: Channel) -> bytes:
+    """Send until the broker receives a message, and return the client's connection ID."""
     for _ in range(1000):
         client.send(channel, b"hello")
         client.poll(0.0)
         if arrivals := broker.poll(0.01):
             return arrivals[0].connection
-    pytest.fail("they never met")
+    pytest.fail("the client did not connect")
 
 
 def test_control_does_not_wait_behind_bulk(pair: tuple[ZmqBroker, ZmqClient]) -> None:
     broker, client = pair
     for channel in (Channel.BULK, Channel.CONTROL):
-        say_until_heard(client, broker, channel)
+        wait_until_connected(client, broker, channel)
     while broker.poll(0.05):
         pass
     for _ in range(4 * ARRIVALS_MAX):
@@ -303,11 +305,9 @@ def test_control_does_not_wait_behind_bulk(pair: tuple[ZmqBroker, ZmqClient]) ->
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
-def test_a_reader_that_never_reads_is_refused_more_after_a_while(
-    pair: tuple[ZmqBroker, ZmqClient], channel: Channel
-) -> None:
+def test_sends_to_a_stalled_reader_are_bounded(pair: tuple[ZmqBroker, ZmqClient], channel: Channel) -> None:
     broker, client = pair
-    connection = say_until_heard(client, broker, channel)
+    connection = wait_until_connected(client, broker, channel)
     payload = b"x" * 4000
     taken = 0
     while broker.send(channel, connection, b"header", payload):

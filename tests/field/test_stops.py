@@ -1,4 +1,4 @@
-"""A stop during a wait is no error, whichever process waits and whatever for."""
+"""A stop during any wait of any process is not an error."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from isles.proto.config.loader import Config
 from isles.proto.observability.logs import ListLogger
 from isles.proto.transport.zmq_transport import ZmqClient
 
-NOBODY = "tcp://127.0.0.1:1"
+UNREACHABLE = "tcp://127.0.0.1:1"
 
 Configure = Callable[..., Config]
 Serve = Callable[..., int]
 
 
-def check_stop(serve: Serve, role: str, config: Config, num_looks: int) -> None:
+def check_stop(serve: Serve, role: str, config: Config, num_polls: int) -> None:
     log = ListLogger()
-    assert serve(role, config, num_looks, log) == 0
+    assert serve(role, config, num_polls, log) == 0
     assert [event for level, event, _ in log.records if level == "error"] == []
 
 
-@pytest.mark.parametrize("num_looks", [0, 2])
+@pytest.mark.parametrize("num_polls", [0, 2])
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
-def test_a_process_that_waits_for_its_broker_is_stopped_with_0(
-    role: str, num_looks: int, configure: Configure, serve: Serve
+def test_stop_while_waiting_for_the_broker_exits_with_0(
+    role: str, num_polls: int, configure: Configure, serve: Serve
 ) -> None:
-    check_stop(serve, role, configure(NOBODY), num_looks)
+    check_stop(serve, role, configure(UNREACHABLE), num_polls)
 
 
 @pytest.mark.parametrize(
-    ("role", "num_looks"),
+    ("role", "num_polls"),
     [("outer", 1), ("outer", 4), ("evaluator", 1), ("evaluator", 3), *(("worker", number) for number in range(14))],
 )
-def test_a_process_that_waits_for_the_run_or_for_anything_of_it_is_stopped_with_0(
-    role: str, num_looks: int, address: str, configure: Configure, serve: Serve
+def test_stop_while_waiting_for_the_run_exits_with_0(
+    role: str, num_polls: int, address: str, configure: Configure, serve: Serve
 ) -> None:
-    check_stop(serve, role, configure(address), num_looks)
+    check_stop(serve, role, configure(address), num_polls)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_a_process_that_waits_for_the_run_or_for_anything_of_it_is_stopped_with_
         ["init", "--from", "weights.safetensors"],
     ],
 )
-def test_a_command_that_waits_for_the_broker_is_interrupted_in_one_sentence(
+def test_ctrl_c_while_waiting_for_the_broker_prints_one_line(
     arguments: list[str],
     request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
@@ -73,5 +73,5 @@ def test_a_command_that_waits_for_the_broker_is_interrupted_in_one_sentence(
         partial(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
     )
     monkeypatch.setattr(ZmqClient, "poll", press_ctrl_c)
-    assert main.run([*arguments, "--broker", NOBODY]) == main.EXIT_INTERRUPTED
+    assert main.run([*arguments, "--broker", UNREACHABLE]) == main.EXIT_INTERRUPTED
     assert capsys.readouterr().err.split("\n") == ["", "isles: interrupted", ""]

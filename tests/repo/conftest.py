@@ -1,4 +1,4 @@
-"""The files that the tests about the repository read."""
+"""Fixtures that list and parse the repository's files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PRIVATE_FOLDERS = {"build", "checkpoints", "dist", "runs", "site", "store", "whe
 
 
 def is_public(entry: Path) -> bool:
-    """Whether an entry of the root is part of what is published."""
+    """Return whether a top-level entry is part of the published repository."""
     if entry.is_dir():
         hidden = entry.name.startswith(".") and entry.name not in (".ci", ".github")
         return not hidden and entry.name not in PRIVATE_FOLDERS and entry.suffix != ".egg-info"

@@ -1,4 +1,4 @@
-"""What the images and the compose file promise, as far as their text shows it."""
+"""Static checks of the Dockerfile and the compose file."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def compose(root: Path) -> str:
 
 
 def stage(dockerfile: str, name: str) -> str:
-    """The lines of one build stage."""
+    """Return the text of one build stage."""
     stages = re.split(r"^FROM ", dockerfile, flags=re.MULTILINE)
     return next(text for text in stages if re.match(rf"\S+ AS {name}\n", text))
 
 
-def test_an_old_engine_can_build_the_images(dockerfile: str) -> None:
+def test_dockerfile_needs_no_buildkit(dockerfile: str) -> None:
     assert re.search(r"^# *syntax *=|<<-?['\"]?[A-Z]+|COPY --link", dockerfile, re.MULTILINE | re.IGNORECASE) is None
 
 
@@ -52,7 +52,7 @@ def test_no_process_runs_as_root_or_behind_a_shell(dockerfile: str) -> None:
     assert 'ENTRYPOINT ["isles"]\n' in stage(dockerfile, "process")
 
 
-def test_no_variable_of_the_compose_file_must_be_set(compose: str) -> None:
+def test_every_compose_variable_has_a_default(compose: str) -> None:
     assert all(":-" in name for name in re.findall(r"\$\{([^}]*)\}", compose))
     assert re.search(r"\$[A-Za-z]", compose) is None
 
@@ -61,14 +61,14 @@ def test_only_the_dashboard_is_published_and_only_on_loopback(compose: str) -> N
     assert re.findall(r"^\s+ports:(.*)", compose, re.MULTILINE) == [' ["${DASHBOARD_ADDRESS:-127.0.0.1:7780}:7780"]']
 
 
-def test_a_container_gets_more_time_to_end_than_its_process_takes(compose: str) -> None:
+def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
     graces = [int(seconds) for seconds in re.findall(r"stop_grace_period: (\d+)s", compose)]
     times = [
         WorkerSettings().drain_timeout_seconds,
         OuterSettings().stop_seconds,
         EvaluatorSettings().final_timeout_seconds,
     ]
-    assert len(graces) == 2  # the broker's, which waits for nobody, and that of all others
+    assert len(graces) == 2  # one for the broker, which stops at once, and one for all others
     assert graces[0] >= max(times) + 10
 
 
@@ -76,7 +76,7 @@ def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) 
     assert compose.count("mem_limit:") == compose.count("restart:") == 7  # the two regions share theirs
 
 
-def test_a_process_sees_its_own_key_and_cannot_change_it(compose: str) -> None:
+def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:
     services = re.split(r"^  (?=[a-z-]+:\n)", compose[compose.index("\nservices:") :], flags=re.MULTILINE)
     for name in ("outer", "relay-us", "relay-eu", "worker-us", "worker-eu", "evaluator", "dashboard"):
         service = next(text for text in services if text.startswith(f"{name}:"))
@@ -85,7 +85,7 @@ def test_a_process_sees_its_own_key_and_cannot_change_it(compose: str) -> None:
         assert re.search(rf"- {name}=\w+(@[a-z-]+)?:/keys/{name}\n", compose) is not None
 
 
-def test_a_worker_dials_the_relay_of_its_region_and_the_broker_while_that_is_silent(compose: str) -> None:
+def test_workers_use_their_regional_relay_with_the_broker_as_fallback(compose: str) -> None:
     services = re.split(r"^  (?=[a-z-]+:\n)", compose[compose.index("\nservices:") :], flags=re.MULTILINE)
     for region in ("us", "eu"):
         worker = next(text for text in services if text.startswith(f"worker-{region}:"))
@@ -97,7 +97,7 @@ def test_a_worker_dials_the_relay_of_its_region_and_the_broker_while_that_is_sil
         assert f"- worker-{region}=worker@relay-{region}:/keys/worker-{region}\n" in compose
 
 
-def test_no_process_whose_memory_grows_with_the_model_has_a_limit_by_default(compose):
+def test_model_sized_services_have_no_default_memory_limit(compose):
     services = yaml.safe_load(compose)["services"]
     for name in ("outer", "worker-us", "worker-eu", "evaluator"):
         assert services[name]["mem_limit"].endswith(":-0}"), name

@@ -1,4 +1,4 @@
-"""What is installed is what is in the folders."""
+"""The package list, requirements and imports match the source tree."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import isles
 
 IMPORT_NAMES = {"pyzmq": "zmq"}
-"""Of requirements that are not called what is imported."""
+"""Import names that differ from their requirement's name."""
 
 
 def requirement_name(requirement: str) -> str:
@@ -71,10 +71,10 @@ def test_the_base_requirements_hold_no_tensor_library(project: dict[str, Any]) -
     assert {"numpy", "torch", "safetensors"}.isdisjoint(map(requirement_name, project["project"]["dependencies"]))
 
 
-def test_the_base_requirements_hold_nothing_that_only_training_imports(
+def test_base_requirements_exclude_training_only_libraries(
     project: dict[str, Any], trees: dict[Path, ast.Module], package_files: list[Path], root: Path
 ) -> None:
-    """Payloads are opaque to a broker, so what reads them belongs to the extra `train`, as numpy does."""
+    """Payloads are opaque to a broker, so libraries that read them belong to the `train` extra."""
     imported = set()
     for path in package_files:
         parts = path.relative_to(root).parts
@@ -88,7 +88,7 @@ def test_the_base_requirements_hold_nothing_that_only_training_imports(
 
 
 def modules_loaded_by(*names: str) -> set[str]:
-    """Import `names` in an interpreter of their own; return everything that got loaded."""
+    """Import `names` in a new interpreter, and return all loaded modules."""
     imports = "\n".join(f"import {name}" for name in names)
     program = f"{imports}\nimport sys\nprint(*sys.modules, sep='\\n')"
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""Every settings file and variable in the tree is understood by the models that own the settings."""
+"""Every settings file and variable in the repository is valid."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def settings_files(text_files: list[Path]) -> list[Path]:
 
 
 def compose_variables(root: Path) -> dict[str, dict[str, str]]:
-    """Service -> its ISLES_* variables, read without a YAML library from the file's two-space indentation."""
+    """Return each service's ISLES_* variables, relying on the file's two-space indentation."""
     text = (root / "docker-compose.yml").read_text(encoding="utf-8")
     text = re.sub(r"\$\{\w+:-([^}]*)\}", r'"\1"', text)  # as compose reads it with no variable set
     services = re.split(r"^  ([a-z-]+):$", text.split("\nservices:\n")[1].split("\nnetworks:\n")[0], flags=re.MULTILINE)
@@ -54,13 +54,13 @@ def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> No
 
 
 def test_every_setting_is_documented(root: Path) -> None:
-    silent = [
+    undocumented = [
         f"{section}.{name}"
         for section, model in section_models().items()
         for name, field in model.model_fields.items()
         if not field.description
     ]
-    assert silent == []
+    assert undocumented == []
 
 
 def test_every_setting_can_be_a_variable() -> None:
@@ -68,14 +68,14 @@ def test_every_setting_can_be_a_variable() -> None:
     assert len({variable_name(key) for key in keys}) == len(keys)
 
 
-def test_every_default_survives_the_file_that_is_written_for_it(tmp_path: Path) -> None:
+def test_defaults_round_trip_through_toml(tmp_path: Path) -> None:
     config = resolve(section_models())
     file = tmp_path / "resolved.toml"
     file.write_text(config.to_toml(), encoding="utf-8")
     assert resolve(section_models(), file=file).sections == config.sections
 
 
-def test_an_unknown_key_is_nowhere_accepted() -> None:
+def test_every_section_refuses_an_unknown_key() -> None:
     for section in section_models():
         with pytest.raises(ConfigError, match="no_such_setting"):
             resolve(section_models(), flags=[Override(f"{section}.no_such_setting", "1", "a test")])

@@ -1,4 +1,4 @@
-"""What a command loads before it knows what it is asked for."""
+"""Commands import heavy libraries only after parsing their arguments."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ sys.modules |= dict.fromkeys(["numpy", "safetensors", "torch", "zstandard"])
 from isles.ops.cli.main import run
 sys.exit(run(sys.argv[1:]))
 """
-"""As on a machine where only what a broker needs is installed."""
+"""Runs a command as if only the broker's dependencies were installed."""
 
 PROGRAM = """
 import sys
@@ -26,7 +26,7 @@ sys.exit(code)
 
 
 def modules_loaded_by_command(*arguments: str) -> set[str]:
-    """Run a command in an interpreter of its own; return every module that it loaded."""
+    """Run a command in a new interpreter, and return all loaded modules."""
     result = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM, *arguments], capture_output=True, text=True, check=True
     )
@@ -34,7 +34,7 @@ def modules_loaded_by_command(*arguments: str) -> set[str]:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"]])
-def test_the_first_screen_loads_nothing_of_weight(arguments: list[str]) -> None:
+def test_help_and_version_load_no_heavy_module(arguments: list[str]) -> None:
     loaded = modules_loaded_by_command(*arguments)
     assert {"numpy", "pydantic", "rich", "sqlite3", "structlog", "torch", "zmq", "zstandard"}.isdisjoint(loaded)
 
@@ -47,9 +47,7 @@ def test_arguments_are_parsed_before_a_tensor_library_is_loaded(command: str) ->
 
 
 @pytest.mark.parametrize(("command", "library"), [("evaluate", "torch"), ("outer", "numpy"), ("worker", "torch")])
-def test_where_only_a_broker_is_installed_a_process_that_needs_more_says_at_once_what_to_install(
-    tmp_path: Path, command: str, library: str
-) -> None:
+def test_missing_training_library_is_named(tmp_path: Path, command: str, library: str) -> None:
     result = subprocess.run(
         [sys.executable, "-P", "-c", BARE_PROGRAM, command], capture_output=True, text=True, check=False, cwd=tmp_path
     )

@@ -1,4 +1,4 @@
-"""Nothing in the tree depends on the machine it was written on."""
+"""Text files are well formed and contain no machine-specific paths."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ def lines_matching(pattern: re.Pattern[str], paths: list[Path]) -> list[str]:
 
 
 def other_files(paths: list[Path]) -> list[Path]:
-    """All but this file, whose patterns would find themselves."""
+    """Exclude this file, whose patterns would match themselves."""
     return [path for path in paths if path.name != Path(__file__).name]
 
 
-def test_no_file_names_a_folder_or_a_registry_of_one_machine(text_files: list[Path]) -> None:
+def test_no_file_has_a_machine_specific_path_or_registry(text_files: list[Path]) -> None:
     assert lines_matching(MACHINE_TRACES, other_files(text_files)) == []
 
 
-def test_no_file_outside_the_reach_of_ruff_has_a_todo(text_files: list[Path]) -> None:
+def test_no_non_python_file_has_a_todo(text_files: list[Path]) -> None:
     assert lines_matching(UNFINISHED, [path for path in text_files if path.suffix != ".py"]) == []
 
 

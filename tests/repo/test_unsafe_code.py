@@ -1,4 +1,4 @@
-"""Nothing in the tree runs code that came from elsewhere, and nothing hides an error."""
+"""No file runs untrusted code or silently swallows errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ UNSAFE_TEXT = re.compile(
     r"\b(?:pickle|marshal|shelve|dill|joblib)\s*\.\s*(?:loads?|dumps?|open)\b|\ballow_pickle\b|\brecv_pyobj\b"
     r"|\byaml\s*\.\s*(?:unsafe_)?load\b|\btorch\s*\.\s*load\b"
 )
-"""The same where no syntax tree is looked at: in texts, commands and files of other kinds."""
+"""The same checks as a pattern, for strings, commands and files that are not Python."""
 
 NAMES_BY_VALUE = {
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
@@ -68,7 +68,7 @@ NAMES_BY_VALUE = {
     "workers/tasks/custom.py": "members of the user's own task",
     "workers/tasks/discovery.py": "a task that was given to this process by its owner; never the one of a run record",
 }
-"""Files in which an attribute or a module is named by a value, and whose value: none is a peer's."""
+"""Files that look up attributes or modules dynamically, with the source of the names. None comes from a peer."""
 
 
 def imported(node: ast.AST) -> list[str]:
@@ -80,7 +80,7 @@ def imported(node: ast.AST) -> list[str]:
 
 
 def unsafe_name(node: ast.AST) -> str | None:
-    """The unsafe thing that `node` names, or None."""
+    """Return the unsafe name that `node` uses, or None."""
     for name in imported(node):
         if name in UNSAFE_MODULES:
             return name
@@ -99,8 +99,8 @@ def unsafe_name(node: ast.AST) -> str | None:
     return None
 
 
-def is_named_by_value(node: ast.AST) -> bool:
-    """Whether an attribute or a module is chosen by something that is not written there."""
+def is_dynamic_lookup(node: ast.AST) -> bool:
+    """Return whether the node looks up an attribute or a module by a non-constant name."""
     if not isinstance(node, ast.Call):
         return False
     function = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
@@ -111,7 +111,7 @@ def is_named_by_value(node: ast.AST) -> bool:
 
 @pytest.fixture(scope="session")
 def all_trees(trees: dict[Path, ast.Module], root: Path) -> dict[Path, ast.Module]:
-    """The syntax trees of every Python file, also of those that belong to no package."""
+    """The syntax trees of all Python files, including those outside the packages."""
     others = [path for folder in ("docs", "deploy", ".ci") for path in (root / folder).rglob("*.py")]
     return trees | {path: ast.parse(path.read_text(encoding="utf-8")) for path in others}
 
@@ -126,19 +126,17 @@ def test_no_file_unpickles_evaluates_or_starts_a_shell(all_trees: dict[Path, ast
     assert found == []
 
 
-def test_no_text_of_ours_unpickles_either(text_files: list[Path], root: Path) -> None:
-    kept = {root / "pyproject.toml", root / "tests" / "repo" / "test_unsafe_code.py"}
-    code = [path for path in text_files if path not in kept and path.suffix != ".md"]
+def test_no_string_or_script_unpickles(text_files: list[Path], root: Path) -> None:
+    exempt = {root / "pyproject.toml", root / "tests" / "repo" / "test_unsafe_code.py"}
+    code = [path for path in text_files if path not in exempt and path.suffix != ".md"]
     assert [str(path) for path in code if UNSAFE_TEXT.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_attributes_and_modules_are_named_by_values_only_where_they_are_our_own(
-    all_trees: dict[Path, ast.Module], root: Path
-) -> None:
+def test_dynamic_lookups_occur_only_in_listed_files(all_trees: dict[Path, ast.Module], root: Path) -> None:
     found = {
         str(path.relative_to(root))
         for path, tree in all_trees.items()
-        if not path.is_relative_to(root / "tests") and any(map(is_named_by_value, ast.walk(tree)))
+        if not path.is_relative_to(root / "tests") and any(map(is_dynamic_lookup, ast.walk(tree)))
     }
     assert found == set(NAMES_BY_VALUE)
 
@@ -159,7 +157,7 @@ for name in names:
 
 
 @pytest.mark.slow
-def test_no_module_imports_what_is_unsafe_however_it_is_written(package_files: list[Path], root: Path) -> None:
+def test_no_module_imports_an_unsafe_module_at_run_time(package_files: list[Path], root: Path) -> None:
     parts = [path.relative_to(root).with_suffix("").parts for path in package_files]
     names = [".".join(("isles", *(one[:-1] if one[-1] == "__init__" else one))) for one in parts]
     arguments = [",".join(sorted(UNSAFE_MODULES)), ",".join(names)]
@@ -169,7 +167,7 @@ def test_no_module_imports_what_is_unsafe_however_it_is_written(package_files: l
     assert done.stdout == ""
 
 
-def test_no_message_has_room_for_code_or_a_path() -> None:
+def test_no_message_field_names_code_or_a_path() -> None:
     fields = {name for message in MESSAGES.values() for name in message.model_fields}
     words = {word for name in fields for word in name.split("_")}
     assert words.isdisjoint({"path", "file", "folder", "directory", "module", "class", "function", "command", "url"})
@@ -199,13 +197,13 @@ def test_an_unsafe_line_is_found(line: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["getattr(x, name)", "importlib.import_module(name)", "setattr(x, a + b, 1)"])
-def test_a_name_by_value_is_found(line: str) -> None:
-    assert any(is_named_by_value(node) for node in ast.walk(ast.parse(line)))
+def test_dynamic_lookup_is_detected(line: str) -> None:
+    assert any(is_dynamic_lookup(node) for node in ast.walk(ast.parse(line)))
 
 
 @pytest.mark.parametrize("line", ["getattr(x, 'name')", "importlib.import_module('torch')", "x.name"])
-def test_a_name_that_is_written_there_is_none(line: str) -> None:
-    assert not any(is_named_by_value(node) for node in ast.walk(ast.parse(line)))
+def test_constant_lookup_is_not_flagged(line: str) -> None:
+    assert not any(is_dynamic_lookup(node) for node in ast.walk(ast.parse(line)))
 
 
 def test_no_handler_catches_everything_silently(trees: dict[Path, ast.Module]) -> None:
