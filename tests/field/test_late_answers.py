@@ -11,7 +11,6 @@ from isles.brokers.core.events import MessageArrived, Send
 from isles.ops.doctor.link import LinkProbe
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.proto.client.connection import Connection
-from isles.proto.client.failover import RouteKind
 from isles.proto.client.route import Route
 from isles.proto.errors import UnreachableError
 from isles.proto.messages import AskStatus, Channel, Hello, Hint, Status, pack, unpack
@@ -83,9 +82,9 @@ class SlowRoute(Route):
 
     transport: ClientTransport | None = None
 
-    def _dial(self, kind: RouteKind) -> ClientTransport:
+    def connect(self, hello, clock=None, tell=None) -> Connection:
         assert self.transport is not None
-        return self.transport
+        return Connection(hello, self.transport, clock)
 
 
 def read_record(broker: SlowBroker) -> None:

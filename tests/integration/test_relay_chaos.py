@@ -51,7 +51,7 @@ def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     assert [(one["targets"], one["failure"]) for one in report["faults"]] == [
         (["relay-us"], ""), (["relay-eu"], ""), (["relay-us"], ""), (["relay-eu"], "")
     ]  # fmt: skip
-    assert "what relays handed over is at the broker" in out
+    assert "relayed contributions reached the broker" in out
     assert {one["child"] for one in report["restarts"]} == {"relay-us", "relay-eu"}
 
     assert small_run.count("relay-us", "link.lost") == small_run.count("relay-us", "link.restored") == 1

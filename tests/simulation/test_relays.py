@@ -59,18 +59,18 @@ def run(seed: int) -> tuple[Simulator, list[str]]:
 def test_regional_traffic_goes_through_the_relay() -> None:
     simulator, history = run(WITH_RELAYS_IN_TWO_REGIONS)
     for machine in simulator.relays.machines:
-        assert any(f"broker hears {machine.name}: Offer" in line for line in history)
-        assert any(f"{machine.name} hears broker: VersionReply" in line for line in history)
+        assert any(f"broker receives from {machine.name}: Offer" in line for line in history)
+        assert any(f"{machine.name} receives from broker: VersionReply" in line for line in history)
     behind = {slot.name for slot in simulator.slots if simulator.relays.relay_of(slot)}
     assert behind
-    assert not any(f"broker hears {name}:" in line for line in history for name in behind)
+    assert not any(f"broker receives from {name}:" in line for line in history for name in behind)
 
 
 def test_a_payload_is_fetched_once_for_a_region() -> None:
     _, history = run(WITH_RELAYS_IN_TWO_REGIONS)
     fetches = [line for line in history if ": Fetch " in line]
-    asked = sum("relay" in line.split(" hears ")[0] for line in fetches)
-    passed = sum("broker hears relay" in line for line in fetches)
+    asked = sum("relay" in line.split(" receives from ")[0] for line in fetches)
+    passed = sum("broker receives from relay" in line for line in fetches)
     assert 0 < passed < asked
 
 

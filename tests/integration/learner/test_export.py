@@ -14,8 +14,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import nn
 
-from isles.ops.cli import export
-from isles.ops.cli.export import broker_of, read_description, stream_parameters, write_parameters
+from isles.ops.admin.export import read_description, stream_parameters, write_parameters
+from isles.ops.launcher.temporary_broker import broker_of
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
@@ -98,6 +98,6 @@ def test_export_waits_for_concurrent_export_of_a_stopped_run(monkeypatch: pytest
         yield BrokerEndpoint("its own")
 
     monkeypatch.setattr(BrokerEndpoint, "connect", lambda _: UnreachableConnection())
-    monkeypatch.setattr(export, "temporary_broker", temporary_broker)
+    monkeypatch.setattr("isles.ops.launcher.temporary_broker.temporary_broker", temporary_broker)
     with other, broker_of(tmp_path, 30.0) as found:
         assert found == BrokerEndpoint("its own")
