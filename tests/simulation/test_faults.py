@@ -16,6 +16,7 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.ops.cli.simulate import code_version
+from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import (
     DELIVERIES_MIN,
     FAULTS_MIN,
@@ -26,7 +27,7 @@ from isles.ops.simulation.faults import (
     VERSIONS_MIN,
     Faults,
 )
-from isles.ops.simulation.mutations import MUTATIONS
+from isles.ops.simulation.mutations import MUTATIONS, without_leases
 from isles.ops.simulation.seeds import run_seed
 from isles.ops.simulation.simulator import Report, Simulator
 
@@ -34,6 +35,7 @@ SEEDS_PER_BLOCK = 5
 BLOCKS = 8
 LONG_BLOCKS = 22
 SOAK_SEEDS = 3_000
+FEW_SEEDS = 10
 SEEDS_PER_MUTATION = 100
 """Every mutation is detected within this many seeds."""
 QUICK_SEEDS = {
@@ -91,6 +93,28 @@ def test_random_faults_lose_no_work_long(block: int) -> None:
 def test_random_faults_lose_no_work_soak(block: int) -> None:
     first = 10_000 + block * 100
     check(map(run_seed, range(first, first + 100)))
+
+
+@pytest.mark.long
+def test_commits_are_safe_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""
+    without_leases(monkeypatch.setattr)
+    check(map(run_seed, range(FEW_SEEDS)))
+
+
+@pytest.mark.long
+def test_crashed_outers_recover_from_checkpoints_and_merge_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    recomputed = []
+
+    def record(timeline, name, event, fields):
+        if event == "state.recovered":
+            recomputed.append(fields["num_versions"])
+
+    monkeypatch.setattr(Timeline, "trace_log", record)
+    simulators = [Simulator(seed) for seed in range(FEW_SEEDS)]
+    check(simulator.run() for simulator in simulators)
+    assert sum(simulator.invariants.num_checkpoints for simulator in simulators) > 5
+    assert sum(recomputed) > 5
 
 
 def test_seed_is_reproducible_across_processes() -> None:
