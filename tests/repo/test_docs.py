@@ -23,6 +23,7 @@ from isles.ops.cli.main import run as run_isles
 from isles.ops.cli.options import flag_overrides
 from isles.ops.cli.up import HAS_KEYS
 from isles.ops.launcher import launch
+from isles.ops.launcher.run_config import check_worker_overrides, parse_worker_overrides
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.run_dir import RunFolder, State
@@ -34,7 +35,7 @@ from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")])
-WRITTEN = [path for path in PAGES if path.parent.name != "reference"]
+HANDWRITTEN_PAGES = [path for path in PAGES if path.parent.name != "reference"]
 """Pages that are not generated."""
 
 LEARNER_ATTRIBUTES = set(dir(Learner))
@@ -43,7 +44,7 @@ LEARNER_ATTRIBUTES = set(dir(Learner))
 COMMAND_SETTINGS = {"goodput": Scenario, "plan": PlanSettings}
 """Settings that exist only as flags."""
 
-FILE_ENDINGS = {"json", "safetensors"}
+FILE_EXTENSIONS = {"json", "safetensors"}
 """Names with these endings are files, not log events."""
 
 
@@ -66,7 +67,7 @@ def snippets_of(path: Path) -> Iterator[Snippet]:
 SNIPPETS = [snippet for path in PAGES for snippet in snippets_of(path)]
 
 
-def named(language: str) -> list[Snippet]:
+def snippets_in(language: str) -> list[Snippet]:
     return [snippet for snippet in SNIPPETS if snippet.language == language]
 
 
@@ -77,7 +78,7 @@ def prose(path: Path) -> str:
 
 def commands(language: str) -> Iterator[tuple[str, list[str]]]:
     """Yield the location and words of each command, without comments and leading variables."""
-    for snippet in named(language):
+    for snippet in snippets_in(language):
         for line in snippet.text.replace("\\\n", " ").splitlines():
             words = shlex.split(line, comments=True)
             while words and re.fullmatch(r"[A-Z_]+=.*", words[0]):
@@ -101,16 +102,16 @@ def generator(root: Path) -> ModuleType:
     return module
 
 
-def test_the_reference_says_what_the_code_says(generator: ModuleType) -> None:
-    unlike = [
+def test_reference_is_up_to_date(generator: ModuleType) -> None:
+    outdated = [
         name
         for name, render in generator.PAGES.items()
         if (generator.REFERENCE / name).read_text(encoding="utf-8") != render()
     ]
-    assert unlike == [], "run `make docs`"
+    assert outdated == [], "run `make docs`"
 
 
-def test_the_reference_has_no_page_that_nothing_writes(generator: ModuleType) -> None:
+def test_reference_has_only_generated_pages(generator: ModuleType) -> None:
     assert {path.name for path in generator.REFERENCE.iterdir()} == set(generator.PAGES)
 
 
@@ -133,7 +134,7 @@ def links(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_link_leads_somewhere(path: Path) -> None:
+def test_links_and_anchors_resolve(path: Path) -> None:
     broken = []
     for link in links(path):
         target, _, anchor = link.partition("#")
@@ -143,7 +144,16 @@ def test_every_link_leads_somewhere(path: Path) -> None:
     assert broken == []
 
 
-def test_every_page_can_be_reached_from_the_readme() -> None:
+def test_pages_named_in_source_and_deployment_files_exist() -> None:
+    folders = ("isles", "proto", "brokers", "outer", "workers", "ops", "examples")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
+    files += [*(ROOT / "deploy").rglob("*.y*ml"), *ROOT.glob("docker-compose*.yml"), ROOT / "Dockerfile"]
+    pages = {page for path in files for page in re.findall(r"docs/[\w/-]+\.md", path.read_text(encoding="utf-8"))}
+    assert pages
+    assert [page for page in sorted(pages) if not (ROOT / page).exists()] == []
+
+
+def test_all_pages_are_reachable_from_readme() -> None:
     seen, todo = set(), [ROOT / "README.md"]
     while todo:
         path = todo.pop()
@@ -154,17 +164,17 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
     assert [str(path.relative_to(ROOT)) for path in PAGES if path not in seen] == []
 
 
-# ----------------------------------------------------------------------------------------------- names of what exists
+# --------------------------------------------------------------------------------------------------- documented names
 
 
 def code_words() -> Iterator[tuple[str, str]]:
     """Yield each inline code span with its page."""
-    for path in WRITTEN:
+    for path in HANDWRITTEN_PAGES:
         for word in re.findall(r"`([^`\n]+)`", prose(path)):
             yield str(path.relative_to(ROOT)), word
 
 
-def test_every_setting_in_the_prose_exists() -> None:
+def test_documented_settings_exist() -> None:
     models = section_models()
     wrong = []
     for page, word in code_words():
@@ -176,22 +186,22 @@ def test_every_setting_in_the_prose_exists() -> None:
     assert wrong == []
 
 
-def test_every_variable_in_the_docs_exists() -> None:
+def test_documented_variables_exist() -> None:
     known = {variable_name(f"{name}.{key}") for name, model in section_models().items() for key in model.model_fields}
     known |= {variable_name(key) for key in RENAMED_SETTINGS} | {"ISLES_DASHBOARD__TOKEN"}  # a secret, not a setting
     text = "\n".join(path.read_text(encoding="utf-8") for path in [*PAGES, ROOT / "docker-compose.yml"])
     assert set(re.findall(r"\bISLES_[A-Z]+__[A-Z_]+\b", text)) - known == set()
 
 
-def test_every_event_in_the_prose_exists() -> None:
+def test_documented_events_exist() -> None:
     nouns = {name.partition(".")[0] for name in EVENTS} - set(section_models())
     words = [(page, word) for page, word in code_words() if re.fullmatch(r"[a-z]+\.[a-z_]+", word)]
-    events = [(page, word) for page, word in words if word.partition(".")[2] not in FILE_ENDINGS]
+    events = [(page, word) for page, word in words if word.partition(".")[2] not in FILE_EXTENSIONS]
     wrong = [one for one in events if one[1].partition(".")[0] in nouns and one[1] not in (*EVENTS, *TIMELINE_ONLY)]
     assert [one for one in wrong if one[1].removeprefix("learner.") not in LEARNER_ATTRIBUTES] == []
 
 
-def test_every_file_in_the_docs_exists() -> None:
+def test_documented_files_exist() -> None:
     folders = "isles|proto|brokers|outer|workers|ops|tests|docs|benchmarks|examples"
     mentioned = [(page, word) for page, word in code_words() if re.fullmatch(rf"(?:{folders})/[\w./-]*", word)]
     assert [(page, word) for page, word in mentioned if not (ROOT / word).exists()] == []
@@ -200,22 +210,22 @@ def test_every_file_in_the_docs_exists() -> None:
 # ------------------------------------------------------------------------------------------------------------ snippets
 
 
-def test_there_are_snippets_to_check() -> None:
+def test_snippets_are_found() -> None:
     assert {"sh", "python", "toml", "text"} <= {snippet.language for snippet in SNIPPETS}
 
 
-def test_every_block_has_a_language_or_is_a_picture() -> None:
+def test_code_blocks_use_known_languages() -> None:
     known = {"", "sh", "python", "toml", "json", "text", "yaml"}
     assert [snippet.place for snippet in SNIPPETS if snippet.language not in known] == []
 
 
-@pytest.mark.parametrize("snippet", named("python"), ids=lambda snippet: snippet.place)
-def test_every_python_snippet_is_python(snippet: Snippet) -> None:
+@pytest.mark.parametrize("snippet", snippets_in("python"), ids=lambda snippet: snippet.place)
+def test_python_snippets_parse(snippet: Snippet) -> None:
     ast.parse(snippet.text)
 
 
-@pytest.mark.parametrize("snippet", named("toml"), ids=lambda snippet: snippet.place)
-def test_every_settings_file_and_every_plan_in_the_docs_is_accepted(snippet: Snippet, tmp_path: Path) -> None:
+@pytest.mark.parametrize("snippet", snippets_in("toml"), ids=lambda snippet: snippet.place)
+def test_toml_snippets_are_valid(snippet: Snippet, tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(snippet.text, encoding="utf-8")
     if "[[fault]]" in snippet.text:
@@ -225,7 +235,7 @@ def test_every_settings_file_and_every_plan_in_the_docs_is_accepted(snippet: Sni
     resolve(section_models(has_own_task=has_own_task), file=file)
 
 
-def typed(words: list[str]) -> list[Override]:
+def parse_overrides(words: list[str]) -> list[Override]:
     """Parse an `isles` command line and return its settings."""
     top = click.Context(isles, info_name="isles")
     if words[1:2] in (["--help"], ["--version"]):
@@ -238,11 +248,12 @@ def typed(words: list[str]) -> list[Override]:
     while isinstance(command, click.Group) and rest and (found := command.get_command(context, rest[0])) is not None:
         command, rest = found, rest[1:]
     context = command.make_context(words[1], rest, parent=top)
-    assignments = [from_assignment(text) for text in context.params.get("assignments") or ()]
+    texts = context.params.get("assignments") or ()
+    assignments = [from_assignment(text) for text in texts if words[1] != "up" or not parse_worker_overrides([text])]
     return [*flag_overrides(command.params, context.params), *assignments]
 
 
-def test_every_isles_command_in_the_docs_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert run_isles(["keys", "new", "outer", "--role", "outer"]) == 0
     assert run_isles(["invite", "--region", "eu", "--keys", "keys", "--broker", "broker.example.com:7700"]) == 0
@@ -250,15 +261,17 @@ def test_every_isles_command_in_the_docs_is_accepted(tmp_path: Path, monkeypatch
         if words[0] != "isles":
             continue
         try:
-            stated = typed(words)
+            overrides = parse_overrides(words)
         except click.ClickException as error:
             pytest.fail(f"{place}: {shlex.join(words)}: {error.format_message()}")
-        tasks = [one.value for one in stated if one.key == "run.task"]
+        tasks = [one.value for one in overrides if one.key == "run.task"]
         models = section_models(has_own_task=bool(tasks) and tasks[-1] != "gpt") | COMMAND_SETTINGS
-        resolve(models, flags=[*stated, HAS_KEYS] if words[1] == "up" else stated)
+        config = resolve(models, flags=[*overrides, HAS_KEYS] if words[1] == "up" else overrides)
+        if words[1] == "up":
+            check_worker_overrides(config, parse_worker_overrides(words))
 
 
-def test_every_kill_in_the_docs_hits_one_process_of_the_demo() -> None:
+def test_documented_kill_patterns_match_one_demo_process() -> None:
     children = launch.commands(RunFolder(Path("runs/demo")), resolve(section_models()), State())
     lines = [" ".join(["isles", *arguments]) for _, arguments in children.values()]
     patterns = [(place, words[words.index("-f") + 1]) for place, words in commands("sh") if words[0] == "pkill"]
@@ -266,7 +279,7 @@ def test_every_kill_in_the_docs_hits_one_process_of_the_demo() -> None:
     assert [one for one in patterns if sum(re.search(one[1], line) is not None for line in lines) != 1] == []
 
 
-def test_every_make_target_in_the_docs_exists() -> None:
+def test_documented_make_targets_exist() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     targets = set(re.findall(r"^([a-z]+):.*## ", makefile, re.MULTILINE))
     variables = set(re.findall(r"\b([A-Z]+_?[A-Z]+)\b", makefile))
@@ -276,7 +289,7 @@ def test_every_make_target_in_the_docs_exists() -> None:
             assert names <= targets | variables, place
 
 
-def test_every_compose_service_in_the_docs_exists() -> None:
+def test_documented_compose_services_exist() -> None:
     compose = (ROOT / "docker-compose.yml").read_text(encoding="utf-8")
     services = set(re.findall(r"^  ([a-z-]+):$", compose, re.MULTILINE))
     for place, words in commands("sh"):
@@ -289,17 +302,24 @@ def test_every_compose_service_in_the_docs_exists() -> None:
             assert scaled | set(plain[:1]) <= services, place
 
 
-def bare(text: str) -> str:
+def strip_layout(text: str) -> str:
     """Strip comments, white space and trailing commas, so that its layout does not matter."""
     return re.sub(r"\s+", "", re.sub(r"  #.*", "", text)).replace(",)", ")")
 
 
-def test_the_loop_in_the_docs_is_the_tested_example() -> None:
-    example = bare((ROOT / "examples" / "own_loop.py").read_text(encoding="utf-8"))
+def test_documented_loop_matches_example() -> None:
+    example = strip_layout((ROOT / "examples" / "own_loop.py").read_text(encoding="utf-8"))
     example = re.sub(r"(withLearner\(model,optimizer)(?:,\w+=\w+)*", r"\1", example)  # the docs use the defaults
     for path in (ROOT / "README.md", ROOT / "docs" / "guides" / "training-loop.md"):
         loops = [snippet for snippet in snippets_of(path) if "with Learner(" in snippet.text]
         assert loops, path.name
         for snippet in loops:
             parts = snippet.text.removeprefix("from isles import Learner\n").split("...")
-            assert [part for part in parts if bare(part) not in example] == [], snippet.place
+            assert [part for part in parts if strip_layout(part) not in example] == [], snippet.place
+
+
+def test_documented_task_matches_example() -> None:
+    example = (ROOT / "examples" / "minimal_task.py").read_text(encoding="utf-8")
+    snippets = snippets_of(ROOT / "docs" / "guides" / "custom-task.md")
+    (task,) = [snippet.text for snippet in snippets if snippet.language == "python"]
+    assert task in example

@@ -39,7 +39,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_the_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_path: Path) -> None:
+def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_path: Path) -> None:
     program = [sys.executable, str(root / "examples" / "own_loop.py")]
     learners = [
         subprocess.Popen([*program, name, address, "400000"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
@@ -67,7 +67,7 @@ def test_the_example_loop_finishes_with_two_learners(address: str, root: Path, t
         ("accelerate_loop", "loss", 0, 0.1),
     ],
 )
-def test_a_framework_example_learns_and_finishes_its_run(address, root, tmp_path, example, metric, low, high):
+def test_framework_example_learns_and_finishes(address, root, tmp_path, example, metric, low, high):
     variables = {"ISLES_WORKER__BROKER": address, "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
     variables["ISLES_WORKER__ID"] = "us-0"  # the name seeds the sampling of completions
     result = subprocess.run(

@@ -16,7 +16,7 @@ from isles.workers.tensors.inspection import describe
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/models.md"
 
 
-class Holder(nn.Module):
+class ModuleWithTensor(nn.Module):
     """A module with one more tensor, named `one`."""
 
     def __init__(self, one: torch.Tensor, *, is_persistent: bool = True) -> None:
@@ -28,8 +28,8 @@ class Holder(nn.Module):
             self.register_buffer("one", one, persistent=is_persistent)
 
 
-def parameter(values: torch.Tensor, *, is_frozen: bool = False) -> Holder:
-    return Holder(nn.Parameter(values, requires_grad=not is_frozen))
+def parameter(values: torch.Tensor, *, is_frozen: bool = False) -> ModuleWithTensor:
+    return ModuleWithTensor(nn.Parameter(values, requires_grad=not is_frozen))
 
 
 def shared(start: int, *, is_frozen: bool = False) -> nn.Module:
@@ -50,26 +50,26 @@ KINDS: dict[str, list[nn.Module]] = {
     ],
     "trainable parameter without values": [parameter(torch.ones(0, 3))],
     "frozen parameter": [parameter(torch.ones(2), is_frozen=True), parameter(torch.tensor([1, 2]), is_frozen=True)],
-    "persistent buffer, floating": [Holder(torch.ones(2)), Holder(torch.ones(2).bfloat16())],
+    "persistent buffer, floating": [ModuleWithTensor(torch.ones(2)), ModuleWithTensor(torch.ones(2).bfloat16())],
     "persistent buffer, one integer without dimensions": [
-        Holder(torch.tensor(1)),
-        Holder(torch.tensor(1).to(torch.uint8)),
+        ModuleWithTensor(torch.tensor(1)),
+        ModuleWithTensor(torch.tensor(1).to(torch.uint8)),
     ],
     "persistent buffer, floating, with NaN or infinity when the learner starts": [
-        Holder(torch.tensor([1.0, torch.inf]))
+        ModuleWithTensor(torch.tensor([1.0, torch.inf]))
     ],
     "persistent buffer, any other integer, boolean or complex": [
-        Holder(torch.arange(3)),
-        Holder(torch.tensor(True)),
-        Holder(torch.ones(2, dtype=torch.complex64)),
+        ModuleWithTensor(torch.arange(3)),
+        ModuleWithTensor(torch.tensor(True)),
+        ModuleWithTensor(torch.ones(2, dtype=torch.complex64)),
     ],
-    "buffer that is not persistent": [Holder(torch.ones(2), is_persistent=False)],
+    "buffer that is not persistent": [ModuleWithTensor(torch.ones(2), is_persistent=False)],
 }
 
 REFUSED: dict[str, list[Callable[[], nn.Module]]] = {
     "a parameter or buffer on the `meta` device, or of a lazy module": [
         lambda: nn.Linear(2, 2, device="meta"),
-        lambda: Holder(torch.ones(2, device="meta")),
+        lambda: ModuleWithTensor(torch.ones(2, device="meta")),
         lambda: nn.LazyLinear(2),
     ],
     "a trainable parameter of complex numbers": [lambda: parameter(torch.ones(2, dtype=torch.complex64))],
@@ -91,7 +91,7 @@ def rows(heading: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in table[1].splitlines()[1:]]
 
 
-def test_each_kind_of_tensor_has_the_role_that_the_guide_says() -> None:
+def test_documented_tensor_roles_match_code() -> None:
     table = rows("Tensor")
     assert [kind for kind, *_ in table] == list(KINDS)
     for kind, role, _ in table:
@@ -100,10 +100,10 @@ def test_each_kind_of_tensor_has_the_role_that_the_guide_says() -> None:
             assert roles.get("one", "") == role.strip("`"), kind
 
 
-def test_what_the_guide_says_is_refused_is_refused_in_these_words() -> None:
+def test_unsupported_tensors_raise_documented_errors() -> None:
     table = rows("Refused")
     assert [kind for kind, *_ in table] == list(REFUSED)
-    for kind, because, _ in table:
+    for kind, message, _ in table:
         for build in REFUSED[kind]:
-            with pytest.raises(ManifestError, match=re.escape(because.strip("`"))):
+            with pytest.raises(ManifestError, match=re.escape(message.strip("`"))):
                 describe(build())

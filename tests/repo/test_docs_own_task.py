@@ -17,14 +17,14 @@ def task(root: Path, monkeypatch: pytest.MonkeyPatch) -> Task:
     return load_task("examples.own_task:make", {"width": 16})
 
 
-def test_the_example_task_gives_equal_models_and_data_for_equal_seeds(task: Task) -> None:
+def test_example_task_is_reproducible(task: Task) -> None:
     first, second = (task.build_model(3).state_dict() for _ in range(2))
     assert all(first[name].equal(second[name]) for name in first)
     one, other = (task.batches({5: 2}, seed=3).next_batch() for _ in range(2))
     assert one[0].equal(other[0])
 
 
-def test_the_example_task_moves_its_cursor_and_gives_back_what_it_has_read(task: Task) -> None:
+def test_example_task_tracks_cursors_and_finished_shards(task: Task) -> None:
     batches = task.batches({5: 0, 9: 0}, seed=3)
     for _ in range(3):
         batches.next_batch()
@@ -37,7 +37,7 @@ def test_the_example_task_moves_its_cursor_and_gives_back_what_it_has_read(task:
     assert set(batches.finished_shards()) == {9, 11}
 
 
-def test_the_example_task_learns(task: Task) -> None:
+def test_example_task_learns(task: Task) -> None:
     model = task.build_model(3)
     optimizer = task.make_optimizer(model)
     batches = task.batches({1: 0}, seed=3)

@@ -11,35 +11,35 @@ from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.run_record import SyncSettings
 
 
-def written_table(page: str) -> list[list[str]]:
+def preset_table(page: str) -> list[list[str]]:
     """Return the cells of the preset table, without backticks."""
     lines = page[page.index("| Setting | `decoupled` |") :].splitlines()
     table = [line for line in lines[: lines.index("")] if not line.startswith("|---")]
     return [[cell.strip().strip("`") for cell in line.strip("|").split("|")] for line in table]
 
 
-def as_written(value: object) -> str:
+def format_cell(value: object) -> str:
     if value == QUORUM_MAX:
         return "all"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def test_the_table_of_presets_has_every_value_that_a_preset_sets(root: Path) -> None:
+def test_preset_table_matches_code(root: Path) -> None:
     page = (root / "docs" / "guides" / "tuning.md").read_text(encoding="utf-8")
-    header, *rows = written_table(page)
+    header, *rows = preset_table(page)
     names: tuple[Preset, ...] = get_args(Preset)
     assert header == ["Setting", *names]
     settings = {preset: SyncSettings.model_validate({"preset": preset}) for preset in names}
     renamed = {field: key.removeprefix("sync.") for key, field in RENAMED_SETTINGS.items()}
-    wanted = [
-        [renamed.get(f"sync.{name}", name), *(as_written(getattr(settings[preset], name)) for preset in names)]
+    expected = [
+        [renamed.get(f"sync.{name}", name), *(format_cell(getattr(settings[preset], name)) for preset in names)]
         for name in SyncSettings.model_fields
         if any(name in values for values in PRESETS.values())
     ]
-    assert rows == wanted
+    assert rows == expected
 
 
-def test_the_page_of_presets_describes_each_of_them(root: Path) -> None:
+def test_every_preset_is_described(root: Path) -> None:
     page = (root / "docs" / "guides" / "tuning.md").read_text(encoding="utf-8")
     described = set(re.findall(r"^\| `([a-z-]+)` \| [A-Za-z]", page, re.MULTILINE))
     assert set(PRESETS) <= described
