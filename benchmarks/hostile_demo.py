@@ -168,10 +168,6 @@ class Attacker:
         return noise * length
 
 
-Liar = Attacker
-"""Deprecated alias."""
-
-
 def work(attack: str, seed: int, words: list[str]) -> int:
     """Run a worker that performs `attack`. `words` are the arguments of `isles worker`."""
     from isles.ops.cli.main import run

@@ -62,7 +62,7 @@ def test_attacker_tampers_with_the_payload_but_not_its_own_state(program: Any, c
     anchor, work = torch.full((count,), 3.0), torch.linspace(-1.0, 1.0, count)
     tampered = {}
     for attack in ("sign-flipped", "scaled x100", "random"):
-        attacker = program.Liar(attack, seed=1)
+        attacker = program.Attacker(attack, seed=1)
         take = SubmitDelta(0, ContributionId("eu-3", 0, "ab" * 8, 1), 3, 30, 3, 1.5, {})
         sent = attacker.encode_delta(
             Encode(take, PendingDelta(anchor), anchor - work), flat, SyncSettings(codec_up=codec)

@@ -35,7 +35,6 @@ NAMES_BY_VALUE = {
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",
     "benchmarks/device_copies.py": "two fixed dtypes",
-    "benchmarks/kernels.py": "fixed modules of this tree or the release, and its own workloads",
     "ops/doctor/device.py": "two fixed dtypes",
     "ops/planning/capacity/measure.py": "the parts of the outer's state",
     "brokers/service.py": "the level of a log line of ours",

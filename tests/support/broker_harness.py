@@ -130,10 +130,6 @@ class BrokerHarness:
         """Create a client that has not joined yet."""
         return FakeClient(self, role, name, incarnation, key=key)
 
-    # Deprecated aliases.
-    hear, work, admit, member = handle, run_disk_io, set_allow_list, client
-    hints = property(lambda self: self.notifications)
-
 
 @dataclass
 class FakeClient:
@@ -203,7 +199,3 @@ class FakeClient:
                 data += bytes(send.payload)
             sends = self.deliver(Credit(transfer=transfer, offset=len(data)), channel=Channel.BULK)
         return data
-
-    # Deprecated aliases.
-    say = deliver
-    stage = property(lambda self: self.broker)

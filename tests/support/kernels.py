@@ -73,6 +73,3 @@ def merged(backend, sync, state, inputs, features=FEATURES, update=None):
         return result
     assert backend.digests(result.state) == (result.parameters_digest, result.optimizer_digest)
     return result.update, result.parameters_digest, result.optimizer_digest
-
-
-recipe_of = merge_record_of  # Deprecated alias.
