@@ -42,7 +42,7 @@ from isles.proto.auth.key_files import read_allow_list, read_broker_key
 from isles.proto.auth.proofs import Verifier, is_available
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.messages import Error, ErrorCode, pack
-from isles.proto.observability.logs import Logger, identify
+from isles.proto.observability.logs import Logger, SilentLogger, identify
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import BrokerTransport
@@ -299,7 +299,8 @@ class _Server:
     def serve_shared(self) -> None:
         from isles.brokers.standby import StandbyLoop
 
-        with closing(self._listen(None)) as trial:  # a wrong address must fail now, and not during a failover
+        # A wrong address must fail now, and not during a failover.
+        with closing(self._listen(None, SilentLogger())) as trial:
             address = trial.address
         self._ports = address.control_port, address.bulk_port, address.events_port
         loop = StandbyLoop(self._settings, str(address), None if self._key is None else self._key.public, self._logger)
@@ -322,7 +323,7 @@ class _Server:
     ) -> None:
         settings, logger = self._settings, self._logger
         verifier = None if self._key is None or not is_available() else Verifier(self._key)
-        with closing(self._listen(allow_list)) as transport, ExitStack() as stack:
+        with closing(self._listen(allow_list, logger)) as transport, ExitStack() as stack:
             stack.callback(setattr, self, "_broker", None)
             self._broker = broker = Broker(
                 settings, transport, store, SystemClock(), logger, None, allow_list, verifier, lease, count_standbys
@@ -334,19 +335,11 @@ class _Server:
                 allow_list.log(logger)
             broker.run(self._should_stop)
 
-    def _listen(self, allow_list: AllowListFile | None) -> ZmqBroker:
-        from isles.proto.transport.zmq_transport import ZmqBroker
+    def _listen(self, allow_list: AllowListFile | None, logger: Logger) -> ZmqBroker:
+        from isles.brokers.listen import open_ports
 
-        settings = self._settings
-        return ZmqBroker(
-            settings.host,
-            self._ports,
-            self._key,
-            _deny_all if allow_list is None else allow_list.is_allowed,
-            settings.chunk_bytes,
-            settings.waiting_bytes_max,
-            settings.connections_per_key_max,
-        )
+        is_allowed = _deny_all if allow_list is None else allow_list.is_allowed
+        return open_ports(self._settings, self._ports, self._key, is_allowed, logger)
 
 
 def _deny_all(_public: str) -> bool:

@@ -11,7 +11,7 @@ from isles.brokers.core.limits import Seconds
 from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.store.condition import ORPHAN_SECONDS
 from isles.brokers.store.urls import BlobsUrl, IndexUrl, is_url
-from isles.proto.transport.address import BrokerAddress, is_loopback
+from isles.proto.transport.address import Address, BrokerAddress, WebSocketAddress, is_loopback
 from isles.proto.transport.connection_limits import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
 
 BIND_PATTERN = r"^tcp://(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)$"
@@ -52,10 +52,23 @@ class BrokerSettings(RelayingSettings):
     port: Annotated[int, Field(ge=0, le=65_533)] = Field(
         default=7700, description="Control port. Bulk and events use the next two. 0 selects three free ports."
     )
+    websocket_port: Annotated[int, Field(ge=1, le=65_535)] | None = Field(
+        default=None,
+        description="HTTP port that also carries all three channels, as WebSockets, for ws:// addresses or a reverse "
+        "proxy. Requires keys.",
+    )
+    websocket_bind: Annotated[str, StringConstraints(max_length=255, pattern=BIND_PATTERN)] | None = Field(
+        default=None, description="Address on which the WebSocket port listens, as tcp://HOST. Defaults to bind."
+    )
+    websocket_url: BrokerAddress | None = Field(
+        default=None,
+        description="Address of the WebSocket port as workers see it, such as wss://HOST/PATH. `isles invite` writes "
+        "it into the invites of a run folder.",
+    )
     upstream: BrokerAddress | None = Field(
         default=None,
-        description="Address of the home broker and any standbys, as tcp://HOST:PORT, separated by commas. Makes "
-        "this process a relay for the workers of its region.",
+        description="Address of the home broker and any standbys, as tcp://HOST:PORT or wss://HOST/PATH, separated "
+        "by commas. Makes this process a relay for the workers of its region.",
     )
     upstream_key: Path | None = Field(
         default=None,
@@ -89,6 +102,28 @@ class BrokerSettings(RelayingSettings):
                 f"bind = {self.bind} can be reached from other machines, and there are no keys: any client could "
                 f"read and change the run. {remedy}"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_websocket(self) -> Self:
+        if self.websocket_port is None:
+            if self.websocket_bind or self.websocket_url:
+                name = "websocket_bind" if self.websocket_bind else "websocket_url"
+                raise ValueError(f"{name} is set, but websocket_port is not. Set it to the HTTP port to listen on")
+            return self
+        if self.keys is None and self.upstream_key is None:
+            raise ValueError(
+                f"websocket_port = {self.websocket_port} requires keys, even on loopback, because a proxy can pass on "
+                "any client. Create them with `isles keys new`, and pass --keys, or --key for a relay"
+            )
+        if self.websocket_port in (*self.ports, self.health_port):
+            raise ValueError(
+                f"websocket_port = {self.websocket_port} is also the health port or one of the three ZeroMQ ports. "
+                "Choose another"
+            )
+        urls = Address.parse_all(self.websocket_url) if self.websocket_url else ()
+        if not all(isinstance(one, WebSocketAddress) for one in urls):
+            raise ValueError(f"websocket_url = {self.websocket_url} is a TCP address. Use wss://HOST/PATH or ws://")
         return self
 
     @model_validator(mode="after")
@@ -139,6 +174,11 @@ class BrokerSettings(RelayingSettings):
     def host(self) -> str:
         """The host part of `bind`."""
         return self.bind.removeprefix("tcp://")
+
+    @property
+    def websocket_host(self) -> str:
+        """The host on which the WebSocket port listens."""
+        return (self.websocket_bind or self.bind).removeprefix("tcp://")
 
     @property
     def ports(self) -> tuple[int, int, int]:

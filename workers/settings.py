@@ -106,7 +106,8 @@ class _ClientSettings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     broker: BrokerAddress = Field(
-        default=DEFAULT_BROKER, description="broker address, tcp://HOST:PORT; PORT is the first of three ports"
+        default=DEFAULT_BROKER,
+        description="broker address: tcp://HOST:PORT with the first of three ports, or wss://HOST/PATH",
     )
     key: Path | None = Field(
         default=None, description="key file from `isles keys`; omit it for a broker without authentication"

@@ -236,6 +236,7 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
         StoreError: If the disk fails.
         RefusedError: If the home broker refuses the relay.
     """
+    from isles.brokers.listen import open_ports
     from isles.proto.transport.dial import dial_with_key
     from isles.proto.transport.tcp_info import allow_descriptors
     from isles.proto.transport.zmq_transport import ZmqBroker
@@ -250,15 +251,8 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
     clock = SystemClock()
     try:
         core = _make_core(settings, key, folder, clock, logger)
-        transport = ZmqBroker(
-            settings.host,
-            settings.ports,
-            None if key is None else BrokerKey(public=key.public, secret=key.secret),
-            lambda public: _is_allowed(core, public),
-            settings.chunk_bytes,
-            settings.waiting_bytes_max,
-            settings.connections_per_key_max,
-        )
+        own_key = None if key is None else BrokerKey(public=key.public, secret=key.secret)
+        transport = open_ports(settings, settings.ports, own_key, lambda public: _is_allowed(core, public), logger)
         links += [
             LinkThread(link, dial_with_key(settings.upstream, key)) for link in range(settings.upstream_connections)
         ]

@@ -17,7 +17,7 @@ from isles.ops.cli.extras import require
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import ConfigError
-from isles.proto.transport.address import DEFAULT_BROKER, Address
+from isles.proto.transport.address import DEFAULT_BROKER, Address, AnyAddress, WebSocketAddress
 
 if TYPE_CHECKING:
     from isles.ops.doctor.findings import Finding, LocalMachine
@@ -72,7 +72,7 @@ def build(name: str) -> click.Command:
 
         Resolves the host, connects to its three ports, authenticates, measures latency, clock offset and bandwidth,
         compares versions, and checks memory and disk space here and at the broker's store. Checks that depend on a
-        failed one are skipped.
+        failed one are skipped. For a ws:// or wss:// address, it checks the proxy, the server, TLS and the upgrade.
 
         With --device it needs no broker: it runs a learner's copies between GPU and host, and verifies every value.
         It then trains a tiny model with a forked DataLoader, in each precision, in 4 bits, through a kill, and on two
@@ -102,7 +102,7 @@ def build(name: str) -> click.Command:
 
 
 def examine_active(
-    addresses: tuple[Address, ...], key: ClientKey | None, timeout_seconds: float, *, is_relay: bool
+    addresses: tuple[AnyAddress, ...], key: ClientKey | None, timeout_seconds: float, *, is_relay: bool
 ) -> tuple[list[Finding], LinkMeasurements | None]:
     """Examine the first broker that listens, which a standby does not. If none does, return the findings for all."""
     failures: list[Finding] = []
@@ -143,29 +143,55 @@ def _check_device(name: str, *, is_json: bool) -> int:
 
 
 def examine(
-    address: Address, key: ClientKey | None, timeout_seconds: float, *, is_relay: bool = False
+    address: AnyAddress, key: ClientKey | None, timeout_seconds: float, *, is_relay: bool = False
 ) -> tuple[list[Finding], LinkMeasurements | None]:
     """Run all checks and return the findings, plus the link measurements if the ports were reachable.
 
     `is_relay` says that `address` belongs to a relay. Raises only for an invalid key.
     """
-    from isles.ops.doctor.findings import is_healthy, judge_broker, judge_machine, judge_name, judge_ports
+    from isles.ops.doctor.findings import is_healthy, judge_broker, judge_machine
     from isles.ops.doctor.link import LinkProbe
-    from isles.ops.doctor.ports import probe_ports, resolve
     from isles.proto.transport.zmq_transport import ZmqClient
 
     transport_key = key.for_relay() if key is not None and is_relay else key
     place = inspect_host()
-    resolved = resolve(address.host, timeout_seconds)
-    findings = [judge_name(address.host, resolved)]
-    if resolved.addresses:
-        seen = probe_ports(address, resolved.addresses, timeout_seconds)
-        findings += judge_ports(seen, has_key=key is not None)
+    if isinstance(address, WebSocketAddress):
+        findings = _examine_hops(address, key, timeout_seconds)
+    else:
+        findings = _examine_ports(address, key, timeout_seconds)
     if not is_healthy(findings):
         return [*findings, *judge_machine(place, None)], None
     measured = LinkProbe(ZmqClient(address, transport_key), timeout_seconds, key=key, is_relay=is_relay).measure()
     findings += judge_broker(measured, place, timeout_seconds, is_relay=is_relay)
     return [*findings, *judge_machine(place, measured.status)], measured
+
+
+def _examine_ports(address: Address, key: ClientKey | None, timeout_seconds: float) -> list[Finding]:
+    from isles.ops.doctor.findings import judge_name, judge_ports
+    from isles.ops.doctor.ports import probe_ports, resolve
+
+    resolved = resolve(address.host, timeout_seconds)
+    findings = [judge_name(address.host, resolved)]
+    if resolved.addresses:
+        findings += judge_ports(probe_ports(address, resolved.addresses, timeout_seconds), has_key=key is not None)
+    return findings
+
+
+def _examine_hops(address: WebSocketAddress, key: ClientKey | None, timeout_seconds: float) -> list[Finding]:
+    from isles.ops.doctor.findings import Finding
+    from isles.proto.transport.websocket_options import WebSocketOptions
+
+    try:
+        options = WebSocketOptions.of(address, key.invite.ca if key is not None and key.invite is not None else None)
+    except ConfigError as error:
+        return [Finding("setup", "wrong", str(error))]
+    from isles.ops.doctor.websocket import check_hops
+
+    findings = check_hops(options, timeout_seconds)
+    if key is None:
+        advice = "pass --key FILE with an invite, or a key from `isles keys new`"
+        findings.append(Finding("key", "wrong", "a WebSocket port always asks for a key, and none was given", advice))
+    return findings
 
 
 def inspect_host() -> LocalMachine:

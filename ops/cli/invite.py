@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import socket
+import ssl
 import sys
 import time
 from collections.abc import Iterator
@@ -23,11 +25,11 @@ from isles.ops.launcher.listen import ANY_HOST
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.auth.key_files import SECRET_MODE, client_key_lines
-from isles.proto.auth.keys import Invite
+from isles.proto.auth.keys import CA_BYTES_MAX, Invite
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.ids import is_name
-from isles.proto.transport.address import Address, is_loopback
+from isles.proto.transport.address import Address, WebSocketAddress, is_loopback
 
 TEXT: Final = """Write a secret file with a run's addresses and a new worker key.
 
@@ -37,6 +39,9 @@ and --broker. The default is the only `isles up` that is running under ./runs.
 STANDARD_OUTPUT: Final = "-"
 REGION_CHARACTERS_MAX: Final = 48
 """Part of the region that goes into a key name, which leaves room for its suffix and a learner's number."""
+CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+CA_FILE_BYTES_MAX: Final = 1 << 20
+"""Bytes read of --ca-file. A system's whole bundle has a quarter of this."""
 
 
 def build(name: str) -> click.Command:
@@ -58,6 +63,7 @@ def build(name: str) -> click.Command:
         ),
         click.Option(["--relay"], metavar="ADDRESS", help="Address of the region's relay."),
         click.Option(["--relay-name"], metavar="NAME", help="Key name of that relay.  [default: relay-REGION]"),
+        click.Option(["--ca-file"], type=path, metavar="FILE", help="Private CA's certificate for wss:// addresses."),
         index_option(),
     ]
     return click.Command(name, callback=_invite, help=TEXT, params=parameters)
@@ -74,6 +80,7 @@ def _invite(
     broker: str | None,
     relay: str | None,
     relay_name: str | None,
+    ca_file: Path | None,
     index: str | None,
 ) -> int:
     region = region.lower()
@@ -97,7 +104,8 @@ def _invite(
         )
     folder = KeyFolder(keys or Path(DEFAULT_FOLDER), index)
     folder.broker_public()  # a mistyped folder must not become a new one
-    invite = Invite(region=region, broker=_public(broker, host), relay=_public(relay, None) if relay else None)
+    broker, relay = _public(broker, host), _public(relay, None) if relay else None
+    invite = Invite(region=region, broker=broker, relay=relay, ca=None if ca_file is None else _read_ca(ca_file))
     name = name or f"{region[:REGION_CHARACTERS_MAX]}-{secrets.token_hex(3)}"
     output = output or f"{region}.invite"
     with _secret_file(output) as file:
@@ -121,17 +129,43 @@ def _only_running() -> Path:
 
 
 def _address_of(folder: RunFolder, host: str | None) -> str:
-    """Return the address on which a run folder's broker listens, with this machine's name for a wildcard."""
+    """Return the address on which a run folder's broker listens, with this machine's name for a wildcard.
+
+    A WebSocket port is preferred, since it is opened for workers that cannot reach the others.
+    """
     if not folder.config.exists():
         raise UsageError(f"No run has started in {folder.path}. Check the path, or wait for `isles up` to start it.")
     config = resolve(section_models(has_own_task=True), known=["broker"], file=folder.config)
     broker = config.section("broker", BrokerSettings)
-    if host and is_loopback(broker.host) and not is_loopback(host):
+    if broker.websocket_url:
+        return broker.websocket_url
+    bound = broker.host if broker.websocket_port is None else broker.websocket_host
+    if host and is_loopback(bound) and not is_loopback(host):
+        flag = "--set broker.websocket_bind=0.0.0.0" if broker.websocket_bind else "--bind 0.0.0.0"
+        behind = " Behind a reverse proxy, pass --broker wss://HOST/PATH instead." if broker.websocket_port else ""
         raise UsageError(
-            f"The run in {folder.path} listens only on {broker.host}, so {host} would not answer. Stop it, and resume "
-            f"it with `isles up {quote(str(folder.path))} --bind 0.0.0.0`."
+            f"The run in {folder.path} listens only on {bound}, so {host} would not answer. Stop it, and resume "
+            f"it with `isles up {quote(str(folder.path))} {flag}`.{behind}"
         )
-    return str(Address(socket.gethostname() if broker.host in ANY_HOST else broker.host, *broker.ports))
+    name = socket.gethostname() if bound in ANY_HOST else bound
+    return f"ws://{name}:{broker.websocket_port}" if broker.websocket_port else str(Address(name, *broker.ports))
+
+
+def _read_ca(path: Path) -> str:
+    """Return the certificates of a PEM file, and nothing else that it may hold, such as a private key."""
+    try:
+        with path.expanduser().open("rb") as file:
+            text = file.read(CA_FILE_BYTES_MAX).decode("ascii", errors="ignore").replace("\r", "")
+        ca = "".join(f"{block}\n" for block in CERTIFICATE.findall(text))
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca)
+    except (OSError, ValueError) as error:
+        raise UsageError(f"--ca-file {path} gives no certificate ({error}). Pass the CA's PEM file.") from None
+    if len(ca) > CA_BYTES_MAX:
+        raise UsageError(
+            f"--ca-file {path} has {len(ca)} bytes of certificates, and an invite holds {CA_BYTES_MAX}. Pass only the "
+            "private CA's certificate; the system's are trusted anyway."
+        )
+    return ca
 
 
 def _public(addresses: str, host: str | None) -> str:
@@ -142,12 +176,15 @@ def _public(addresses: str, host: str | None) -> str:
             raise UsageError(f"--host cannot replace the different hosts of {addresses}. List them with --broker.")
         literal = f"[{host.strip('[]')}]" if host.count(":") > 1 else host
         try:
-            found = tuple(Address.parse(f"{literal}:{str(one).rpartition(':')[2]}") for one in found)
+            found = tuple(one.with_host(literal) for one in found)
         except ConfigError:
             raise ConfigError(f"--host {host!r:.80} is not a name or IP address. For a port, use --broker.") from None
     if any(one.host in ANY_HOST for one in found):
         raise UsageError(f"Workers cannot connect to {host or addresses}. Pass this machine's address with --host.")
-    return ",".join(one.control if Address.parse(one.control) == one else str(one) for one in found)
+    return ",".join(
+        str(one) if isinstance(one, WebSocketAddress) or Address.parse(one.control) != one else one.control
+        for one in found
+    )
 
 
 @contextmanager
@@ -181,6 +218,8 @@ def _report(invite: Invite, name: str, output: str, folder: KeyFolder, index: st
     if all(map(is_loopback, hosts)):
         yield "warning   other machines cannot reach a loopback address without a tunnel"
         yield "          restart the run with --bind 0.0.0.0 (BIND under compose), and invite them again"
+        if invite.broker.startswith("ws"):
+            yield "          behind a reverse proxy, invite them with --broker wss://HOST/PATH instead"
     elif socket.gethostname() in hosts:
         yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
     yield f"next      copy it to the new machine and run: isles worker --invite {file}"

@@ -32,6 +32,7 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
+from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
@@ -176,6 +177,7 @@ def _run(process: _Process, config: Config) -> int:
         name += f".rank{os.environ['RANK']}"
     logger = make_logger(role, name, file=log.file, level="error" if is_follower else log.level)
     identify(logger, region=getattr(settings, "region", ""))
+    HOP_FAILURES.log_with(logger.warning)
     should_stop = _stop_on_signals()
     logger.info("process.started", version=__version__, settings=settings.model_dump(mode="json"))
     try:

@@ -77,7 +77,7 @@ def resolve(host: str, timeout_seconds: float) -> Resolved:
 
 def probe_ports(address: Address, hosts: Iterable[str], timeout_seconds: float) -> list[PortProbe]:
     """Probe a broker's three ports at each IP address concurrently, and return ordered results. Never raises."""
-    wanted = [(channel, host, int(address.of(channel).rpartition(":")[2])) for host in hosts for channel in Channel]
+    wanted = [(channel, host, address.port_of(channel)) for host in hosts for channel in Channel]
     if not wanted:
         return []
     with ThreadPoolExecutor(max_workers=len(wanted), thread_name_prefix="doctor") as threads:

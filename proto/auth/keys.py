@@ -31,6 +31,8 @@ RELAY_KEYS_MAX: Final = 8
 """Maximum relay keys in a client file: BROKER_KEYS_MAX for each of two relays."""
 ALLOWED_MAX: Final = 4096
 """Maximum allow-list entries, equal to the maximum number of learners."""
+CA_BYTES_MAX: Final = 8 << 10
+"""Maximum size of an invite's certificates: four of the largest usual kind, and half of a key file's limit."""
 KeyRole = Literal["worker", "outer", "relay", "operator"]
 """Role that a key authorises. Evaluators use an operator key."""
 KEY_ROLES: Final[tuple[KeyRole, ...]] = ("worker", "outer", "relay", "operator")
@@ -95,6 +97,8 @@ class Invite(Part):
     region: Name
     broker: BrokerAddress
     relay: BrokerAddress | None = None
+    ca: Annotated[str, Field(max_length=CA_BYTES_MAX)] | None = None
+    """PEM certificates to trust for its wss:// addresses, in addition to the system's."""
 
 
 class ClientKey(KeyPair):

@@ -72,7 +72,7 @@ class _Peers:
     """The home broker and the relay of one connection."""
 
     def __init__(self, route: Route) -> None:
-        from isles.proto.transport.dial import InviteFollower
+        from isles.proto.transport.dial import InviteFollower, check_dial
 
         self._key = route.key
         self._addresses = {RouteKind.HOME: route.broker or "", RouteKind.RELAY: route.relay or ""}
@@ -80,6 +80,8 @@ class _Peers:
         for kind, address in self._addresses.items():
             if address and route.follows_invite and route.key is not None:
                 self._followers[kind] = InviteFollower(address, route.key, is_relay=kind is RouteKind.RELAY)
+        if route.relay and route.broker and not self._followers:  # fail now, and not during a failover
+            check_dial(route.broker, None if route.key is None else read_client_key(route.key))
 
     def __getitem__(self, kind: RouteKind) -> str:
         """Return a peer's current address."""

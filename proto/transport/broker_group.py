@@ -13,7 +13,7 @@ from typing import Final
 
 from isles.proto.messages import Channel
 from isles.proto.runtime.clock import Clock
-from isles.proto.transport.address import Address
+from isles.proto.transport.address import AnyAddress
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 
 SILENT_SECONDS: Final = 3.0
@@ -27,10 +27,10 @@ class BrokerGroup:
 
     def __init__(
         self,
-        addresses: Sequence[Address],
-        dial: Callable[[Address], ClientTransport],
+        addresses: Sequence[AnyAddress],
+        dial: Callable[[AnyAddress], ClientTransport],
         clock: Clock,
-        reread: Callable[[], Sequence[Address] | None] = lambda: None,
+        reread: Callable[[], Sequence[AnyAddress] | None] = lambda: None,
     ) -> None:
         """Start connecting to every address. Errors of `dial` propagate.
 
@@ -96,10 +96,11 @@ class BrokerGroup:
         # The dictionary is replaced, never changed, because a relay reads `denial` from another thread.
         self._open = self._open | {one: self._dial(one) for one in self._addresses if one not in self._open}
 
-    def _move(self, addresses: Sequence[Address]) -> None:
-        removed = [transport for one, transport in self._open.items() if one not in addresses]
+    def _move(self, addresses: Sequence[AnyAddress]) -> None:
+        """Replace every connection, even to an address that stays, because its certificate authority may be new."""
+        removed = list(self._open.values())
         self._addresses, self._has_moved = addresses, True
-        self._open = {one: self._open.get(one) or self._dial(one) for one in addresses}
+        self._open = {one: self._dial(one) for one in addresses}
         self._current = self._open[addresses[0]]
         for transport in removed:
             transport.close()
@@ -109,7 +110,7 @@ class BrokerGroup:
             if self._latest and transport not in self._have_latest and transport.send(Channel.CONTROL, self._latest):
                 self._have_latest.add(transport)
 
-    def _keep_only(self, address: Address) -> None:
+    def _keep_only(self, address: AnyAddress) -> None:
         others = [transport for one, transport in self._open.items() if one != address]
         self._current = self._open[address]
         self._open = {address: self._current}

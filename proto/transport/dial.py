@@ -9,11 +9,13 @@ from typing import Final
 
 from isles.proto.auth.key_files import KeyWatch, read_client_key
 from isles.proto.auth.keys import ClientKey
+from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import SystemClock
-from isles.proto.transport.address import Address
+from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
 from isles.proto.transport.broker_group import BrokerGroup
+from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.interface import ClientTransport
-from isles.proto.transport.zmq_transport import ZmqClient
+from isles.proto.transport.zmq_transport import ZmqClient, websocket_options
 
 STANDBY_RECONNECT_MILLISECONDS_MAX: Final = 500
 """Maximum interval between attempts to reach one of several brokers. It adds to the failover time."""
@@ -38,10 +40,18 @@ def dial_with_key(address: str, key: ClientKey | None) -> ClientTransport:
     addresses = Address.parse_all(address)
     if len(addresses) == 1:
         return ZmqClient(addresses[0], key)
+    check_dial(address, key)  # before any is opened
     return BrokerGroup(addresses, partial(_dial_member, key), SystemClock())
 
 
-def _dial_member(key: ClientKey | None, address: Address) -> ZmqClient:
+def check_dial(address: str, key: ClientKey | None) -> None:
+    """Raise the ConfigError that dialling a WebSocket address of this list would raise, without connecting."""
+    for one in Address.parse_all(address):
+        if isinstance(one, WebSocketAddress):
+            websocket_options(one, key)
+
+
+def _dial_member(key: ClientKey | None, address: AnyAddress) -> ZmqClient:
     newest = None if key is None else KeyWatch(key).newer() or key  # it may have been rotated since the start
     return ZmqClient(address, newest, STANDBY_RECONNECT_MILLISECONDS_MAX)
 
@@ -57,7 +67,8 @@ class InviteFollower:
         self._key = key.for_relay() if is_relay else key
         self._is_relay = is_relay
         self._watch = KeyWatch(self._key)
-        self._adopt()
+        self.address = self._address_in(key)
+        check_dial(self.address, key)
 
     def dial(self) -> ClientTransport:
         """Connect like the function `dial`."""
@@ -65,15 +76,22 @@ class InviteFollower:
         addresses = Address.parse_all(self.address)
         return BrokerGroup(addresses, lambda one: _dial_member(self._key, one), SystemClock(), self._reread)
 
-    def _reread(self) -> Sequence[Address] | None:
+    def _reread(self) -> Sequence[AnyAddress] | None:
         """Return the invite's addresses if the file has changed. An unusable file, as during a copy, is ignored."""
         key = self._watch.newer()
         if key is None:
             return None
-        self._key = key
-        self._adopt()
-        return Address.parse_all(self.address)
+        address = self._address_in(key)
+        try:
+            check_dial(address, key)
+        except ConfigError as error:
+            advice = f"the invite's new address is not used, and {self.address} is still tried"
+            HOP_FAILURES.record(address, HopFailure("connect", str(error).rstrip("."), advice))
+            return None
+        self._key, self.address = key, address
+        return Address.parse_all(address)
 
-    def _adopt(self) -> None:
-        if (invite := self._key.invite) is not None:
-            self.address = (invite.relay if self._is_relay else invite.broker) or self.address
+    def _address_in(self, key: ClientKey) -> str:
+        if key.invite is None:
+            return self.address
+        return (key.invite.relay if self._is_relay else key.invite.broker) or self.address

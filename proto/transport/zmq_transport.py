@@ -3,14 +3,16 @@
 One thread owns the sockets. Other threads may call only `wake`, which uses a lock-protected inproc pair.
 
 With keys, connections are encrypted and mutually authenticated before the first message (`curve_auth.py`). A client
-that is denied access reports the reason (`handshake.py`).
+that is denied access reports the reason (`handshake.py`). For a WebSocket address, the same connections pass through
+tunnels (`websocket_tunnel.py`).
 """
 
 from __future__ import annotations
 
 import time
+from collections import Counter, deque
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
@@ -19,7 +21,7 @@ from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.errors import ConfigError
 from isles.proto.messages import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, Channel
 from isles.proto.transport import connection_limits
-from isles.proto.transport.address import Address
+from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
 from isles.proto.transport.connection_monitor import ConnectionMonitor, Ready
 from isles.proto.transport.curve_auth import (
     CurveAuthenticator,
@@ -33,6 +35,11 @@ from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.sockets import Sockets
 
+if TYPE_CHECKING:
+    from isles.proto.transport.websocket_bridge import WebSocketBridge
+    from isles.proto.transport.websocket_options import WebSocketOptions
+    from isles.proto.transport.websocket_port import WebSocketPort
+
 CONNECT_MILLISECONDS: Final = 5_000
 """TCP connect timeout. Without it, the kernel's exponential backoff could delay reconnection by a minute after an
 outage.
@@ -44,6 +51,24 @@ REOPEN_SECONDS: Final = 5.0
 REOPEN_POLL_SECONDS: Final = 0.01
 KEY_CHECK_SECONDS: Final = 2.0
 """Interval between checks of the client's key file for a rotated key."""
+EARLY_SECONDS: Final = 5.0
+"""Time for which bulk messages wait for their WebSocket once control is open. The two can open seconds apart, and a
+dropped chunk is sent again only after the protocol's stall timeout.
+"""
+EARLY_MAX: Final = 256
+"""Maximum number of such messages. The first window of a transfer has a few."""
+
+
+def websocket_options(address: WebSocketAddress, key: ClientKey | None) -> WebSocketOptions:
+    """Return the proxy and TLS settings for an address. Raises ConfigError if this process cannot use the address."""
+    from isles.proto.transport.websocket_options import WebSocketOptions
+
+    if key is None:
+        raise ConfigError(
+            f"The address {address} needs a key, as every WebSocket port does. Pass --key with a file from `isles keys "
+            "new`, or --invite with one from `isles invite`."
+        )
+    return WebSocketOptions.of(address, None if key.invite is None else key.invite.ca)
 
 
 class ZmqClient(Sockets):
@@ -51,25 +76,34 @@ class ZmqClient(Sockets):
 
     def __init__(
         self,
-        address: Address,
+        address: AnyAddress,
         key: ClientKey | None = None,
         reconnect_milliseconds_max: int = RECONNECT_MILLISECONDS_MAX,
     ) -> None:
         """Start connecting. With `key`, the broker must have one of the public keys that it lists.
 
-        A key loaded from a file is reloaded when the file changes. Raises ConfigError for an invalid key pair.
+        A key loaded from a file is reloaded when the file changes. Raises ConfigError for an invalid key pair, or a
+        WebSocket address that this process cannot use.
         """
         if key is not None:
             check_pair(key, f"the key of {key.role} {key.name}")
+        self._bridge: WebSocketBridge | None = None
+        if isinstance(address, WebSocketAddress):
+            options = websocket_options(address, key)
+            from isles.proto.transport import websocket_bridge
+
+            self._bridge = websocket_bridge.WebSocketBridge(options, reconnect_milliseconds_max / 1000)
         super().__init__()
         self.address = address
         self._reconnect_milliseconds_max = reconnect_milliseconds_max
         self._key = key
         self._key_watch = None if key is None else KeyWatch(key)
         self._key_checked_at = time.monotonic()
-        self._handshake = HandshakeState(key, has_name=address.has_name)
+        self._handshake = HandshakeState(key, has_name=isinstance(address, Address) and address.has_name)
         self._monitors: dict[Channel, Monitor] = {}
         self._probe: Probe | None = None
+        self._early: deque[tuple[float, list[Bytes]]] = deque()
+        """Bulk messages that wait for their connection, each with its deadline."""
         for channel in Channel:
             self._dial(channel)
 
@@ -81,7 +115,25 @@ class ZmqClient(Sockets):
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:
         """Queue a message. Return False if disconnected or the queue is full."""
         socket = self._channels.get(channel)
-        return socket is not None and self._send_frames(socket, [header] if payload is None else [header, payload])
+        if socket is None:
+            return False
+        frames: list[Bytes] = [header] if payload is None else [header, payload]
+        if channel is not Channel.BULK or self._bridge is None:
+            return self._send_frames(socket, frames)
+        if not self._early and self._send_frames(socket, frames):
+            return True
+        is_kept = len(self._early) < EARLY_MAX and bool(self._channels[Channel.CONTROL].poll(0, zmq.POLLOUT))
+        if is_kept:
+            self._early.append((time.monotonic() + EARLY_SECONDS, frames))
+        return is_kept
+
+    def _send_early(self, now: float) -> None:
+        socket = self._channels.get(Channel.BULK)
+        while self._early:
+            deadline, frames = self._early[0]
+            if socket is not None and now < deadline and not self._send_frames(socket, frames):
+                return
+            self._early.popleft()
 
     def _read(self, channel: Channel, frames: list[zmq.Frame]) -> Arrival | None:
         if len(frames) > 2:
@@ -97,6 +149,8 @@ class ZmqClient(Sockets):
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MILLISECONDS)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MILLISECONDS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, self._reconnect_milliseconds_max)
+        if self._bridge is not None:
+            socket.setsockopt(zmq.HANDSHAKE_IVL, self._bridge.handshake_milliseconds)
         if kind == zmq.DEALER:
             # Queue nothing while disconnected. The protocol retries after reconnecting.
             socket.setsockopt(zmq.IMMEDIATE, 1)
@@ -107,7 +161,10 @@ class ZmqClient(Sockets):
             configure_curve_client(socket, self._key, broker_key)
         monitor = self._monitors[channel] = Monitor(self._context, socket)
         self._poller.register(monitor.socket, zmq.POLLIN)
-        socket.connect(self.address.of(channel))
+        socket.connect(self._endpoint(channel))
+
+    def _endpoint(self, channel: Channel) -> str:
+        return self.address.of(channel) if self._bridge is None else self._bridge.endpoint(channel)
 
     def _disconnect(self, channel: Channel) -> None:
         monitor = self._monitors.pop(channel)
@@ -116,7 +173,7 @@ class ZmqClient(Sockets):
         self._close_channel(channel)
 
     def _wait(self, timeout_seconds: float) -> float:
-        wait = self._handshake.wait(time.monotonic())
+        wait = REOPEN_POLL_SECONDS if self._early else self._handshake.wait(time.monotonic())
         return timeout_seconds if wait is None else min(timeout_seconds, wait)
 
     def _service(self, ready: Ready) -> None:
@@ -125,6 +182,7 @@ class ZmqClient(Sockets):
             if monitor.socket in ready:
                 for outcome in monitor.outcomes():
                     self._handshake.handle(channel, outcome, now)
+        self._send_early(now)
         if self.denial is not None:
             self._end_probe()
             for channel in list(self._monitors):
@@ -139,7 +197,7 @@ class ZmqClient(Sockets):
     def _run_probe(self, now: float) -> None:
         if self._handshake.wants_probe and self._probe is None:
             uses_ipv6 = self._handshake.uses_ipv6
-            self._probe = Probe(self._context, self.address.control, now, uses_ipv6=uses_ipv6)
+            self._probe = Probe(self._context, self._endpoint(Channel.CONTROL), now, uses_ipv6=uses_ipv6)
             self._poller.register(self._probe.socket, zmq.POLLIN)
         if self._probe is not None and (has_keys := self._probe.answer(now)) is not None:
             self._end_probe()
@@ -164,6 +222,8 @@ class ZmqClient(Sockets):
         self._end_probe()
         for monitor in self._monitors.values():
             monitor.close()
+        if self._bridge is not None:
+            self._bridge.close()
 
 
 class ZmqBroker(Sockets):
@@ -195,6 +255,8 @@ class ZmqBroker(Sockets):
         """
         super().__init__(num_threads=2)
         self._authenticator: CurveAuthenticator | None = None
+        self._websocket_port: WebSocketPort | None = None
+        self._waiting_bytes_max = waiting_bytes_max
         self._reopened_at: float | None = None
         self._subscribed_bytes = 0
         self._bind_host = bind_host
@@ -225,6 +287,21 @@ class ZmqBroker(Sockets):
         except ConfigError:
             self.close()
             raise
+
+    def open_websocket_port(self, host: str, port: int) -> WebSocketAddress:
+        """Also accept clients on one HTTP port, until `close`. Port 0 selects a free one.
+
+        Raises ConfigError if the broker has no keys, the library is missing or the port is unavailable.
+        """
+        from isles.proto.transport.websocket_options import require_websockets
+
+        if self._authenticator is None:
+            raise ConfigError("A WebSocket port requires keys, but this broker has none. Start it with --keys.")
+        require_websockets("--websocket-port")
+        from isles.proto.transport.websocket_port import WebSocketPort
+
+        self._websocket_port = WebSocketPort(host, port, self.address.from_here(), self._waiting_bytes_max)
+        return WebSocketAddress.parse(f"ws://{host}:{self._websocket_port.port}")
 
     def _listen(self, channel: Channel, port: int) -> int:
         kind = zmq.XPUB if channel is Channel.EVENTS else zmq.ROUTER
@@ -272,7 +349,9 @@ class ZmqBroker(Sockets):
 
     def take_cuts(self) -> dict[str, int]:
         """Return and reset the counts of forcibly closed connections by reason. Empty if there were none."""
-        cuts, self._connection_monitor.cuts = self._connection_monitor.cuts, {}
+        cuts, self._connection_monitor.cuts = Counter(self._connection_monitor.cuts), {}
+        if self._websocket_port is not None:
+            cuts += self._websocket_port.take_cuts()
         return {reason.value: num for reason, num in cuts.items()}
 
     def publish(self, header: bytes) -> None:
@@ -329,6 +408,8 @@ class ZmqBroker(Sockets):
             self._renew_events()
 
     def _close_others(self) -> None:
+        if self._websocket_port is not None:
+            self._websocket_port.close()
         self._connection_monitor.close()
         if self._authenticator is not None:
             self._authenticator.close()

@@ -21,14 +21,15 @@ def make_keys():
 
 @contextmanager
 def echo_broker(key, allowed, *, prepare=lambda broker: None, notice=b"notice"):
-    """Yield a broker that accepts the client key `allowed`, and publishes `notice` all the time."""
+    """Yield a broker that accepts the client key `allowed`, and publishes any `notice` all the time."""
     stop = threading.Event()
 
     def work():
         while not stop.is_set():
             for one in broker.poll(0.02):
                 broker.send(one.channel, one.connection, bytes(one.header), one.payload)
-            broker.publish(notice)
+            if notice:
+                broker.publish(notice)
 
     with closing(ZmqBroker("127.0.0.1", keys=key, is_allowed=lambda public: public == allowed.public)) as broker:
         prepare(broker)

@@ -1,0 +1,121 @@
+"""The client's end of the WebSocket tunnels: local endpoints for libzmq that lead to a ws:// or wss:// address."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import secrets
+import shutil
+import socket
+import struct
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from typing import Final
+
+from websockets.asyncio.client import ClientConnection
+
+from isles.proto.errors import ConfigError
+from isles.proto.messages import Channel
+from isles.proto.transport.hop_failures import HOP_FAILURES
+from isles.proto.transport.websocket_dial import DialError, open_websocket
+from isles.proto.transport.websocket_options import WebSocketOptions
+from isles.proto.transport.websocket_tunnel import OPEN_SECONDS, LoopThread, Tunnel, shut_down
+
+HAS_ABSTRACT_SOCKETS: Final = sys.platform == "linux"
+"""Abstract Unix sockets leave no file after a crash, and no cleaner of temporary folders can remove them."""
+RETRY_SECONDS: Final = 0.2
+"""First pause between attempts to open a WebSocket. It doubles with each failure."""
+HOLD_SECONDS: Final = 10.0
+"""Time for which libzmq's connection waits through failed attempts. Closing it at once would look like a broker with
+another key (see `handshake.CUT_SECONDS_MAX`), and libzmq would reconnect without backing off.
+"""
+
+
+class WebSocketBridge:
+    """Listens on one Unix socket per channel, for this user only, and opens a WebSocket for each connection."""
+
+    handshake_milliseconds: Final = round(1000 * (HOLD_SECONDS + 2 * OPEN_SECONDS))
+    """libzmq's handshake timeout for these endpoints: HOLD_SECONDS, a last attempt, and the handshake itself."""
+
+    def __init__(self, options: WebSocketOptions, retry_seconds_max: float) -> None:
+        """Start the bridge's thread. Raises ConfigError if it cannot listen."""
+        self._options = options
+        self._retry_seconds_max = retry_seconds_max
+        self._retry_seconds = RETRY_SECONDS
+        self._listeners: dict[Channel, socket.socket] = {}
+        self._pid = os.getpid()
+        try:
+            with ExitStack() as stack:
+                self._prefix = f"@isles-{secrets.token_hex(8)}"
+                if not HAS_ABSTRACT_SOCKETS:
+                    self._prefix = tempfile.mkdtemp(prefix="isles-")
+                    stack.callback(shutil.rmtree, self._prefix, ignore_errors=True)
+                for channel in Channel:
+                    listener = self._listeners[channel] = stack.enter_context(socket.socket(socket.AF_UNIX))
+                    path = f"{self._prefix}/{channel}"
+                    listener.bind(f"\0{path[1:]}" if HAS_ABSTRACT_SOCKETS else path)
+                    listener.listen()
+                    listener.setblocking(False)
+                stack.callback(LoopThread("websocket-bridge", self._serve).close)
+                self._resources = stack.pop_all()
+        except OSError as error:
+            raise ConfigError(
+                f"Cannot create the local sockets for {options.address} ({error}). Check TMPDIR and `ulimit -n`."
+            ) from error
+
+    def endpoint(self, channel: Channel) -> str:
+        """Return the ZeroMQ endpoint that leads to a channel of the broker."""
+        return f"ipc://{self._prefix}/{channel}"
+
+    def close(self) -> None:
+        """Close all tunnels and stop the thread. Idempotent, and without effect in a forked child."""
+        if os.getpid() == self._pid:
+            self._resources.close()
+
+    async def _serve(self) -> None:
+        await asyncio.gather(*map(self._accept, Channel))
+
+    async def _accept(self, channel: Channel) -> None:
+        tunnels: set[asyncio.Task[None]] = set()
+        while True:
+            try:
+                local, _ = await asyncio.get_running_loop().sock_accept(self._listeners[channel])
+            except OSError:  # out of descriptors
+                await asyncio.sleep(self._retry_seconds_max)
+                continue
+            task = asyncio.create_task(self._carry(channel, local))
+            tunnels.add(task)
+            task.add_done_callback(tunnels.discard)
+            task.add_done_callback(lambda _, local=local: shut_down(local))  # type: ignore[misc]
+
+    async def _carry(self, channel: Channel, local: socket.socket) -> None:
+        if _is_own_user(local) and (remote := await self._open(channel)) is not None:
+            await Tunnel(local, remote).run()
+
+    async def _open(self, channel: Channel) -> ClientConnection | None:
+        address, deadline = str(self._options.address), time.monotonic() + HOLD_SECONDS
+        while time.monotonic() < deadline:
+            try:
+                remote = await open_websocket(self._options, channel, OPEN_SECONDS)
+            except DialError as error:
+                if channel is Channel.CONTROL:
+                    HOP_FAILURES.record(address, error.failure)
+                    self._retry_seconds = min(self._retry_seconds_max, 2 * self._retry_seconds)
+                await asyncio.sleep(self._retry_seconds * random.uniform(0.5, 1))
+            else:
+                if channel is Channel.CONTROL:
+                    HOP_FAILURES.clear(address)
+                    self._retry_seconds = RETRY_SECONDS
+                return remote
+        return None
+
+
+def _is_own_user(local: socket.socket) -> bool:
+    """Check the peer of an abstract socket, which has no permissions. Others must not use this user's proxy login."""
+    if not HAS_ABSTRACT_SOCKETS:
+        return True  # the folder is private
+    _, user, _ = struct.unpack("iII", local.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII")))
+    return bool(user == os.geteuid())
