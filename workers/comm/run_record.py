@@ -1,28 +1,21 @@
-"""Read the run record from the broker and combine it with local settings.
-
-The first worker writes the record, and later processes build the same model from it. A custom task's name is never
-taken from it, because that would select code to run. Nor is the corpus path; the corpus is compared by digest.
-"""
+"""Short exchanges with the broker before training: read the run record, request a learner ID, open a session."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar, cast
+from typing import Final, TypeVar
 
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Welcomed, as_error
 from isles.proto.client.route import Route
-from isles.proto.config.loader import Config, RunSettings
-from isles.proto.errors import ConfigError, RefusedError, unanswered
+from isles.proto.errors import RefusedError, unanswered
 from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welcome
 from isles.proto.run_record import RunRecord, Scalar
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.identity import Identity, new_incarnation
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, PER_WORKER, adopt, adopt_custom
+
+from isles.workers.training.run_task import RECORD_KEYS as RECORD_KEYS, data_messages as data_messages, explicit_settings as explicit_settings, make_task as make_task, own_task_settings as own_task_settings, shared_task_settings as shared_task_settings, task_name as task_name  # noqa: E501, PLC0414  # fmt: skip  # isort: skip
 
 SLICE_SECONDS: Final = 0.25
 """Longest wait between checks for a stop request."""
@@ -31,121 +24,6 @@ LEAVE_SECONDS: Final = 2.0
 """Longest wait for the reply to LEAVE. If LEAVE is lost, the lease expires instead."""
 
 _Answer = TypeVar("_Answer", Status, Welcome)
-
-LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
-"""Task settings that are local paths."""
-
-COMPARED: Final = ALWAYS_RECORDED - PER_WORKER
-"""Settings of the built-in tasks that the broker compares; `adopt` compares the rest."""
-
-RECORD_KEYS: Final[Mapping[str, str]] = {
-    "run.id": "run",
-    "run.seed": "seed",
-    "run.task": "task",
-    "run.tokens": "budget.tokens",
-    "run.rounds": "budget.rounds",
-}
-"""Setting -> its key in the run record. The `sync` keys are the same in both."""
-
-
-def task_name(config: Config) -> str:
-    """Return the task that this process was told to train; `--model` implies `hf`."""
-    name = config.section("run", RunSettings).task
-    model: str = getattr(config.sections.get("task"), "model", "")
-    return PRETRAINED if name == BUILT_IN and model else name
-
-
-def own_task_settings(config: Config) -> dict[str, Scalar]:
-    """Return the task settings that were given explicitly. The defaults of the others depend on the task."""
-    return dict(config.sections["task"].model_dump(exclude_unset=True))
-
-
-def explicit_settings(config: Config) -> dict[str, Scalar]:
-    """Return the explicit settings that the broker compares with the run record, under the record's keys."""
-    is_built_in = isinstance(config.sections.get("task"), TaskSettings)
-    stated: dict[str, Scalar] = {}
-    for section in ("run", "sync", "task"):
-        for name, value in config.stated_in(section).items() if section in config.sections else ():
-            key = f"{section}.{name}"
-            if section == "sync" or key in RECORD_KEYS:
-                stated[RECORD_KEYS.get(key, key)] = task_name(config) if key == "run.task" else value
-            elif section == "task" and (
-                name in COMPARED if is_built_in else name not in LOCAL_TASK_SETTINGS | CUSTOM_PER_WORKER
-            ):
-                stated[f"task_settings.{name}"] = value
-    return stated
-
-
-def shared_task_settings(task: Task) -> dict[str, Scalar]:
-    """Return a task's settings for the run record: without those that hold on one machine only."""
-    settings = getattr(task, "shared_settings", task.settings)
-    return {key: value for key, value in settings.items() if key not in LOCAL_TASK_SETTINGS}
-
-
-def data_messages(task: Task) -> tuple[str, Sequence[str]]:
-    """Load the task's data; return a summary, which may be empty, and warnings about what was skipped or cut."""
-    return getattr(task, "data_summary", ""), getattr(task, "data_warnings", ())
-
-
-def make_task(
-    record: RunRecord | None,
-    name: str,
-    own: Mapping[str, Scalar],
-    before_weights: Callable[[Task], object] = lambda _: None,
-) -> Task:
-    """Build the run's task, or the locally configured one if there is no record.
-
-    `name` and `own` are this process's task name and settings. `before_weights` is called with the task before any
-    weights are downloaded. Raises ConfigError if the run has another task, corpus or model, and any error of
-    `load_task`.
-    """
-    task = _load(record, name, own)
-    before_weights(task)
-    if record is not None and record.task == PRETRAINED:
-        cast(Any, task).check_model()
-    return task
-
-
-def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Task:
-    if record is None:
-        return load_task(name, own)
-    if not record.task:
-        raise ConfigError(
-            f"Run {record.run} was started by a custom training loop, not by `isles worker`, so only that loop can "
-            "join it. For a new run, start a broker with another --store."
-        )
-    if record.task != name and not {record.task, name} <= BUILT_IN_TASKS:
-        raise ConfigError(
-            f"Run {record.run} trains the task {record.task!r}, but this process has {name!r}. A task is code, so it "
-            f"is never taken from the network. Pass --task {record.task!r} if you trust it."
-        )
-    if record.task in BUILT_IN_TASKS:
-        return _check_data(record, _adopt_built_in(record, own))
-    return _check_data(record, load_task(name, adopt_custom(record.task_settings, own)))
-
-
-def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> Task:
-    settings = adopt(record.task_settings, own)
-    if "data" in record.task_settings and not settings.get("data"):
-        which = "this site's data" if settings.get("private_data") else "a copy of it"
-        raise ConfigError(f"Run {record.run} trains on local data. Pass --data with the path of {which}.")
-    return load_task(record.task, settings)
-
-
-def _check_data(record: RunRecord, task: Task) -> Task:
-    if record.corpus_digest and task.corpus_digest != record.corpus_digest:
-        if record.task in BUILT_IN_TASKS and task.settings.get("data"):
-            raise ConfigError(
-                f"--data {task.settings['data']} has content digest {task.corpus_digest[:12]}, but the data of run "
-                f"{record.run} has {record.corpus_digest[:12]}. Pass copies of the run's --data and --eval-data, or "
-                "start a new run; with --private-data each site may have its own."
-            )
-        raise ConfigError(
-            f"The local corpus has digest {task.corpus_digest[:12] or '(none)'}, but run {record.run} has "
-            f"{record.corpus_digest[:12]}. Give every process the same files (task.corpus). The default corpus, "
-            "Python's standard library, requires the same Python version."
-        )
-    return task
 
 
 def connect(

@@ -29,7 +29,7 @@ from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, Los
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
-from isles.workers.comm.run_record import connect, explicit_settings, make_task, own_task_settings, say_hello, task_name
+from isles.workers.comm.run_record import connect, say_hello
 from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import PRETRAINED, Task
@@ -42,6 +42,7 @@ from isles.workers.training.kept_models import KeptModels
 from isles.workers.training.memory_estimate import StepShape
 from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision
+from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_name
 
 POLL_SECONDS: Final = 1.0
 """Interval between polls of the heads. A poll is one small message, and a cycle takes much longer."""

@@ -24,11 +24,11 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.join import NewRun, check_new_run, offer_first_version
 from isles.workers.comm.join_progress import JoinProgress
-from isles.workers.comm.run_record import make_task, own_task_settings, shared_task_settings
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.tensors.names import renamer
 from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings
 from isles.workers.training.tensor_files import TYPES
 
 WELCOME_SECONDS: Final = 30.0

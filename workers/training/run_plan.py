@@ -9,9 +9,9 @@ from isles.proto.automatic import ROUNDS_MIN
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
-from isles.workers.comm.run_record import task_name
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import PRETRAINED, Task
+from isles.workers.training.run_task import task_name
 
 FINE_TUNING_SYNC: Final = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge_rule": "mean"}
 """Plain averaging. Outer momentum pays off only over many rounds, and overshoots in a short fine-tuning run."""

@@ -6,7 +6,7 @@ import pytest
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.run_record import make_task
+from isles.workers.training.run_task import make_task
 
 
 def test_a_worker_is_told_that_only_the_loop_can_join_its_run() -> None:
