@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-import socket
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from threading import Event
@@ -20,18 +19,10 @@ from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, 
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.comm.run_record import (
-    data_messages,
-    explicit_settings,
-    make_task,
-    own_task_settings,
-    read_run_record,
-    requesting_id,
-    shared_task_settings,
-    task_name,
-)
+from isles.workers.comm.learner_id import acquire_identity
+from isles.workers.comm.run_record import read_run_record
 from isles.workers.data.sampler import ExampleSampler
-from isles.workers.identity import Identity, IdentityLock, learner_seed, lock_assigned_id, lock_learner_id
+from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
@@ -45,6 +36,14 @@ from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, S
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
 from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.run_task import (
+    data_messages,
+    explicit_settings,
+    make_task,
+    own_task_settings,
+    shared_task_settings,
+    task_name,
+)
 from isles.workers.training.step import InnerStep
 from isles.workers.training.trainer import Trainer
 
@@ -91,28 +90,19 @@ def _share_identity(settings: WorkerSettings, should_stop: Event, ranks: Ranks, 
     held: list[IdentityLock] = []
 
     def lock() -> tuple[str, str]:
-        held.append(identity := locks.enter_context(_lock_identity(settings, should_stop)))
+        identity = acquire_identity(
+            settings.id,
+            settings.checkpoint_dir,
+            route=settings.route,
+            region=settings.region,
+            timeout_seconds=settings.join_timeout_seconds,
+            should_stop=should_stop.is_set,
+        )
+        held.append(locks.enter_context(identity))
         return identity.name, identity.folder.name if identity.folder else ""
 
     name, subfolder = ranks.on_leader(lock)
     return held[0] if held else IdentityLock(name, settings.checkpoint_dir and settings.checkpoint_dir / subfolder)
-
-
-def _lock_identity(settings: WorkerSettings, should_stop: Event) -> IdentityLock:
-    """Lock the learner ID: the configured one, a broker-assigned one (with a key), or one from the host name."""
-    if settings.id or settings.key is None:
-        return lock_learner_id(settings.id, settings.checkpoint_dir, host=socket.gethostname())
-
-    def ask(incarnation: str) -> AbstractContextManager[Identity]:
-        return requesting_id(
-            settings.route,
-            settings.region,
-            settings.join_timeout_seconds,
-            incarnation=incarnation,
-            should_stop=should_stop.is_set,
-        )
-
-    return lock_assigned_id(settings.checkpoint_dir, ask)
 
 
 _Outcome = Literal["done", "unfinished", "another run"]

@@ -1,0 +1,46 @@
+"""Decide where a learner's ID comes from: the user, the broker or the host name."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from isles.proto.client.route import Route
+from isles.workers.comm.run_record import requesting_id
+from isles.workers.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
+
+
+def acquire_identity(
+    name: str,
+    checkpoint_dir: Path | None,
+    *,
+    route: Route | None,
+    region: str,
+    timeout_seconds: float,
+    should_stop: Callable[[], bool],
+) -> IdentityLock:
+    """Choose the learner ID, and lock it together with its subfolder of `checkpoint_dir`.
+
+    Args:
+        name: The ID that the user chose. If it is empty, the broker assigns one if `route` has a key. Otherwise the ID
+            is derived from the host name.
+        checkpoint_dir: The folder that the learners of this machine share, or None.
+        route: The route to the broker, or None if the broker cannot be asked.
+        region: The region to report to the broker.
+        timeout_seconds: Longest wait for the broker.
+        should_stop: Polled during that wait.
+
+    Raises:
+        UsageError: If another process holds the ID, or the folder is unusable.
+        UnreachableError: On timeout or a stop request.
+        RefusedError: If the broker assigns no ID.
+    """
+    if name or route is None or route.key is None:
+        return lock_learner_id(name, checkpoint_dir, host=socket.gethostname())
+
+    def ask(incarnation: str) -> AbstractContextManager[Identity]:
+        return requesting_id(route, region, timeout_seconds, incarnation=incarnation, should_stop=should_stop)
+
+    return lock_assigned_id(checkpoint_dir, ask)
