@@ -1,11 +1,13 @@
-"""Run a collective call of `Learner` on the leader, while the other ranks carry out its operations.
+"""Run a collective call on the leader, while the other ranks carry out its operations.
 
     follower                                leader
     call name, argument, stop flag    ->    runs the single-process code
     executes each operation           <-    operation, as often as that code needs the model
     returns or raises                 <-    result or error
 
-Only the leader decides, so arrival times and clocks cannot make the ranks disagree.
+Only the leader decides, so arrival times and clocks cannot make the ranks disagree. `Learner` and the built-in
+worker coordinate their ranks only through `Calls.call`. In it, all of the leader's work runs in `_lead`, while the
+other ranks wait in `_follow`.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ ERRORS: Final = {
 class Calls:
     """One rank's end of the protocol. An isles error is raised on all ranks; any other one closes the channel."""
 
-    def __init__(self, channel: Channel, should_stop: Callable[[], bool]) -> None:
+    def __init__(self, channel: Channel, should_stop: Callable[[], bool] = lambda: False) -> None:
         self.channel = channel
         self.stop_requested = False
         self._should_stop = should_stop
@@ -36,7 +38,9 @@ class Calls:
         """Allow the leader to run these methods on this rank."""
         self._operations |= {one.__name__: one for one in operations}
 
-    def call(self, name: str, prepare: Callable[[], Any], lead: Callable[[list[Any]], Any], wait_seconds: float) -> Any:
+    def call(
+        self, name: str, prepare: Callable[[], Any], lead: Callable[[list[Any]], Any], wait_seconds: float = 0.0
+    ) -> Any:
         """Run `prepare` on each rank and `lead` with their results on the leader. Return its result on all ranks.
 
         `wait_seconds` is how long `lead` may wait for the broker.
@@ -77,7 +81,7 @@ class Calls:
         self.stop_requested |= any(stops)
         if len(set(names)) > 1:
             raise UsageError(
-                f"The ranks called different methods of Learner: {dict(zip(self.channel.ranks, names, strict=True))}. "
+                f"The ranks called different methods: {dict(zip(self.channel.ranks, names, strict=True))}. "
                 "Make the same calls on every rank, and give each the same number of batches."
             )
         return lead(self._results(outcomes))

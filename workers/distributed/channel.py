@@ -1,4 +1,4 @@
-"""A private connection between the ranks of one learner.
+"""A private connection between the ranks of one learner or worker.
 
 It is a Gloo group that torch's registry does not know, so it cannot disturb the order of the training's collectives and
 needs nothing from ranks outside the learner. Waiting on it occupies no GPU and starts no NCCL watchdog. When a rank
@@ -32,6 +32,8 @@ POLL_SECONDS: Final = 0.02
 FRAME_BYTES: Final = 1024
 """Size of a message's first transfer. The messages of an ordinary step need no second one."""
 LENGTH_BYTES: Final = 8
+SURROGATES: Final = "surrogatepass"
+"""Lets a text name a file whose name is not UTF-8."""
 ABSENT: Final = "-"
 """Stands for a nonce or digest that a rank has not published."""
 
@@ -114,7 +116,7 @@ class Channel:
         )
 
     def _send_message(self, value: Any, peers: Sequence[int]) -> None:
-        body = msgpack.packb(value)
+        body = msgpack.packb(value, unicode_errors=SURROGATES)
         data = bytearray(len(body).to_bytes(LENGTH_BYTES) + body).ljust(FRAME_BYTES)
         self.send(dict.fromkeys(peers, torch.frombuffer(data, dtype=torch.uint8, count=FRAME_BYTES)))
         if len(data) > FRAME_BYTES:
@@ -131,7 +133,7 @@ class Channel:
                 rest = torch.empty(end - FRAME_BYTES, dtype=torch.uint8, device=HOST)
                 self.receive({peer: rest})
                 body += rest.numpy().tobytes()
-            values.append(msgpack.unpackb(body, strict_map_key=False))
+            values.append(msgpack.unpackb(body, strict_map_key=False, unicode_errors=SURROGATES))
         return values
 
 

@@ -1,4 +1,8 @@
-"""The ranks of one worker, and the small collectives that keep their decisions equal."""
+"""The ranks of one worker, and the small collectives that keep their decisions equal.
+
+The collectives use the same protocol as a `Learner` with several ranks (see `distributed.calls`). They have their own
+channel, because a worker decides before it has a learner, and a learner that fails to start closes its channel.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,12 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 
-from isles.proto import errors
-from isles.proto.errors import ConfigError, IslesError, UnreachableError
+from isles.proto.errors import ConfigError, UnreachableError
+from isles.workers.distributed.calls import Calls
+from isles.workers.distributed.channel import RANK_SECONDS, Channel
 from isles.workers.settings import Parallel
 
 TORCHRUN_VARIABLES: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-ERRORS: Final = {
-    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, IslesError)
-}
 
 _Result = TypeVar("_Result")
 
@@ -32,38 +34,21 @@ class Ranks:
 
     rank: int = 0
     size: int = 1
-    group: dist.ProcessGroup | None = None
-    """A gloo group, so that a decision never waits for a GPU."""
+    calls: Calls | None = None
+    """None for a single process."""
 
     def gather(self, *values: float) -> Tensor:
         """Return the values of all ranks as float64 (ranks, values)."""
-        rows = torch.zeros(self.size, len(values), dtype=torch.float64)
-        rows[self.rank] = torch.tensor(values, dtype=torch.float64)
-        if self.size > 1:
-            dist.all_gather(list(rows), rows[self.rank].clone(), group=self.group)
-        return rows
+        rows = self._call("gather", list, [float(value) for value in values])
+        return torch.tensor(rows, dtype=torch.float64)
 
     def leader_time(self, now: float) -> float:
         """Return the `now` of rank 0, so that a timeout expires on all ranks or on none."""
-        return now if self.size == 1 else float(self._broadcast(torch.tensor([now], dtype=torch.float64)))
+        return float(self._call("leader_time", lambda _: now))
 
     def on_leader(self, action: Callable[[], Any]) -> Any:
         """Run `action` on rank 0. All ranks return its result, a JSON value, or raise its IslesError."""
-        if self.size == 1:
-            return action()
-        data = bytearray()
-        if self.rank == 0:
-            try:
-                outcome = ["", action()]
-            except IslesError as error:
-                outcome = [type(error).__name__, str(error)]
-            data += json.dumps(outcome).encode()
-        data = data.ljust(int(self._broadcast(torch.tensor([len(data)]))))
-        self._broadcast(torch.frombuffer(data, dtype=torch.uint8))
-        kind, value = json.loads(data)
-        if kind:
-            raise ERRORS.get(kind, IslesError)(value)
-        return value
+        return json.loads(self._call("on_leader", lambda _: json.dumps(action())))
 
     def check_equal(self, settings: dict[str, Any]) -> None:
         """Raise ConfigError on a rank whose `settings`, JSON scalars, differ from those of rank 0."""
@@ -84,9 +69,9 @@ class Ranks:
             self.gather(turn)
         return result
 
-    def _broadcast(self, values: Tensor) -> Tensor:
-        dist.broadcast(values, 0, group=self.group)
-        return values
+    def _call(self, name: str, lead: Callable[[list[Any]], Any], argument: Any = None) -> Any:
+        """Run `lead` on rank 0 with the arguments of all ranks, and return its result everywhere."""
+        return lead([argument]) if self.calls is None else self.calls.call(name, lambda: argument, lead)
 
 
 SINGLE: Final = Ranks()
@@ -115,7 +100,7 @@ def store_prefix() -> str:
 
 @contextmanager
 def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
-    """Create the process groups. A lost connection between ranks in the block becomes an UnreachableError."""
+    """Create the training's process group and connect the ranks. Its failure in the block is an UnreachableError."""
     if size == 1:
         yield SINGLE
         return
@@ -126,7 +111,7 @@ def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
             dist.init_process_group("nccl", store=store, rank=rank, world_size=size, device_id=device)
         else:
             dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
-        yield Ranks(dist.get_rank(), size, dist.new_group(backend="gloo"))
+        yield Ranks(rank, size, Calls(Channel(range(size), RANK_SECONDS)))
     except RuntimeError as error:
         if not isinstance(error, dist.DistError) and "gloo/transport" not in str(error):
             raise
