@@ -63,7 +63,7 @@ from isles.workers.environment import (
 from isles.workers.identity import IdentityLock, lock_assigned_id, lock_learner_id, new_incarnation
 from isles.workers.sync.counters import Counters, parse_step
 from isles.workers.sync.events import DrainRequested, Welcomed
-from isles.workers.sync.executor import SyncExecutor
+from isles.workers.session.executor import SyncExecutor
 from isles.workers.sync.saved_state import SavedState, parse_state
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import MetricWindow, Reading, Reporter

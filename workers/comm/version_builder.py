@@ -24,6 +24,7 @@ from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
 from isles.proto.observability.logs import Logger
 from isles.workers.comm.global_parameters import parameters_digest, payload_bytes_max
+from isles.workers.sync.delta_buffers import CachedVersion
 
 _Result = TypeVar("_Result")
 
@@ -46,17 +47,6 @@ class Work(Protocol):
 def run_inline(call: Callable[[], _Result], /) -> _Result:
     """Run `call` on the caller's thread."""
     return call()
-
-
-@dataclass(frozen=True, slots=True)
-class CachedVersion:
-    """A version's values, [num_values] float32 on the host.
-
-    Threads share them, so they must not change until a newer version of the fragment is cached.
-    """
-
-    version: int
-    values: torch.Tensor
 
 
 @dataclass(frozen=True, slots=True)

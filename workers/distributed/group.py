@@ -24,7 +24,7 @@ from isles.workers.distributed.layout import Layout, RankReport
 from isles.workers.distributed.rank_model import RankModel, dtype_named
 from isles.workers.distributed.topology import Topology
 from isles.workers.sync.events import ApplyVersion
-from isles.workers.sync.executor import SyncExecutor
+from isles.workers.session.executor import SyncExecutor
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.copier import BLOCKING, Copier
 from isles.workers.tensors.dtensors import is_dtensor

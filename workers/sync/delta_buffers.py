@@ -13,7 +13,7 @@ of memory: its correction overwrites the old anchor, unless that still has a rea
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from threading import Lock
 from typing import Final
@@ -26,7 +26,6 @@ from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.run_record import ABSOLUTE_BUFFERS, SyncSettings
-from isles.workers.comm.version_builder import CachedVersion
 from isles.workers.sync.averaged_buffers import AveragedBuffers
 from isles.workers.sync.delta import PendingDelta, Replace
 from isles.workers.tensors.flat import FlatModel, FlatViews
@@ -37,6 +36,17 @@ CHUNK_VALUES: Final = 1 << 15
 """Values handled at a time: 128 KiB, so that three such chunks stay in a core's own cache."""
 CHECKPOINT: Final = "checkpoint"
 """Marks a reader that never releases the buffers."""
+
+
+@dataclass(frozen=True, slots=True)
+class CachedVersion:
+    """A version's values, [num_values] float32 on the host.
+
+    Threads share them, so they must not change until a newer version of the fragment is cached.
+    """
+
+    version: int
+    values: torch.Tensor
 
 
 class _FragmentLock:

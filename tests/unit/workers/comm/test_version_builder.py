@@ -13,7 +13,8 @@ from isles.proto.digests import digest_of
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
 from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.version_builder import FETCHES_AHEAD, BuiltVersion, CachedVersion, VersionBuilder
+from isles.workers.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
+from isles.workers.sync.delta_buffers import CachedVersion
 
 COUNT = 300
 
