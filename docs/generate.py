@@ -435,9 +435,11 @@ UNMOVED_MODULES: Final = (
 """Released modules that are still at their original path. `MOVED` lists the others."""
 
 SECTION_PATTERN: Final = re.compile(
-    r"^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?)::?\n((?: +.*\n|\n)+)", re.MULTILINE
+    r"^(Args|Attributes|Returns|Yields|Raises|Advanced|Examples?|Notes?)::?\n((?: +.*\n|\n)+)", re.MULTILINE
 )
 SECTION_COLUMNS: Final = {"Args": "argument", "Attributes": "attribute", "Raises": "raises"}
+ADVANCED: Final = "Advanced"
+"""A section for what few programs need. In a class it lists arguments; in a member it says when to use that member."""
 
 
 def parse_docstring(value: object) -> tuple[str, dict[str, str]]:
@@ -447,14 +449,21 @@ def parse_docstring(value: object) -> tuple[str, dict[str, str]]:
     return SECTION_PATTERN.sub("", text).strip(), sections
 
 
+def section_table(column: str, body: str) -> list[str]:
+    """Convert a docstring section of `name: meaning` entries to a table."""
+    entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", body) if entry)
+    return table((column, "meaning"), ((code(key), meaning) for key, _, meaning in entries))
+
+
 def docstring_lines(value: object) -> list[str]:
-    """Convert a Google-style docstring to Markdown."""
+    """Convert a Google-style docstring to Markdown. `advanced_lines` renders the advanced arguments of a class."""
     text, sections = parse_docstring(value)
     lines = [text, ""] if text else []
     for name, body in sections.items():
         if name in SECTION_COLUMNS:
-            entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", body))
-            lines += table((SECTION_COLUMNS[name], "meaning"), ((code(key), meaning) for key, _, meaning in entries))
+            lines += section_table(SECTION_COLUMNS[name], body)
+        elif name == ADVANCED:
+            lines += [] if inspect.isclass(value) else [" ".join(body.split()), ""]
         elif name.startswith("Example"):
             introduction, _, source = body.rpartition(":\n\n")
             lines += [f"{introduction or name}:", "", "```python", textwrap.dedent(source), "```", ""]
@@ -493,17 +502,19 @@ def constructor_lines(cls: type[Any]) -> list[str]:
     return table(("field", "type", "default", "meaning"), rows)
 
 
-def member_lines(cls: type[Any]) -> list[str]:
-    """Render the public properties and methods of a class."""
+def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
+    """Render the ordinary or the advanced public properties and methods of a class."""
     properties, methods = [], []
     for name, member in vars(cls).items():
         if name.startswith(("_", "on_")) and name != "__call__":  # only frameworks call the on_* hooks
             continue
+        if (ADVANCED in parse_docstring(member)[1]) != is_advanced:
+            continue
         if isinstance(member, property | cached_property):
             getter = member.fget if isinstance(member, property) else member.func
-            properties.append((code(name), code(getter.__annotations__["return"]), member.__doc__ or ""))
+            properties.append((code(name), code(getter.__annotations__["return"]), " ".join(docstring_lines(member))))
         elif inspect.isroutine(function := getattr(cls, name)):
-            methods += [f"### `{cls.__name__}.{name}`", ""]
+            methods += [f"{'####' if is_advanced else '###'} `{cls.__name__}.{name}`", ""]
             if function.__name__ == name:
                 methods += [*signature_lines(name, function), *docstring_lines(function)]
             else:
@@ -511,12 +522,19 @@ def member_lines(cls: type[Any]) -> list[str]:
     return [*table(("property", "type", "meaning"), properties), *methods]
 
 
+def advanced_lines(cls: type[Any]) -> list[str]:
+    """Render the arguments and members that few programs need, or nothing if there are none."""
+    arguments = section_table("argument", parse_docstring(cls)[1].get(ADVANCED, ""))
+    lines = [*arguments, *member_lines(cls, is_advanced=True)]
+    return [f"### {ADVANCED}", "", "Most programs need none of these.", "", *lines] if lines else []
+
+
 def python_page() -> str:
     lines: list[str] = []
     for name, module in PUBLIC_CLASSES.items():
         cls = getattr(importlib.import_module(module), name)
         lines += [f"## {name}", "", code(f"from {module} import {name}"), ""]
-        lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls)]
+        lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls), *advanced_lines(cls)]
     lines += ["## Released import paths", "", "Names that were released in these modules remain importable there.", ""]
     rows = [
         (code(path), ", ".join(map(code, MOVED.get(path, ()))) or "unchanged")

@@ -1,13 +1,11 @@
-"""The ranks of one learner, and the leader's replacements for the single-process model and executor."""
+"""The ranks of one learner, and the leader's operations on their whole model."""
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any
 
 import torch
 from torch import nn
@@ -16,18 +14,13 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.workers.checkpoint import Checkpoint
 from isles.workers.distributed.calls import Calls
 from isles.workers.distributed.channel import Channel
 from isles.workers.distributed.flat import GroupFlatModel
 from isles.workers.distributed.layout import Layout, RankReport
 from isles.workers.distributed.rank_model import RankModel, dtype_named
 from isles.workers.distributed.topology import Topology
-from isles.workers.sync.events import ApplyVersion
-from isles.workers.session.executor import SyncExecutor
-from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.copier import BLOCKING, Copier
-from isles.workers.tensors.dtensors import is_dtensor
 from isles.workers.tensors.inspection import ModelTensors, values_digest
 
 
@@ -58,7 +51,7 @@ class RankGroup:
         self.calls.ask(self.rank.assign, layout.parts, layout.data_ranks, layout.data_world_size)
         return ModelTensors(tuple(map(self._with_whole_digest, layout.specs.values())), layout.aliases, {}, {}, model)
 
-    def flatten(self, _tensors: ModelTensors, manifest: Manifest) -> GroupFlatModel:
+    def flatten(self, manifest: Manifest) -> GroupFlatModel:
         """Return the flat view of the model that was last described."""
         self.flat = GroupFlatModel(self.calls, self.rank, self.layout, manifest)
         return self.flat
@@ -103,48 +96,3 @@ class RankGroup:
         whole = torch.empty(spec.shape, dtype=dtype_named(spec.dtype), device=HOST)
         self.calls.run(self.rank.read, "frozen", [spec.name], spec.dtype, wholes={spec.name: whole})
         return replace(spec, values_digest=values_digest(whole))
-
-
-class GroupExecutor(SyncExecutor):
-    """Passes on to all ranks what concerns their optimizers and buffers."""
-
-    def __init__(
-        self, group: RankGroup, session: SyncStateMachine, optimizers: Sequence[Optimizer], **arguments: Any
-    ) -> None:
-        super().__init__(
-            session, group.flat, optimizers, group.rank.tensors.buffers, check_model=group.check, **arguments
-        )
-        self._group, self._ask, self._rank = group, group.calls.ask, group.rank
-        self._optimizers = group.rank.inner
-
-    def start(self) -> None:
-        self._ask(self._rank.start)
-
-    def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:
-        self._ask(self._rank.adopt_copies, is_copy_by_key)
-
-    def _apply(self, instruction: ApplyVersion) -> None:
-        super()._apply(instruction)
-        if self._flat.fragments[instruction.fragment].is_buffers:  # each rank's forward pass has moved its own
-            self._flat.scatter(instruction.fragment, self._flat.gather(instruction.fragment))
-
-    def _forget(self, fragment: int) -> None:
-        self._ask(self._rank.forget, self._group.flat.names(fragment))
-
-    def _save_local_state(self) -> dict[str, Any]:
-        self._group.check_optimizer_state()
-        layout = self._group.layout
-        is_plain = not any(map(is_dtensor, self._rank.tensors.parameters.values()))
-        if is_plain and layout.replicated == layout.specs.keys():  # the leader has it all, and writes in the background
-            return super()._save_local_state()
-        prefix = self._group.folder / f"checkpoint-{self._session.num_steps}-{secrets.token_hex(4)}"
-        written = self._ask(self._rank.save, str(prefix))
-        return {
-            "buffers": {},
-            "optimizer_state": {},
-            "shard_files": [name for files, _ in written for name in files],
-            "shard_error": "; ".join(error for _, error in written if error),
-        }
-
-    def _restore_model(self, checkpoint: Checkpoint) -> None:
-        self._ask(self._rank.restore, str(self._group.folder), checkpoint.stamp)

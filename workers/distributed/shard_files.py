@@ -5,6 +5,11 @@ A shard file holds a list of entries:
     "groups", optimizer number, "", "", its state_dict without per-parameter state, with names for parameter numbers
     "state",  optimizer number, parameter name, key, the value, in which a DTensor is its local part and box
     "buffer", 0, buffer name, "", the tensor
+
+`torch.distributed.checkpoint` also reshards, but does not fit here. It pickles its metadata and every value that is no
+tensor, so reading a checkpoint could run code. Its save and load are collectives on a registered process group, with
+their own commit file, whereas these files belong to the leader's checkpoint: its index holds their digests and replaces
+them atomically with the sync state. It also loads only into state that exists, which a new optimizer does not have.
 """
 
 from __future__ import annotations

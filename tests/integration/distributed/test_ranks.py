@@ -255,7 +255,7 @@ def wait_for_a_missing_broker(folder):
     job = Job("ddp")
     learner = job.join(**arguments)
     learner.broadcast(None)
-    learner._join_timeout_seconds = 1.0  # the ranks have met, however late one was
+    learner._options.join_timeout_seconds = 1.0  # the ranks have met, however late one was
     with pytest.raises(UnreachableError, match="No broker answered"):
         learner.start()
     answers = iter([False] * 3)
@@ -421,7 +421,7 @@ def read_the_checkpoint_slowly(folder):
     clock = SkippingClock()
     with (
         run(folder) as arguments,
-        mock.patch("isles.workers.learner.read_checkpoint", clock.skip),
+        mock.patch("isles.workers.session.startup.read_checkpoint", clock.skip),
         Job("ddp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), clock=clock),
     ):
         return clock.skipped
@@ -488,7 +488,7 @@ def lose_the_broker(folder):
         job = Job("fsdp")
         with job.join(**arguments) as learner:
             world.kill_broker()
-            learner._broker_timeout_seconds = 0.2
+            learner._options.broker_timeout_seconds = 0.2
             with pytest.raises(BrokerLostError):
                 job.train(10**6)
     with (

@@ -82,7 +82,7 @@ def make(tmp_path: Path, env: SetEnv) -> Iterator[Make]:
 )
 def test_the_route_combines_arguments_and_variables(env: SetEnv, variables: Any, arguments: Any, route: Route) -> None:
     env(**variables)
-    assert make_learner(**arguments)._route == route
+    assert make_learner(**arguments)._options.route == route
 
 
 def test_variables_supply_name_region_budget_and_folder(env: SetEnv, make: Make, tmp_path: Path) -> None:
@@ -90,7 +90,11 @@ def test_variables_supply_name_region_budget_and_folder(env: SetEnv, make: Make,
     learner = make()
     assert not (tmp_path / "eu-0").exists()
     with learner:
-        assert (learner.name, learner._hello.region, learner.record.budget) == ("eu-0", "eu", Budget(tokens=10**7))
+        assert (learner.name, learner._options.hello.region, learner.record.budget) == (
+            "eu-0",
+            "eu",
+            Budget(tokens=10**7),
+        )
         with pytest.raises(UsageError, match="eu-0"):
             make().start()
     assert (tmp_path / "eu-0" / "checkpoint.json").is_file()
@@ -114,7 +118,7 @@ def test_budget_and_folder_are_none_if_unset_or_explicitly_none(env: SetEnv, tmp
     unset = make_learner()
     env(RUN__TOKENS="10M", WORKER__CHECKPOINT_DIR=tmp_path)
     for learner in (unset, make_learner(budget=None, checkpoint_dir=None)):
-        assert (learner._new_run, learner._checkpoint_root) == (None, None)
+        assert (learner._options.new_run, learner._options.checkpoint_dir) == (None, None)
 
 
 @pytest.mark.parametrize("name", ["WORKER__BROKER", "WORKER__ID", "WORKER__REGION", "RUN__TOKENS"])
@@ -150,7 +154,7 @@ def test_a_failed_start_releases_the_id(env: SetEnv, make: Make, tmp_path: Path)
 def test_with_a_key_the_broker_assigns_the_id_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     identity = Identity(id="site-1", rejoin="a" * 32)
     ask, connect = Mock(return_value=nullcontext(identity)), Mock(side_effect=UnreachableError("mock"))
-    monkeypatch.setattr("isles.workers.learner.requesting_id", ask)
+    monkeypatch.setattr("isles.workers.comm.learner_id.requesting_id", ask)
     monkeypatch.setattr(Route, "connect", connect)
     for _ in range(2):
         with pytest.raises(UnreachableError, match="mock"):

@@ -1,0 +1,34 @@
+"""The objects that make up a learner while it is in a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from isles.workers.comm.queues import RequestShards
+from isles.workers.comm.run_progress import RunProgress
+from isles.workers.comm.thread import CommThread
+from isles.workers.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.progress import OwnProgress
+from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.tensors.load_watch import LoadWatch
+from isles.workers.tensors.model_watch import ModelWatch
+
+
+@dataclass(kw_only=True)
+class Components:
+    """Built by `Startup`. With several ranks, they exist only on the leader."""
+
+    store: str
+    """The name of the run's store."""
+    machine: SyncStateMachine
+    executor: SyncExecutor
+    comm_thread: CommThread
+    run: RunProgress
+    own: OwnProgress
+    checkpoints: CheckpointSchedule
+    loads: LoadWatch
+    watch: ModelWatch | None
+    """None with several ranks, which each watch their own part."""
+    shard_request: RequestShards | None = None
+    """The latest request for data shards."""

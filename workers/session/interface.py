@@ -1,0 +1,76 @@
+"""The interface between `Learner` and its two implementations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Protocol, SupportsInt
+
+from isles.proto.errors import UsageError
+from isles.proto.run_record import RunRecord
+from isles.workers.session.startup import WantedBudget
+from isles.workers.session.view import View
+from isles.workers.telemetry import Reading
+
+
+class Session(Protocol):
+    """A learner from joining its run to leaving it. `Learner` documents the members that have its names."""
+
+    label: str
+    """The learner ID for messages, or a placeholder until it is known."""
+    has_left: bool
+    """Whether the learner has drained or was closed after it started."""
+    holds_final: bool | None
+    """The result of `Learner.load_final_weights`; None before that."""
+
+    @property
+    def is_started(self) -> bool: ...
+
+    @property
+    def view(self) -> View:
+        """The learner's properties. Raises UsageError before `start`."""
+
+    @property
+    def record(self) -> RunRecord: ...
+
+    @property
+    def stop_requested(self) -> bool: ...
+
+    @property
+    def data_place(self) -> tuple[int, int]:
+        """The data rank and the number of data ranks."""
+
+    def start(self, wanted_budget: WantedBudget) -> None: ...
+
+    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None: ...
+
+    def flush(self, timeout_seconds: float) -> bool: ...
+
+    def poll(self) -> None: ...
+
+    def broadcast(self, pack: Callable[[], bytes]) -> bytes:
+        """Call `pack` on the leader, and return its result on all ranks."""
+
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None: ...
+
+    def wait_for_snapshot(self) -> None: ...
+
+    def raise_failure(self) -> None:
+        """Raise the error that has ended the connection, unless that would be known to one rank only."""
+
+    def has_lost_broker(self) -> bool:
+        """Return whether `broker_timeout_seconds` has expired. It stays true, since it may have cut a wait short."""
+
+    def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
+        """Drain as `Learner.drain` does. With `is_final_wanted`, also load the final weights and set `holds_final`."""
+
+    def close(self) -> None: ...
+
+
+def not_started(label: str) -> UsageError:
+    """Return the error for a call that needs a started learner."""
+    return UsageError(f"Learner {label} has not been started. Use it inside a `with learner:` block.")
+
+
+def already_left(label: str) -> UsageError:
+    """Return the error for a call that needs a learner that is still in its run."""
+    return UsageError(f"Learner {label} has left the run. Create a new Learner to continue training.")

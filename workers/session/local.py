@@ -1,0 +1,268 @@
+"""The session of a learner in one process. The leader of several ranks runs the same code."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, SupportsInt
+
+from isles.proto.errors import UsageError
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import RunRecord
+from isles.workers.comm.join_progress import drain_timer
+from isles.workers.comm.queues import RequestShards
+from isles.workers.comm.run_end import RunEnd
+from isles.workers.comm.run_record import SLICE_SECONDS
+from isles.workers.distributed.topology import Topology, find_topology
+from isles.workers.identity import IdentityLock
+from isles.workers.session.components import Components
+from isles.workers.session.interface import Session, already_left, not_started
+from isles.workers.session.model_access import LocalAccess, ModelAccess
+from isles.workers.session.options import Options
+from isles.workers.session.saved_state import SavedState
+from isles.workers.session.startup import Startup, WantedBudget, lock_identity
+from isles.workers.session.view import View
+from isles.workers.sync.counters import parse_step
+from isles.workers.sync.events import DrainRequested
+from isles.workers.telemetry import MetricWindow, Reading
+
+LEAVE_SECONDS: Final = 2.0
+"""Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
+
+
+class LocalSession(Session):
+    """Talks to the broker and synchronises the model. Use it only on the training thread."""
+
+    def __init__(self, options: Options) -> None:
+        self.label = options.hello.id or "(unnamed)"
+        self.has_left = False
+        self.holds_final: bool | None = None
+        self.loaded: SavedState | None = None
+        """The state from `Learner.load_state_dict`."""
+        self.metrics = MetricWindow(options.optimizers[0])
+        self._options = options
+        self._identity: IdentityLock | None = None
+        self._parts: Components | None = None
+        self._first_tokens = 0
+        self._counts_peers = True
+        self._is_flushing = self._stop_requested = self._has_lost_broker = False
+        self._access: ModelAccess
+        self._log: Logger
+
+    # ------------------------------------------------------------------------------------------------------------ state
+
+    @property
+    def is_started(self) -> bool:
+        return self._parts is not None
+
+    @property
+    def parts(self) -> Components:
+        """The components. Raises UsageError before `start`."""
+        if self._parts is None:
+            raise not_started(self.label)
+        return self._parts
+
+    @property
+    def _active_parts(self) -> Components:
+        if self.has_left:
+            raise already_left(self.label)
+        return self._parts or self.parts  # one call less in every step
+
+    @property
+    def view(self) -> View:
+        return View(self.parts)
+
+    @property
+    def record(self) -> RunRecord:
+        return self.parts.run.record
+
+    @property
+    def tokens(self) -> int:
+        """See `Learner.tokens`. A checkpoint replaces a value that is set before `start`."""
+        return self._first_tokens if self._parts is None else self._parts.own.tokens
+
+    @tokens.setter
+    def tokens(self, tokens: int) -> None:
+        if self._parts is None:
+            self._first_tokens = tokens
+        else:
+            self._parts.own.tokens = tokens
+
+    @property
+    def stop_requested(self) -> bool:
+        self._stop_requested = self._stop_requested or self._options.should_stop()
+        return self._stop_requested
+
+    @property
+    def data_place(self) -> tuple[int, int]:
+        if self.is_started or (topology := self.find_topology()) is None:
+            return 0, 1
+        if len(topology.linked) < len(topology.ranks):
+            raise UsageError("The data ranks of this process_group are not known yet. Start the learner first.")
+        return topology.data_index, len(topology.data_ranks)
+
+    def find_topology(self) -> Topology | None:
+        """Return the ranks that train the model at present, or None if this process does so alone."""
+        return find_topology(self._options.model, self._options.process_group)
+
+    def raise_failure(self) -> None:
+        if (failure := self.parts.comm_thread.mailbox.failure) is not None:
+            raise failure
+
+    def has_lost_broker(self) -> bool:
+        self._has_lost_broker |= self.parts.comm_thread.watch.silent_seconds >= self._options.broker_timeout_seconds
+        return self._has_lost_broker
+
+    # ---------------------------------------------------------------------------------------------------------- joining
+
+    def start(self, wanted_budget: WantedBudget) -> None:
+        self.join(LocalAccess(self._options), wanted_budget)
+
+    def join(self, access: ModelAccess, wanted_budget: WantedBudget) -> None:
+        """Join the run with the model behind `access`. Call `close` if it fails."""
+        self._access = access
+        self._identity = lock_identity(self._options, access.poll_stop)
+        self.label = self._identity.name
+        startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
+        self._log = startup.log
+        self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
+        self._parts.run.counts_peers = self._counts_peers
+        startup.start(self._parts)
+        if self._options.num_shards:
+            self.request_shards(self._options.num_shards, {}, 0)
+
+    # --------------------------------------------------------------------------------------------------------- training
+
+    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
+        if self._parts is not None and not self._parts.own.counters.steps and (topology := self.find_topology()):
+            raise UsageError(
+                f"The model was wrapped for ranks {topology.ranks} after learner {self.label} started, so they would "
+                "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
+            )
+        self.take_step(*parse_step(tokens, cursor), (reading,))
+
+    def take_step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
+        """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
+        parts = self._active_parts
+        parts.loads.check()
+        own, begun = parts.own, self._options.clock.now()
+        if parts.watch is not None and parts.watch.suspects:
+            parts.executor.check_model()
+        if self._is_flushing:
+            self._is_flushing = False
+            own.resume()
+            parts.machine.resume()
+        seconds = own.count_step(tokens, readings, begun)
+        parts.checkpoints.has_unsaved_steps = True
+        parts.executor.take_step(tokens, seconds, cursor)
+        if own.is_report_due:
+            own.report(parts.comm_thread, parts.run)
+        parts.checkpoints.write_if_due()
+        own.end_step(begun)
+
+    def flush(self, timeout_seconds: float) -> bool:
+        parts = self._active_parts
+        parts.loads.check()
+        if self._is_flushing:
+            parts.comm_thread.mailbox.wait(timeout_seconds)
+        parts.executor.process_pending(DrainRequested())
+        parts.executor.snapshots.finish()
+        own = parts.own
+        if not self._is_flushing:
+            self._is_flushing = True
+            own.add_readings([self.metrics.finish()], self._options.clock.now())
+            own.report(parts.comm_thread, parts.run)
+        if own.is_drained != (parts.machine.is_drained and parts.run.merged_progress >= 1.0):
+            own.is_drained = not own.is_drained
+            own.report(parts.comm_thread, parts.run)
+        if parts.checkpoints.has_unsaved_steps:
+            parts.checkpoints.write_if_due()
+        own.restart_step_timer()
+        return parts.machine.is_drained
+
+    def poll(self) -> None:
+        self.raise_failure()
+
+    def broadcast(self, pack: Callable[[], bytes]) -> bytes:
+        return pack()
+
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None:
+        parts = self._active_parts
+        parts.machine.release_shards(returned)
+        parts.shard_request = RequestShards(num_wanted, dict(returned), total)
+        parts.comm_thread.submit(parts.shard_request)
+
+    def wait_for_snapshot(self) -> None:
+        self.parts.executor.snapshots.finish()
+        self.parts.loads.take_reference()
+
+    def ignore_peers(self) -> None:
+        """See `Learner.ignore_peers`."""
+        self._counts_peers = False
+        if self._parts is not None:
+            self._parts.run.counts_peers = False
+
+    # ---------------------------------------------------------------------------------------------------------- leaving
+
+    def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
+        parts = self.parts
+        machine, executor = parts.machine, parts.executor
+        if self.has_left:
+            return machine.is_drained
+        parts.loads.check()
+        executor.check_model()
+        executor.snapshots.finish()
+        executor.close()  # no more optimizer steps follow
+        parts.own.add_readings([self.metrics.finish()], self._options.clock.now())
+        parts.loads.close()
+        try:
+            is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
+        finally:  # write the checkpoint even after an interrupt
+            unstorable = parts.checkpoints.write_last()
+        fields = {"steps": machine.num_steps, "tokens": parts.own.tokens, "is_complete": machine.is_drained}
+        self._log.info("learner.drained", learner=self.label, **fields)
+        self.has_left = True
+        parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
+        if is_final_wanted:
+            if machine.is_drained:
+                executor.load_anchors()
+            self.holds_final = is_final
+        if unstorable is not None:
+            raise unstorable
+        return machine.is_drained
+
+    def _await_merge(self, total_seconds: float | None, *, is_final_wanted: bool) -> bool:
+        """Submit all work and wait until it is merged. Return whether the final versions were wanted and are held."""
+        parts, clock, limit = self.parts, self._options.clock, self._options.drain_limit(total_seconds)
+        machine, executor, comm_thread = parts.machine, parts.executor, parts.comm_thread
+        # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
+        if limit > 0 and (is_final_wanted or not machine.is_drained) and comm_thread.mailbox.failure is None:
+            parts.checkpoints.write_last()
+        deadline = clock.now() + (math.inf if total_seconds is None else total_seconds)
+        executor.process_pending(DrainRequested())
+        timer = drain_timer(machine, comm_thread, limit, clock)
+        while not machine.is_drained and (left := min(timer.left(), deadline - clock.now())) > 0:
+            comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
+            executor.process_pending()
+        if not is_final_wanted:
+            return False
+        parts.own.is_drained = machine.is_drained
+        end = RunEnd(machine, comm_thread, parts.run, clock, self._log)
+        return end.wait(executor.process_pending, self._access.poll_stop, limit, deadline)
+
+    def log_broker_timeout(self, text: str) -> None:
+        """Log that the learner has stopped without its broker, if this process is the one that talked to it."""
+        if self.is_started:
+            self._log.error("broker.timed_out", learner=self.label, address=self._options.route.address, text=text)
+
+    def close(self) -> None:
+        if (parts := self._parts) is not None:
+            self.has_left = True
+            try:
+                parts.loads.close()
+                parts.executor.close()
+            finally:  # even after an interrupt, or heartbeats would keep the lease alive
+                parts.comm_thread.stop()
+            parts.checkpoints.wait()
+        if self._identity is not None:  # after the last write, which the next owner of the folder resumes from
+            self._identity.close()

@@ -1,0 +1,168 @@
+"""Give the synchronisation code access to a model, whether it is in this process or spread over several ranks."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+from torch import nn
+from torch.optim import Optimizer
+
+from isles.proto.manifest import Manifest
+from isles.proto.observability.logs import Logger
+from isles.workers.checkpoint import Checkpoint
+from isles.workers.comm.join import Joined
+from isles.workers.distributed.group import RankGroup
+from isles.workers.distributed.shard_files import for_this_rank
+from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.options import Options
+from isles.workers.sync.events import ApplyVersion
+from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.tensors.dtensors import is_dtensor
+from isles.workers.tensors.flat import FlatModel
+from isles.workers.tensors.inspection import ModelTensors, describe
+from isles.workers.tensors.model_watch import ModelWatch
+
+
+class ModelAccess(Protocol):
+    """The parts of joining a run that depend on where the model is."""
+
+    def poll_stop(self) -> bool:
+        """Return whether any process of this learner wants a wait to end."""
+
+    def use_folder(self, folder: Path) -> None:
+        """Set the checkpoint folder. Raises ConfigError if a process cannot use it."""
+
+    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+        """Describe the whole model. See `inspection.describe`."""
+
+    def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
+        """Return a flat view, from which a new run's first version is read."""
+
+    def bind(
+        self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
+    ) -> tuple[FlatModel, SyncExecutor, ModelWatch | None]:
+        """Return the flat view for training, its executor, and a watch unless each rank has its own."""
+
+    def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
+        """Restore a checkpoint that any number of ranks has written."""
+
+
+class LocalAccess(ModelAccess):
+    """Reads and writes a model that this process holds alone."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+
+    def poll_stop(self) -> bool:
+        return self._options.should_stop()
+
+    def use_folder(self, folder: Path) -> None:
+        """Do nothing, since no other process needs the folder."""
+
+    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+        return describe(model, stored)
+
+    def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
+        return FlatModel(tensors, manifest)
+
+    def bind(
+        self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
+    ) -> tuple[FlatModel, SyncExecutor, ModelWatch]:
+        options, tensors = self._options, joined.tensors
+        flat, watch = FlatModel(tensors, joined.manifest, options.copier), ModelWatch(tensors, options.optimizers)
+        executor = SyncExecutor(
+            machine,
+            flat,
+            options.optimizers,
+            tensors.buffers,
+            check_model=watch.check_structure,
+            should_stop=should_stop,
+            clock=options.clock,
+            log=log,
+        )
+        return flat, executor, watch
+
+    def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
+        unshard = partial(for_this_rank, tensors=tensors, optimizers=self._options.optimizers)
+        executor.restore(checkpoint, unshard if checkpoint.shards else None)
+
+
+class GroupAccess(ModelAccess):
+    """Reads and writes the parts that all ranks hold. Use it only on the leader, within a collective call."""
+
+    def __init__(self, options: Options, group: RankGroup) -> None:
+        self._options = options
+        self._group = group
+
+    def poll_stop(self) -> bool:
+        return self._group.calls.poll_stop()
+
+    def use_folder(self, folder: Path) -> None:
+        self._group.use_folder(folder)
+
+    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+        return self._group.describe(model, stored)
+
+    def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
+        return self._group.flatten(manifest)
+
+    def bind(
+        self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
+    ) -> tuple[FlatModel, SyncExecutor, None]:
+        options, flat = self._options, self._group.flatten(joined.manifest)
+        executor = GroupExecutor(
+            self._group, machine, options.optimizers, should_stop=should_stop, clock=options.clock, log=log
+        )
+        return flat, executor, None
+
+    def restore(self, executor: SyncExecutor, checkpoint: Checkpoint, tensors: ModelTensors) -> None:
+        executor.restore(checkpoint)
+
+
+class GroupExecutor(SyncExecutor):
+    """Passes on to all ranks what concerns their optimizers and buffers."""
+
+    def __init__(
+        self, group: RankGroup, session: SyncStateMachine, optimizers: Sequence[Optimizer], **arguments: Any
+    ) -> None:
+        super().__init__(
+            session, group.flat, optimizers, group.rank.tensors.buffers, check_model=group.check, **arguments
+        )
+        self._group, self._ask, self._rank = group, group.calls.ask, group.rank
+        self._optimizers = group.rank.inner
+
+    def start(self) -> None:
+        self._ask(self._rank.start)
+
+    def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:
+        self._ask(self._rank.adopt_copies, is_copy_by_key)
+
+    def _apply(self, instruction: ApplyVersion) -> None:
+        super()._apply(instruction)
+        if self._flat.fragments[instruction.fragment].is_buffers:  # each rank's forward pass has moved its own
+            self._flat.scatter(instruction.fragment, self._flat.gather(instruction.fragment))
+
+    def _forget(self, fragment: int) -> None:
+        self._ask(self._rank.forget, self._group.flat.names(fragment))
+
+    def _save_local_state(self) -> dict[str, Any]:
+        self._group.check_optimizer_state()
+        layout = self._group.layout
+        is_plain = not any(map(is_dtensor, self._rank.tensors.parameters.values()))
+        if is_plain and layout.replicated == layout.specs.keys():  # the leader has it all, and writes in the background
+            return super()._save_local_state()
+        prefix = self._group.folder / f"checkpoint-{self._session.num_steps}-{secrets.token_hex(4)}"
+        written = self._ask(self._rank.save, str(prefix))
+        return {
+            "buffers": {},
+            "optimizer_state": {},
+            "shard_files": [name for files, _ in written for name in files],
+            "shard_error": "; ".join(error for _, error in written if error),
+        }
+
+    def _restore_model(self, checkpoint: Checkpoint) -> None:
+        self._ask(self._rank.restore, str(self._group.folder), checkpoint.stamp)

@@ -1,0 +1,112 @@
+"""The arguments of `Learner`, after their defaults have been read from the environment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from torch import nn
+from torch.distributed import ProcessGroup
+from torch.optim import Optimizer
+
+from isles.proto.client.route import Route
+from isles.proto.config.loader import DEFAULT_RUN
+from isles.proto.errors import ConfigError
+from isles.proto.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.messages import Hello
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import Budget, Scalar, SyncSettings
+from isles.proto.runtime.clock import Clock
+from isles.proto.transport.interface import ClientTransport
+from isles.workers.comm.join import NewRun
+from isles.workers.environment import (
+    FromEnv,
+    default_budget,
+    default_checkpoint_dir,
+    default_seed,
+    default_sync,
+    worker_settings,
+)
+from isles.workers.tensors.copier import Copier
+
+NAME_RULE: Final = (
+    f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, starting and ending with a "
+    "letter or digit"
+)
+
+
+@dataclass(kw_only=True)
+class Options:
+    """A learner's configuration. `Learner` documents the fields that are named after its arguments."""
+
+    model: nn.Module
+    optimizers: Sequence[Optimizer]
+    process_group: ProcessGroup | None
+    copier: Copier
+    route: Route
+    hello: Hello
+    """The first message to the broker. Its ID is empty if the user chose none."""
+    new_run: NewRun | None
+    """The run to start if the broker has none; None for a learner without a budget."""
+    num_shards: int
+    checkpoint_dir: Path | None
+    owns_checkpoint_dir: bool
+    """Whether the folder belongs to this learner alone, so that it needs no subfolder and no lock."""
+    checkpoint_seconds: float
+    join_timeout_seconds: float
+    drain_timeout_seconds: float
+    broker_timeout_seconds: float
+    """Infinite if there is no limit."""
+    should_stop: Callable[[], bool]
+    log: Logger | None
+    connect: Callable[[], ClientTransport] | None
+    clock: Clock
+
+    def drain_limit(self, total_seconds: float | None) -> float:
+        """Return the longest wait without progress in a drain that may take `total_seconds`."""
+        return self.drain_timeout_seconds if total_seconds is None else total_seconds
+
+
+def check_names(**names: str | None) -> None:
+    """Raise ConfigError if one of these arguments is given and is not a valid name."""
+    for argument, name in names.items():
+        if name is not None and not is_name(name):
+            raise ConfigError(f"{argument} = {name!r} is not a valid name. Use {NAME_RULE}.")
+
+
+def resolve_new_run(
+    run: str,
+    sync: SyncSettings | FromEnv | None,
+    budget: Budget | FromEnv | None,
+    seed: int | FromEnv,
+    task: str,
+    task_settings: Mapping[str, Scalar] | None,
+    corpus_digest: str,
+) -> NewRun | None:
+    """Return the settings of a new run, or None without a budget. Raises ConfigError for an invalid variable."""
+    budget = default_budget() if isinstance(budget, FromEnv) else budget
+    sync = default_sync() if isinstance(sync, FromEnv) else sync
+    seed = default_seed() if isinstance(seed, FromEnv) else seed
+    if budget is None:
+        return None
+    return NewRun(
+        run or DEFAULT_RUN, sync or SyncSettings(), budget, seed, task, dict(task_settings or {}), corpus_digest
+    )
+
+
+def resolve_checkpoint_dir(folder: Path | str | FromEnv | None) -> Path | None:
+    """Return the checkpoint folder, or None for no checkpoints."""
+    if isinstance(folder, FromEnv):
+        return default_checkpoint_dir()
+    return None if folder is None else Path(folder)
+
+
+def resolve_copier(device_copies: str | FromEnv) -> Copier:
+    """Return the copier for this mode. Raises ConfigError for an unknown one."""
+    if isinstance(device_copies, FromEnv):
+        device_copies = worker_settings("device_copies").device_copies
+    if device_copies not in ("async", "blocking"):
+        raise ConfigError(f"device_copies = {device_copies!r} is invalid. Use 'async' or 'blocking'.")
+    return Copier(is_async=device_copies == "async")

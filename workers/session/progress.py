@@ -1,0 +1,90 @@
+"""Count a learner's own steps, tokens and time, and decide when to report them to the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from isles.proto.messages import Progress
+from isles.workers.comm.queues import ReportProgress
+from isles.workers.comm.run_progress import RunProgress
+from isles.workers.comm.thread import CommThread
+from isles.workers.session.options import Options
+from isles.workers.sync.counters import Counters
+from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.telemetry import Reading, Reporter
+from isles.workers.tensors.optimizers import uses_muon
+from isles.workers.tensors.snapshots import Snapshotter
+
+
+class OwnProgress:
+    """This learner's work. `RunProgress` estimates that of the whole run.
+
+    Args:
+        options: The learner's configuration.
+        machine: Its sync state machine.
+        snapshots: Its parameter snapshots, for which the optimizer may wait.
+        reporter: Summarises the metrics of `Learner.step`.
+        tokens: The tokens that earlier incarnations trained on.
+    """
+
+    def __init__(
+        self, options: Options, machine: SyncStateMachine, snapshots: Snapshotter, reporter: Reporter, tokens: int
+    ) -> None:
+        self.tokens = tokens
+        self.counters = Counters()
+        self.is_drained = False
+        """Whether all work is settled and no step is expected under the present budget. The broker is told."""
+        self._optimizers = options.optimizers
+        self._clock = options.clock
+        self._machine = machine
+        self._snapshots = snapshots
+        self._reporter = reporter
+        self._seconds_in_step = self._stepped_at = self._report_at_tokens = 0.0
+
+    @property
+    def seconds_blocked(self) -> float:
+        """See `Learner.seconds_blocked`."""
+        return self._seconds_in_step + self._snapshots.seconds_waited
+
+    @property
+    def is_report_due(self) -> bool:
+        """Whether so many tokens have been counted that the broker should not wait for the next heartbeat."""
+        return self.tokens >= self._report_at_tokens
+
+    def count_step(self, tokens: int, readings: Sequence[Reading | None], now: float) -> float:
+        """Record an inner step that ended at `now`, with the metrics of each rank. Return its duration."""
+        seconds = now - self._stepped_at
+        self.tokens += tokens
+        self.counters.count(tokens, seconds)
+        if any(readings):
+            self.add_readings(readings, now)
+        return seconds
+
+    def add_readings(self, readings: Sequence[Reading | None], now: float) -> None:
+        """Pass the ranks' metrics on to the next report."""
+        self._reporter.update(readings, self.seconds_blocked, now)
+
+    def end_step(self, begun: float) -> None:
+        """Count the time since `begun` as blocked, and start timing the next inner step."""
+        self.restart_step_timer()
+        self._seconds_in_step += self._stepped_at - begun
+
+    def restart_step_timer(self) -> None:
+        """Start timing the next inner step, so that the time until now is not part of it."""
+        self._stepped_at = self._clock.now()
+
+    def resume(self) -> None:
+        """Record that training continues after a flush. This makes a report due."""
+        self.is_drained, self._report_at_tokens = False, 0.0
+
+    def report(self, comm_thread: CommThread, run: RunProgress) -> None:
+        """Make the communication thread send `message` now."""
+        self._report_at_tokens = self.tokens + run.tokens_between_reports
+        comm_thread.submit(ReportProgress())
+
+    def message(self) -> Progress:
+        """Build the PROGRESS message. Runs on the communication thread."""
+        progress = self.counters.progress(is_draining=self._machine.is_draining, unmerged=self._machine.unmerged)
+        return progress.changed(
+            telemetry=self._reporter.report, uses_muon=uses_muon(self._optimizers), is_drained=self.is_drained
+        )

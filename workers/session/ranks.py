@@ -1,0 +1,174 @@
+"""The session of a learner with several ranks.
+
+The leader runs a `LocalSession` inside collective calls (see `distributed.calls`), while the other ranks carry out its
+operations on their parts of the model. Each call ends with a copy of the leader's properties on every rank. The leader
+reads that copy too, so all ranks take the same branches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, SupportsInt
+
+from isles.proto.run_record import Budget, RunRecord
+from isles.workers.distributed.group import RankGroup
+from isles.workers.distributed.topology import Topology
+from isles.workers.session.interface import Session, already_left, not_started
+from isles.workers.session.local import LocalSession
+from isles.workers.session.model_access import GroupAccess
+from isles.workers.session.options import Options
+from isles.workers.session.startup import WantedBudget
+from isles.workers.session.view import View, pack_view, unpack_view
+from isles.workers.sync.counters import parse_step
+from isles.workers.telemetry import Reading
+
+Lead = Callable[[list[Any]], Any]
+"""The leader's part of a collective call. It receives the arguments of all ranks."""
+
+
+class RankSession(Session):
+    """One rank's session. The constructor connects the ranks, and only the leader ever starts its `local` session."""
+
+    def __init__(self, options: Options, local: LocalSession, topology: Topology) -> None:
+        self.label = local.label
+        self.has_left = False
+        self.holds_final: bool | None = None
+        self._options = options
+        self._local = local
+        self._group = RankGroup(
+            topology,
+            options.model,
+            options.optimizers,
+            learner=options.hello.id,
+            copier=options.copier,
+            timeout_seconds=options.join_timeout_seconds,
+            should_stop=options.should_stop,
+        )
+        self._view: View | None = None
+        self._record: RunRecord | None = None
+        self._has_lost_broker = False
+        self._drain_result: bool | None = None
+
+    # ------------------------------------------------------------------------------------------------------------ state
+
+    @property
+    def is_started(self) -> bool:
+        return self._view is not None
+
+    @property
+    def view(self) -> View:
+        if self._view is None:
+            raise not_started(self.label)
+        return self._view
+
+    @property
+    def record(self) -> RunRecord:
+        if self._record is None:
+            raise not_started(self.label)
+        return self._record
+
+    @property
+    def stop_requested(self) -> bool:
+        return self._group.calls.stop_requested
+
+    @property
+    def data_place(self) -> tuple[int, int]:
+        return self._group.rank.data_place or self._local.data_place
+
+    def raise_failure(self) -> None:
+        """Do nothing: the next collective call raises it on all ranks."""
+
+    def has_lost_broker(self) -> bool:
+        return self._has_lost_broker
+
+    # ------------------------------------------------------------------------------------------------------------ calls
+
+    def start(self, wanted_budget: WantedBudget) -> None:
+        def lead(_: list[Any]) -> str:
+            self._local.join(GroupAccess(self._options, self._group), wanted_budget)
+            self._group.flat.initial.clear()
+            return self._local.record.model_dump_json()
+
+        record = self._call("start", lead, seconds=self._options.join_timeout_seconds)
+        self._record = RunRecord.model_validate_json(record)
+
+    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
+        def lead(steps: list[Any]) -> None:
+            counts, cursors, readings = zip(*steps, strict=True)
+            self._local.take_step(self._group.layout.count_tokens(counts), cursors[0], readings)
+
+        self._call_on_model("step", lead, lambda: (*parse_step(tokens, cursor), reading))
+
+    def flush(self, timeout_seconds: float) -> bool:
+        return bool(self._call_on_model("flush", lambda _: self._local.flush(timeout_seconds), seconds=timeout_seconds))
+
+    def poll(self) -> None:
+        self._call("poll", lambda _: self._local.poll())
+
+    def broadcast(self, pack: Callable[[], bytes]) -> bytes:
+        return bytes(self._call("broadcast", lambda _: pack()))
+
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None:
+        self._check_active()
+        vars(self.view)["is_awaiting_shards"] = True  # until the next call brings the leader's value
+        if self._group.calls.channel.is_leader:
+            self._local.request_shards(num_wanted, returned, total)
+
+    def wait_for_snapshot(self) -> None:
+        if not self.is_started:
+            raise not_started(self.label)
+        self._group.rank.take_reference()  # ranks copy within `step`, so there is nothing to wait for
+
+    def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
+        def lead(_: list[Any]) -> tuple[bool, bool | None]:
+            try:
+                return self._local.drain(total_seconds, is_final_wanted=is_final_wanted), self._local.holds_final
+            finally:  # once another rank exits, the launcher may kill this one
+                self._local.parts.checkpoints.wait()
+
+        if not self.has_left:
+            name = "load_final_weights" if is_final_wanted else "drain"
+            seconds = self._options.drain_limit(total_seconds)
+            self._drain_result, self.holds_final = self._call_on_model(name, lead, seconds=seconds)
+            self.has_left = True
+            self._group.rank.close()
+        return bool(self._drain_result)
+
+    def close(self) -> None:
+        self._group.rank.close()
+        if self._drain_result is None:  # the other ranks may be waiting for this one
+            self._group.calls.channel.close()
+        self.has_left = self.is_started
+        self._local.close()
+
+    def _check_active(self) -> None:
+        if self.has_left:
+            raise already_left(self.label)
+        if not self.is_started:
+            raise not_started(self.label)
+
+    def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple, seconds: float = 0.0) -> Any:
+        """Make a collective call that may read or write the parameters."""
+
+        def check_and_prepare() -> Any:
+            self._group.rank.check_loads()
+            return prepare()
+
+        self._check_active()
+        return self._call(name, lead, check_and_prepare, seconds)
+
+    def _call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple, seconds: float = 0.0) -> Any:
+        """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
+
+        def lead_and_share(arguments: list[Any]) -> tuple[Any, Any]:
+            result, local = lead(arguments), self._local
+            return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
+
+        result, shared = self._group.calls.call(name, prepare, lead_and_share, seconds)
+        if shared is not None:
+            values, self._has_lost_broker = shared
+            self._view = unpack_view(values)
+            self.label, budget = self._view.name, self._view.budget
+            if self._record is not None and budget[self._record.budget.unit] != self._record.budget.amount:
+                self._record = self._record.with_budget(Budget(**budget))
+        return result

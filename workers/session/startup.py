@@ -1,0 +1,241 @@
+"""Join a run: take a learner ID, connect, restore the checkpoint, and build and start the components."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from isles.proto.automatic import AUTO_INTERVAL
+from isles.proto.client.blob_cache import BlobCache
+from isles.proto.client.connection import Connection
+from isles.proto.manifest import summarize_roles
+from isles.proto.observability.logs import identify, make_logger
+from isles.proto.run_record import Budget, RunRecord
+from isles.workers.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
+from isles.workers.comm.join import Joined, Joiner, check_learner_times, with_origin
+from isles.workers.comm.join_progress import await_heads
+from isles.workers.comm.learner_id import acquire_identity
+from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
+from isles.workers.comm.thread import CommThread
+from isles.workers.identity import IdentityLock
+from isles.workers.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.session.components import Components
+from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.model_access import ModelAccess
+from isles.workers.session.options import Options
+from isles.workers.session.progress import OwnProgress
+from isles.workers.session.saved_state import SavedState
+from isles.workers.sync.events import Welcomed
+from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.telemetry import Reporter
+from isles.workers.tensors.inspection import check_optimizer
+from isles.workers.tensors.load_watch import LoadWatch
+
+WantedBudget = Callable[[Budget, RunRecord], Budget]
+"""Maps a learner's own budget and the run that it has joined to the budget that this run would need."""
+
+
+def lock_identity(options: Options, should_stop: Callable[[], bool]) -> IdentityLock:
+    """Return the learner's ID and checkpoint folder. Raises what `acquire_identity` raises."""
+    if options.owns_checkpoint_dir:
+        return IdentityLock(options.hello.id, options.checkpoint_dir)
+    return acquire_identity(
+        options.hello.id,
+        options.checkpoint_dir,
+        route=options.route if options.connect is None else None,
+        region=options.hello.region,
+        timeout_seconds=options.join_timeout_seconds,
+        should_stop=should_stop,
+    )
+
+
+class Startup:
+    """One attempt to join. Call `join`, keep its components so that they can be closed, and then call `start`.
+
+    Args:
+        options: The learner's configuration.
+        access: Reads and writes the model.
+        identity: The learner's ID and checkpoint folder.
+        loaded: The state from `Learner.load_state_dict`, if any.
+        tokens: The token count to begin with if there is neither that state nor a checkpoint.
+    """
+
+    def __init__(
+        self, options: Options, access: ModelAccess, identity: IdentityLock, loaded: SavedState | None, tokens: int
+    ) -> None:
+        self._options = options
+        self._access = access
+        self._name, self._folder = identity.name, identity.folder
+        self._loaded = loaded
+        self._tokens = tokens
+        self._hello = options.hello
+        if not options.hello.id:
+            self._hello = options.hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
+        self.log = options.log or make_logger("worker", self._name, level="warning")
+        """The learner's logger."""
+        identify(self.log, region=self._hello.region)
+        self._progress_log = options.log or make_logger("worker", self._name)
+        self._connection: Connection
+        self._joined: Joined
+
+    def join(self, wanted_budget: WantedBudget, should_stop: Callable[[], bool]) -> Components:
+        """Join or start the run, and build the components. `should_stop` ends their waits during training."""
+        options, access, folder = self._options, self._access, self._folder
+        if folder is not None:
+            check_folder(folder)
+            access.use_folder(folder)
+        tensors = access.describe(options.model)
+        resumes = "" if folder is None else origin_of(folder)[0]
+        check_optimizer(options.model, *options.optimizers)
+        self._connection = self._connect()
+        if folder is not None:
+            self._connection.cache = BlobCache(folder / "joining")
+        try:
+            self._joined = Joiner(
+                self._connection,
+                tensors,
+                new_run=options.new_run,
+                address=options.route.address,
+                timeout_seconds=options.join_timeout_seconds,
+                should_stop=access.poll_stop,
+                clock=options.clock,
+                log=self.log,
+                resumes=self._loaded.run if self._loaded else resumes,
+                describe=access.describe,
+                flatten=access.flatten,
+                checkpoint_dir=folder,
+                progress_log=self._progress_log,
+            ).join()
+            self._check_settings(wanted_budget)
+            return self._build(should_stop)
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def start(self, parts: Components) -> None:
+        """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
+        options, joined = self._options, self._joined
+        parts.comm_thread.start()
+        parts.executor.start()
+        parts.loads.start()
+        await_heads(
+            parts.machine,
+            parts.comm_thread,
+            {head.fragment: head.version for head in joined.welcome.heads},
+            apply=parts.executor.process_pending,
+            should_stop=self._access.poll_stop,
+            address=options.route.address,
+            timeout_seconds=options.join_timeout_seconds,
+            clock=options.clock,
+            log=self._progress_log,
+        )
+        if self._connection.cache is not None:
+            self._connection.cache.delete()
+        parts.own.restart_step_timer()
+        parts.checkpoints.start()
+        fields = {"versions": parts.machine.versions, "progress": round(parts.run.progress, 4)}
+        identify(self.log, run=joined.record.run)
+        self.log.info("learner.joined", learner=self._name, region=self._hello.region, **fields)
+        self.log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
+
+    def _connect(self) -> Connection:
+        options, log, hello = self._options, self.log, with_origin(self._hello, self._folder)
+        if self._loaded is not None and not hello.store:
+            hello = hello.model_copy(update={"run": hello.run or self._loaded.run, "store": self._loaded.store})
+        if options.connect is not None:
+            return Connection(hello, options.connect(), options.clock)
+        return options.route.connect(
+            hello,
+            options.clock,
+            lambda address, seconds: log.warning("way.changed", address=address, silent_seconds=round(seconds, 1)),
+        )
+
+    def _check_settings(self, wanted_budget: WantedBudget) -> None:
+        """Compare this learner's timeouts and budget with those of the run."""
+        options, record = self._options, self._joined.record
+        times = {
+            "join_timeout": options.join_timeout_seconds,
+            "drain_timeout": options.drain_timeout_seconds,
+            "checkpoint": options.checkpoint_seconds,
+        }
+        check_learner_times(self._joined, times, self.log)
+        if options.new_run is not None:
+            warn_if_ignored(wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log)
+
+    def _build(self, should_stop: Callable[[], bool]) -> Components:
+        """Build the components, restoring the parts of the checkpoint that agree with the broker's ledger."""
+        options, joined, record = self._options, self._joined, self._joined.record
+        reporter = Reporter(options.model, self._name, self.log, options.clock.now())
+        checkpoint = self._read_checkpoint()
+        counted = checkpoint or self._loaded
+        machine = SyncStateMachine(
+            record.sync,
+            self._name,
+            self._hello.incarnation,
+            has_buffers=joined.manifest.fragments[-1].is_buffers,
+            is_staggered=joined.is_staggered,
+            is_automatic=AUTO_INTERVAL in record.features,
+            restored=None if checkpoint is None else checkpoint.books,
+            anchor_versions={} if checkpoint is None else checkpoint.anchor_versions,
+            cursor=None if counted is None else counted.cursor,
+            num_steps=0 if counted is None else counted.num_steps,
+        )
+        instructions = machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
+        flat, executor, watch = self._access.bind(joined, machine, should_stop, self.log)
+        executor.deltas.use_features(record.features, joined.manifest)
+        if checkpoint is not None:
+            self._access.restore(executor, checkpoint, joined.tensors)
+        elif self._loaded is not None:
+            executor.adopt_copies(self._loaded.is_copy_by_key)
+        tokens = self._tokens if counted is None else counted.tokens
+        own = OwnProgress(options, machine, executor.snapshots, reporter, tokens)
+        executor.comm_thread = CommThread(
+            self._connection,
+            record.sync,
+            flat,
+            executor.deltas,
+            learner=self._name,
+            address=options.route.address,
+            payloads={} if checkpoint is None else checkpoint.payloads,
+            shards=joined.welcome.shards,
+            progress=own.message,
+            clock=options.clock,
+            log=self.log,
+            check_model=watch.check_frozen if watch is not None else lambda: None,
+            features=record.features,
+            shares_cpu=all(parameter.is_cpu for parameter in options.model.parameters()),
+        )
+        executor.execute(instructions)
+        return Components(
+            store=joined.welcome.store,
+            machine=machine,
+            executor=executor,
+            comm_thread=executor.comm_thread,
+            run=RunProgress(record, machine, executor.comm_thread, own.counters, self.log),
+            own=own,
+            checkpoints=self._schedule_checkpoints(executor, own),
+            loads=LoadWatch(joined.tensors, options.optimizers, executor.snapshots.finish),
+            watch=watch,
+        )
+
+    def _read_checkpoint(self) -> Checkpoint | None:
+        if self._folder is None:
+            return None
+        record = self._joined.record
+        return read_checkpoint(
+            self._folder, learner=self._name, run=record.run, manifest_digest=record.manifest_digest, log=self.log
+        )
+
+    def _schedule_checkpoints(self, executor: SyncExecutor, own: OwnProgress) -> CheckpointSchedule:
+        name, folder, incarnation, clock = self._name, self._folder, self._hello.incarnation, self._options.clock
+        run, digest, store = self._joined.record.run, self._joined.record.manifest_digest, self._joined.welcome.store
+
+        def capture(is_last: bool) -> Checkpoint | None:
+            if executor.is_inconsistent:
+                return None
+            checkpoint = executor.capture_checkpoint(name, incarnation, run, digest, own.tokens, is_last=is_last)
+            if checkpoint is not None:
+                checkpoint.store = store
+            return checkpoint
+
+        writer = None if folder is None else CheckpointWriter(folder, learner=name, clock=clock, log=self.log)
+        return CheckpointSchedule(writer, capture, self._options.checkpoint_seconds, clock)

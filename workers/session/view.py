@@ -1,0 +1,102 @@
+"""Compute the properties of `Learner`, and copy them to the other ranks.
+
+To add a property, define it in `View` and document it in `Learner`. Each collective call then sends it to all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+from isles.workers.session.components import Components
+from isles.workers.session.saved_state import SavedState
+
+
+class View:
+    """The present values of the `Learner` properties of the same names. Each must be msgpack data."""
+
+    def __init__(self, parts: Components) -> None:
+        self._parts = parts
+
+    @property
+    def is_awaiting_shards(self) -> bool:
+        return self._parts.comm_thread.answered_request is not self._parts.shard_request
+
+    @property
+    def shards(self) -> dict[int, int]:
+        """Defined after `is_awaiting_shards`, so that a copy includes an answer that arrives between the two."""
+        cursor = self._parts.machine.cursor
+        return {shard: max(taken, cursor.get(shard, 0)) for shard, taken in self._parts.comm_thread.shards.items()}
+
+    @property
+    def name(self) -> str:
+        return self._parts.machine.learner
+
+    @property
+    def budget(self) -> dict[str, Any]:
+        """The fields of `Learner.record.budget`."""
+        return self._parts.run.record.budget.model_dump()
+
+    @property
+    def tokens(self) -> int:
+        return self._parts.own.tokens
+
+    @property
+    def num_steps(self) -> int:
+        return self._parts.machine.num_steps
+
+    @property
+    def progress(self) -> float:
+        return self._parts.run.progress
+
+    @property
+    def merged_progress(self) -> float:
+        return self._parts.run.merged_progress
+
+    @property
+    def budget_reached(self) -> bool:
+        return self._parts.run.budget_reached
+
+    @property
+    def is_connected(self) -> bool:
+        return self._parts.comm_thread.is_connected
+
+    @property
+    def versions(self) -> dict[int, int]:
+        return self._parts.machine.versions
+
+    @property
+    def workload(self) -> dict[str, Any] | None:
+        estimate = self._parts.comm_thread.estimate
+        return None if estimate is None else estimate.workload.model_dump()
+
+    @property
+    def seconds_blocked(self) -> float:
+        return self._parts.own.seconds_blocked
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """The result of `Learner.state_dict`."""
+        parts = self._parts
+        return SavedState(
+            run=parts.run.record.run,
+            store=parts.store,
+            num_steps=self.num_steps,
+            tokens=self.tokens,
+            cursor=dict(parts.machine.cursor),
+            is_copy_by_key=parts.executor.is_copy_by_key,
+        ).model_dump(mode="json")
+
+
+_PROPERTIES: Final = {name: member for name, member in vars(View).items() if isinstance(member, property)}
+
+
+def pack_view(view: View) -> list[Any]:
+    """Read all properties, in the order of their definition."""
+    return [member.__get__(view) for member in _PROPERTIES.values()]
+
+
+def unpack_view(values: Sequence[Any]) -> View:
+    """Return a view whose properties are plain attributes with the values from `pack_view`."""
+    return cast(View, SimpleNamespace(**dict(zip(_PROPERTIES, values, strict=True))))
