@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import torch
 from integration.distributed.forms import BATCH, Job, adam, device, mesh
-from integration.learner.conftest import World
+from integration.learner.conftest import Cluster
 from integration.learner.test_optimizer_copies import ScheduleFree
 from torch import distributed as dist
 from torch import nn
@@ -38,20 +38,20 @@ OPTIMIZERS = {
 
 
 @contextmanager
-def run(folder, world=None, **settings):
+def run(folder, cluster=None, **settings):
     """Yield the arguments of a learner in a deterministic run. A folder that has a run continues it."""
     exact = {"codec_up": "fp32", "codec_down": "fp32", "is_deterministic": True, "overlap_steps": 1, "quorum": 1}
     sync = SyncSettings(**{"num_fragments": 2, "interval_steps": 4, **exact, **settings})
-    world = world or World(Path(folder, "store"))
+    cluster = cluster or Cluster(Path(folder, "store"))
     try:
         if dist.get_rank() == 0:
-            world.start_broker()
-            world.start_outer()
+            cluster.start_broker()
+            cluster.start_outer()
         budget = Budget(tokens=STEPS * BATCH)
         with mock.patch("isles.workers.tensors.flat.BUCKET_VALUES", 50):
-            yield {"learner": "node", "sync": sync, "budget": budget, "connect": world.transport.connect}
+            yield {"learner": "node", "sync": sync, "budget": budget, "connect": cluster.transport.connect}
     finally:
-        world.close()
+        cluster.close()
 
 
 def train(folder, form, options, until=None):
@@ -251,7 +251,7 @@ def test_all_ranks_see_the_same_learner_in_an_asynchronous_run(ranks, tmp_path):
 
 
 def wait_for_a_missing_broker(folder):
-    arguments = {"connect": World(Path(folder)).transport.connect, "budget": Budget(tokens=1)}
+    arguments = {"connect": Cluster(Path(folder)).transport.connect, "budget": Budget(tokens=1)}
     job = Job("ddp")
     learner = job.join(**arguments)
     learner.broadcast(None)
@@ -455,20 +455,20 @@ def test_no_rank_leaves_drain_before_the_checkpoint_is_written(ranks, tmp_path):
 
 
 def end_with_the_final_weights(folder, form, dtype):
-    world, exported = World(Path(folder, "store")), None
-    with run(folder, world, codec_up="int8", is_deterministic=False) as arguments:
+    cluster, exported = Cluster(Path(folder, "store")), None
+    with run(folder, cluster, codec_up="int8", is_deterministic=False) as arguments:
         job = Job(form, dtype=getattr(torch, dtype), has_norm=True)
         with job.join(**arguments) as learner:
             job.train(STEPS)
             if dist.get_rank() == 0:
-                world.ask(RaiseBudget(budget=Budget(tokens=2 * STEPS * BATCH)))
+                cluster.ask(RaiseBudget(budget=Budget(tokens=2 * STEPS * BATCH)))
             while learner.budget_reached:
                 learner.flush(0.05)
             assert (learner.record.budget.tokens, learner.progress) == (2 * STEPS * BATCH, 0.5)
             job.train(STEPS)
             assert learner.load_final_weights()
         if dist.get_rank() == 0:
-            tensors = world.parameters(learner.record).tensors()
+            tensors = cluster.parameters(learner.record).tensors()
             exported = {name: one.double().flatten().tolist() for name, one in tensors.items()}
     return job.values(), exported
 
@@ -482,12 +482,12 @@ def test_all_ranks_follow_a_raised_budget_and_hold_the_final_weights(ranks, tmp_
 
 
 def lose_the_broker(folder):
-    world = World(Path(folder, "store"))
-    with run(folder, world, is_deterministic=False) as arguments:
+    cluster = Cluster(Path(folder, "store"))
+    with run(folder, cluster, is_deterministic=False) as arguments:
         arguments["checkpoint_dir"] = Path(folder, "checkpoint")
         job = Job("fsdp")
         with job.join(**arguments) as learner:
-            world.kill_broker()
+            cluster.kill_broker()
             learner._options.broker_timeout_seconds = 0.2
             with pytest.raises(BrokerLostError):
                 job.train(10**6)

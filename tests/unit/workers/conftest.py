@@ -63,7 +63,7 @@ def tied_model() -> nn.Module:
 
 @dataclass
 class ReadingBroker:
-    """Holds versions as a broker does; `clock` moves a little with every wait, so that timeouts pass."""
+    """Serves versions. Each wait advances `clock`, so that timeouts expire."""
 
     record: RunRecord | None
     clock: ManualClock = field(default_factory=ManualClock)
@@ -74,17 +74,17 @@ class ReadingBroker:
     asked: list[Message] = field(default_factory=list)
     is_silent: bool = False
     checkpoint: int = 1_000_000
-    """The version to begin with, if there is one as new."""
+    """The version whose snapshot is served, or the head if that is older."""
     arrivals: list[Arrival] = field(default_factory=list)
 
-    # what tests do
+    # methods for tests
 
     def new_model(self) -> nn.Module:
-        """The run's model, with values of its own."""
+        """Return the run's model with new random weights."""
         return tied_model()
 
     def publish(self, fragment: int, values: Tensor, tokens: int = 0) -> None:
-        """The next version of a fragment: exactly these values at version 0, afterwards nearly."""
+        """Add a version of a fragment. After version 0, its values are rounded by the codec."""
         before = self.values.get(fragment)
         update = None
         if before is not None:
@@ -193,7 +193,7 @@ class ReadingBroker:
 def make_record(
     model: nn.Module, *, budget: Budget | None = None, num_fragments: int = 2, **fields: object
 ) -> RunRecord:
-    """The record of a run that trains `model`."""
+    """Return the record of a run that trains `model`."""
     tensors = describe(model)
     manifest = Manifest.build(tensors.specs, tensors.aliases, num_fragments)
     settings: Mapping[str, object] = {

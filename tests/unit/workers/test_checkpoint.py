@@ -73,7 +73,7 @@ def same(left: Any, right: Any) -> bool:
     return bool(left == right)
 
 
-def test_a_checkpoint_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_checkpoint_round_trip(tmp_path: Path) -> None:
     written = make_checkpoint()
     write_checkpoint(tmp_path / "new" / "folder", written)
     found = read(tmp_path / "new" / "folder")
@@ -99,7 +99,7 @@ def test_the_state_of_an_optimizer_survives(tmp_path: Path, kind: Any) -> None:
     assert same(dict(optimizer.state_dict()), dict(other.state_dict()))
 
 
-def test_a_newer_checkpoint_replaces_the_older_and_nothing_is_left_over(tmp_path: Path) -> None:
+def test_new_checkpoint_removes_the_old_files(tmp_path: Path) -> None:
     for num_steps in (1, 2, 2, 3):
         write_checkpoint(tmp_path, make_checkpoint(num_steps=num_steps))
     found = read(tmp_path)
@@ -111,7 +111,7 @@ def test_a_newer_checkpoint_replaces_the_older_and_nothing_is_left_over(tmp_path
 def test_a_checkpoint_that_is_replaced_while_it_is_read_gives_the_newer_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever will not wait for the end of a learner leaves its last write under way, and may start the next one."""
+    """A restarted learner may read while the previous process is finishing its last write."""
     read_tensors = checkpoint._read_tensors
 
     def replace_first(*given: Any) -> Any:
@@ -128,7 +128,7 @@ def test_a_checkpoint_that_is_replaced_while_it_is_read_gives_the_newer_one(
     assert log.records == []
 
 
-def test_an_empty_folder_has_no_checkpoint_and_that_is_no_fault(tmp_path: Path) -> None:
+def test_missing_checkpoint_logs_no_warning(tmp_path: Path) -> None:
     log = ListLogger()
     assert read(tmp_path / "nothing here", log) is None
     assert log.records == []
@@ -162,7 +162,7 @@ def test_a_flipped_bit_anywhere_is_noticed(tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.mark.parametrize("keep", [0, 1, 64, 65, 200])
-def test_a_file_that_was_cut_off_is_noticed(tmp_path: Path, keep: int) -> None:
+def test_truncated_file_is_detected(tmp_path: Path, keep: int) -> None:
     for pattern in ("checkpoint.json", "*.safetensors"):
         write_checkpoint(tmp_path, make_checkpoint())
         (path,) = tmp_path.glob(pattern)
@@ -180,7 +180,7 @@ def test_a_missing_tensors_file_is_noticed(tmp_path: Path) -> None:
 
 
 def rewrite(folder: Path, **changes: Any) -> None:
-    """Changes the index and gives it the right digest: what a newer or hostile program might leave."""
+    """Change the index and update its digest, as a newer release might."""
     path = folder / "checkpoint.json"
     content = json.loads(path.read_bytes().split(b"\n")[1])
     text = json.dumps({**content, **changes}).encode()
@@ -198,7 +198,7 @@ def rewrite(folder: Path, **changes: Any) -> None:
         {"extra": 1},
     ],
 )
-def test_an_index_of_another_form_is_noticed(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_invalid_index_is_detected(tmp_path: Path, changes: dict[str, Any]) -> None:
     write_checkpoint(tmp_path, make_checkpoint())
     rewrite(tmp_path, **changes)
     log = ListLogger()
@@ -209,7 +209,7 @@ def test_an_index_of_another_form_is_noticed(tmp_path: Path, changes: dict[str, 
 @pytest.mark.parametrize(
     "changes", [{"learner": "us-1"}, {"run": "other"}, {"manifest_digest": "e" * 64}], ids=["learner", "run", "model"]
 )
-def test_a_whole_checkpoint_of_somebody_else_is_refused_and_kept(tmp_path: Path, changes: dict[str, str]) -> None:
+def test_intact_foreign_checkpoint_is_refused_and_kept(tmp_path: Path, changes: dict[str, str]) -> None:
     write_checkpoint(tmp_path, make_checkpoint())
     with pytest.raises(ConfigError, match="another checkpoint folder"):
         read(tmp_path, **changes)
@@ -217,12 +217,12 @@ def test_a_whole_checkpoint_of_somebody_else_is_refused_and_kept(tmp_path: Path,
 
 
 @pytest.mark.parametrize("state", [{"a": {1, 2}}, {"a": object()}, {(1, 2): 3}])
-def test_an_optimizer_whose_state_is_no_plain_data_is_refused_with_what_to_do(tmp_path: Path, state: Any) -> None:
+def test_unserialisable_optimizer_state_is_refused(tmp_path: Path, state: Any) -> None:
     with pytest.raises(ConfigError, match="cannot be checkpointed"):
         write_checkpoint(tmp_path, make_checkpoint(optimizer_state=OrderedDict(state)))
 
 
-def test_a_disk_that_takes_nothing_is_reported_and_training_goes_on(tmp_path: Path) -> None:
+def test_failed_write_is_logged_without_raising(tmp_path: Path) -> None:
     occupied = tmp_path / "a file"
     occupied.write_text("in the way")
     log = ListLogger()
@@ -233,7 +233,7 @@ def test_a_disk_that_takes_nothing_is_reported_and_training_goes_on(tmp_path: Pa
     assert log.events() == ["checkpoint.failed"]
 
 
-def test_a_write_in_the_background_says_where_and_how_long(tmp_path: Path) -> None:
+def test_background_write_is_logged(tmp_path: Path) -> None:
     log = ListLogger()
     writer = CheckpointWriter(tmp_path, learner="us-0", clock=ManualClock(), log=log)
     writer.start(make_checkpoint())
@@ -243,7 +243,7 @@ def test_a_write_in_the_background_says_where_and_how_long(tmp_path: Path) -> No
     assert read(tmp_path) is not None
 
 
-def test_without_memory_for_it_a_checkpoint_fails_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_during_a_write_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise MemoryError
 
@@ -256,9 +256,7 @@ def test_without_memory_for_it_a_checkpoint_fails_and_says_so(tmp_path: Path, mo
     assert (event, fields["text"]) == ("checkpoint.failed", "MemoryError()")
 
 
-def test_where_no_thread_can_be_started_a_checkpoint_is_written_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_is_synchronous_if_no_thread_can_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -271,9 +269,7 @@ def test_where_no_thread_can_be_started_a_checkpoint_is_written_at_once(
 
 
 @pytest.mark.parametrize("changes", [{"learner": "us-1"}, {"run": "other"}, {"manifest_digest": "e" * 64}])
-def test_two_checkpoints_of_one_step_share_no_file_and_none_of_somebody_else_is_replaced(
-    tmp_path: Path, changes: dict[str, str]
-) -> None:
+def test_write_reuses_no_file_and_keeps_a_foreign_checkpoint(tmp_path: Path, changes: dict[str, str]) -> None:
     write_checkpoint(tmp_path, make_checkpoint())
     (first,) = tmp_path.glob("*.safetensors")
     write_checkpoint(tmp_path, make_checkpoint(incarnation="cccccccc"))
@@ -285,7 +281,7 @@ def test_two_checkpoints_of_one_step_share_no_file_and_none_of_somebody_else_is_
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_a_damaged_checkpoint_of_somebody_else_may_be_replaced_since_nobody_can_use_it(tmp_path: Path) -> None:
+def test_damaged_foreign_checkpoint_is_replaced(tmp_path: Path) -> None:
     path = write_checkpoint(tmp_path, make_checkpoint(learner="us-1"))
     path.write_bytes(path.read_bytes()[:-9])
     write_checkpoint(tmp_path, make_checkpoint())

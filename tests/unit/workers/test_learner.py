@@ -29,7 +29,7 @@ def test_the_constructor_starts_nothing() -> None:
     assert threading.active_count() == before
 
 
-def test_before_the_start_everything_is_refused_with_what_to_do() -> None:
+def test_use_before_start_is_refused() -> None:
     learner = make_learner()
     for ask in (lambda: learner.progress, lambda: learner.shards, lambda: learner.step(1), learner.drain):
         with pytest.raises(UsageError, match="with learner"):
@@ -37,10 +37,10 @@ def test_before_the_start_everything_is_refused_with_what_to_do() -> None:
     learner.close()
 
 
-@pytest.mark.parametrize("what", ["learner", "region", "run"])
-def test_a_name_that_is_none_is_refused_with_the_rule(what: str) -> None:
-    with pytest.raises(ConfigError, match=rf"{what} = 'US 0' is not a valid name. Use up to 64"):
-        make_learner(**{what: "US 0"})
+@pytest.mark.parametrize("argument", ["learner", "region", "run"])
+def test_invalid_name_is_refused_with_the_rule(argument: str) -> None:
+    with pytest.raises(ConfigError, match=rf"{argument} = 'US 0' is not a valid name. Use up to 64"):
+        make_learner(**{argument: "US 0"})
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_a_name_that_is_none_is_refused_with_the_rule(what: str) -> None:
         {"cursor": {0: 2**53}},
     ],
 )
-def test_numbers_that_cannot_be_right_are_refused_at_once(numbers: Any) -> None:
+def test_invalid_step_arguments_are_refused_at_once(numbers: Any) -> None:
     with pytest.raises(UsageError, match="tokens is a count"):
         make_learner().step(**{"tokens": 1, **numbers})
 

@@ -18,7 +18,7 @@ from isles.workers.tensors.device import choose_device
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
-def test_every_setting_has_a_default_and_says_what_it_is(model: type[WorkerSettings | EvaluatorSettings]) -> None:
+def test_every_setting_has_a_default_and_a_description(model: type[WorkerSettings | EvaluatorSettings]) -> None:
     model()
     for name, field in model.model_fields.items():
         assert field.description, name
@@ -39,7 +39,7 @@ def test_every_setting_has_a_default_and_says_what_it_is(model: type[WorkerSetti
         ({"device": "tpu"}, "'auto', 'cpu', 'cuda' or 'mps'"),
     ],
 )
-def test_a_wrong_setting_of_a_worker_is_refused_with_what_is_right(settings: dict[str, object], words: str) -> None:
+def test_invalid_worker_setting_names_the_allowed_values(settings: dict[str, object], words: str) -> None:
     with pytest.raises(ValidationError, match=words):
         WorkerSettings.model_validate(settings)
 
@@ -54,7 +54,7 @@ def test_an_evaluator_needs_a_name() -> None:
         EvaluatorSettings(id="")
 
 
-def test_the_cpu_is_always_there_and_auto_finds_something() -> None:
+def test_cpu_and_auto_always_give_a_device() -> None:
     assert choose_device("cpu") == torch.device("cpu")
     assert choose_device("auto").type in {"cpu", "cuda", "mps"}
 
@@ -73,7 +73,7 @@ def test_the_processes_of_a_machine_take_its_gpus_in_turn(
     assert current == [index, index]
 
 
-def test_a_device_that_this_machine_lacks_is_refused_with_those_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_device_error_lists_the_available_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(ConfigError, match=r"device = cuda.*only cpu"):
         choose_device("cuda")
@@ -94,7 +94,7 @@ def test_any_host_name_becomes_a_legal_name(host: str, name: str) -> None:
     assert host_name(host) == name
 
 
-def test_workers_without_names_on_one_machine_are_numbered_and_find_their_numbers_again(tmp_path: Path) -> None:
+def test_unnamed_workers_get_numbered_ids_and_reuse_them(tmp_path: Path) -> None:
     with lock_learner_id("", tmp_path, host="node7") as first, lock_learner_id("", tmp_path, host="node7") as second:
         assert (first.name, second.name) == ("node7", "node7-2")
         assert first.folder == tmp_path / "node7"
@@ -103,7 +103,7 @@ def test_workers_without_names_on_one_machine_are_numbered_and_find_their_number
             assert again.name == "node7"
 
 
-def test_a_name_that_another_process_trains_under_is_refused(tmp_path: Path) -> None:
+def test_locked_id_is_refused(tmp_path: Path) -> None:
     with lock_learner_id("us-0", tmp_path, host="node7"):
         with pytest.raises(UsageError, match=r"Another process.*--id"):
             lock_learner_id("us-0", tmp_path, host="node7")
@@ -115,7 +115,7 @@ import os, sys
 from pathlib import Path
 from isles.workers.identity import lock_learner_id
 
-claim = lock_learner_id("us-0", Path(sys.argv[1]), host="node7")
+lock = lock_learner_id("us-0", Path(sys.argv[1]), host="node7")
 has_begun, may_end = os.pipe(), os.pipe()
 if os.fork() == 0:
     os.close(may_end[1])
@@ -123,12 +123,12 @@ if os.fork() == 0:
     os.read(may_end[0], 1)
     os._exit(0)
 os.read(has_begun[0], 1)
-claim.close()
+lock.close()
 print(lock_learner_id("us-0", Path(sys.argv[1]), host="node7").name)
 """
 
 
-def test_a_process_that_was_forked_to_load_data_does_not_keep_the_name_of_a_worker_that_is_gone(tmp_path: Path) -> None:
+def test_forked_data_loader_does_not_keep_the_id_lock(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", FORK, str(tmp_path)]
     result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     assert result.stdout == "us-0\n", result.stderr
@@ -163,7 +163,7 @@ RELAY = "tcp://10.0.0.5:7700"
         ({"relay": RELAY, "broker": DEFAULT_BROKER}, DEFAULT_BROKER, RELAY),
     ],
 )
-def test_with_a_relay_the_home_broker_is_dialled_only_if_it_was_named(
+def test_with_a_relay_the_home_broker_is_used_only_if_given(
     model: type[WorkerSettings | EvaluatorSettings], given: dict[str, str], broker: str | None, relay: str | None
 ) -> None:
     settings = model(**given)
@@ -172,11 +172,11 @@ def test_with_a_relay_the_home_broker_is_dialled_only_if_it_was_named(
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
-def test_whose_relay_is_away_asks_the_home_broker_before_it_gives_up(
+def test_join_timeout_must_allow_the_fallback_to_the_home_broker(
     model: type[WorkerSettings | EvaluatorSettings],
 ) -> None:
-    hasty = {"join_timeout_seconds": 15.0, "relay_timeout_seconds": 15.0}
+    short_timeouts = {"join_timeout_seconds": 15.0, "relay_timeout_seconds": 15.0}
     with pytest.raises(ValidationError, match="times out before the fallback to the home broker"):
-        model(relay=RELAY, broker="tcp://home:7700", **hasty)
-    model(relay=RELAY, **hasty)
-    model(broker="tcp://home:7700", **hasty)
+        model(relay=RELAY, broker="tcp://home:7700", **short_timeouts)
+    model(relay=RELAY, **short_timeouts)
+    model(broker="tcp://home:7700", **short_timeouts)

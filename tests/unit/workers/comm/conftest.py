@@ -40,7 +40,7 @@ SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
 
 
 class FakeConnection:
-    """Remembers asks; news are put in by the test."""
+    """Records requests. The test delivers the replies."""
 
     def __init__(self) -> None:
         self.client = Client(Hello(role="worker", id="us-0", incarnation="aaaaaaaa", run="toy"))
@@ -56,13 +56,13 @@ class FakeConnection:
         self.payloads.append(payload)
 
     def take(self, kind: type[Message]) -> list[Any]:
-        """The asks of a kind since the last look."""
+        """Remove and return the recorded requests of this kind."""
         found = [message for message in self.asked if isinstance(message, kind)]
         self.asked = [message for message in self.asked if not isinstance(message, kind)]
         return found
 
     def fetch(self, blob: BlobRef, *, bytes_max: int) -> None:
-        """The test brings it."""
+        """Do nothing; the test delivers the blob."""
 
     def take_dropped(self) -> dict[str, int]:
         dropped, self.dropped = self.dropped, {}
@@ -76,7 +76,7 @@ class FakeConnection:
 
 
 class InlineExecutor(Executor):
-    """Does everything at once, on the caller's thread."""
+    """Runs each job at once, on the caller's thread."""
 
     def submit(self, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -88,7 +88,7 @@ class InlineExecutor(Executor):
 
 
 class Harness:
-    """A comm thread whose thread does not run: the test takes its turns."""
+    """A CommThread that is not started. The test runs each step of its loop."""
 
     def __init__(
         self, payloads: dict[ContributionId, bytes] | None = None, connection: Any = None, sync: SyncSettings = SYNC
@@ -99,14 +99,14 @@ class Harness:
         model = nn.Linear(40, 5)
         tensors = describe(model)
         self.flat = FlatModel(tensors, Manifest.build(tensors.specs, tensors.aliases, 2))
-        self.accounts = DeltaBuffers(self.flat, sync)
+        self.deltas = DeltaBuffers(self.flat, sync)
         for fragment, count in enumerate(self.flat.num_values):
-            self.accounts.open(fragment, torch.zeros(count), version=3, own=ID)
+            self.deltas.open(fragment, torch.zeros(count), version=3, own=ID)
         self.comm_thread = CommThread(
             self.connection,
             sync,
             self.flat,
-            self.accounts,
+            self.deltas,
             learner="us-0",
             address="memory",
             payloads=payloads or {},
@@ -117,14 +117,14 @@ class Harness:
             worker=InlineExecutor(),
         )
 
-    def submit(self, order: Any) -> None:
-        self.comm_thread.submit(order)
+    def submit(self, command: Any) -> None:
+        self.comm_thread.submit(command)
         self.comm_thread._run_commands()
 
     def answer(self, ask: Message, reply: Message) -> None:
         self.comm_thread._handle(Answered(ask, reply))
 
-    def hint(self, kind: str, seq: int = 1, **fields: Any) -> None:
+    def notify(self, kind: str, seq: int = 1, **fields: Any) -> None:
         hint = Hint.model_validate({"broker_incarnation": "bbbbbbbb", "seq": seq, "kind": kind, **fields})
         self.comm_thread._handle(Notified(hint))
 
@@ -132,8 +132,8 @@ class Harness:
         self.clock.advance(seconds)
         self.comm_thread._run_timers()
 
-    def wanted(self) -> list[int]:
-        """Fragments whose version was asked for since the last look; each is answered: nothing new."""
+    def fetched_fragments(self) -> list[int]:
+        """Return the fragments requested since the last call, and answer each with an unchanged version."""
         asks = self.connection.take(AskVersion)
         for ask in asks:
             values = torch.zeros(self.flat.num_values[ask.fragment])
@@ -142,9 +142,9 @@ class Harness:
         return [ask.fragment for ask in asks]
 
     def encode(self, theta: torch.Tensor, fragment: int = 0, tokens: int = 30) -> None:
-        take = SubmitDelta(fragment, ID._replace(fragment=fragment), 3, tokens, 3, 1.5, {4: 9})
-        account = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
-        self.submit(Encode(take, account, theta))
+        instruction = SubmitDelta(fragment, ID._replace(fragment=fragment), 3, tokens, 3, 1.5, {4: 9})
+        delta = PendingDelta(torch.zeros(self.flat.num_values[fragment]))
+        self.submit(Encode(instruction, delta, theta))
 
 
 @pytest.fixture
@@ -154,5 +154,5 @@ def harness() -> Harness:
 
 @pytest.fixture
 def make_harness() -> type[Harness]:
-    """Makes one with payloads, settings or a connection of its own."""
+    """Return the class, for a test that passes its own payloads, settings or connection."""
     return Harness

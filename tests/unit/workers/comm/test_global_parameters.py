@@ -30,7 +30,7 @@ def is_same(held: GlobalParameters, broker: Any) -> bool:
     return all(torch.equal(held.fragments[fragment].values, values) for fragment, values in broker.values.items())
 
 
-def test_the_newest_parameters_are_a_snapshot_for_who_has_nothing(broker: Any) -> None:
+def test_first_fetch_uses_a_snapshot(broker: Any) -> None:
     broker.publish(1, torch.ones(12), tokens=40)
     held = fetcher(broker).newest()
     assert held.versions == {0: 0, 1: 1}
@@ -38,7 +38,7 @@ def test_the_newest_parameters_are_a_snapshot_for_who_has_nothing(broker: Any) -
     assert is_same(held, broker)
 
 
-def test_who_holds_a_version_is_brought_forward_by_updates_to_the_same_bits(broker: Any) -> None:
+def test_cached_version_advances_by_updates_bit_for_bit(broker: Any) -> None:
     source = fetcher(broker)
     held = source.newest()
     for step in range(3):
@@ -55,7 +55,7 @@ def test_who_holds_a_version_is_brought_forward_by_updates_to_the_same_bits(brok
     assert held.versions == {0: 0, 1: 0}
 
 
-def test_a_checkpoint_is_brought_forward_by_the_updates_after_it(broker: Any) -> None:
+def test_older_snapshot_advances_by_later_updates(broker: Any) -> None:
     for step in range(3):
         broker.publish(0, torch.randn(15, generator=torch.Generator().manual_seed(step)))
     broker.checkpoint = 1
@@ -65,7 +65,7 @@ def test_a_checkpoint_is_brought_forward_by_the_updates_after_it(broker: Any) ->
     assert sum(isinstance(message, Fetch) for message in broker.asked) == 4
 
 
-def test_when_a_checkpoint_cannot_be_had_the_way_from_what_is_held_is_tried_again(broker: Any) -> None:
+def test_missing_snapshot_falls_back_to_the_update_chain(broker: Any) -> None:
     source = fetcher(broker)
     held = source.newest()
     broker.publish(0, torch.ones(15))
@@ -76,17 +76,17 @@ def test_when_a_checkpoint_cannot_be_had_the_way_from_what_is_held_is_tried_agai
     del broker.blobs[head.parameters.digest]
     original = broker._version_reply
 
-    def mend(message: AskVersion) -> VersionReply:
+    def restore_update(message: AskVersion) -> VersionReply:
         if message.base_version is None:
             assert head.update is not None
             broker.blobs[head.update.digest] = update
         return original(message)
 
-    broker._version_reply = mend  # type: ignore[method-assign]
+    broker._version_reply = restore_update  # type: ignore[method-assign]
     assert is_same(source.newest(held), broker)
 
 
-def test_updates_that_lead_elsewhere_are_replaced_by_a_snapshot(broker: Any) -> None:
+def test_wrong_updates_fall_back_to_a_snapshot(broker: Any) -> None:
     source = fetcher(broker)
     held = source.newest()
     broker.publish(0, torch.ones(15))
@@ -98,14 +98,14 @@ def test_updates_that_lead_elsewhere_are_replaced_by_a_snapshot(broker: Any) -> 
     assert [ask.base_version for ask in broker.asked if isinstance(ask, AskVersion)][-2:] == [None, 0]
 
 
-def test_parameters_that_are_not_what_their_digest_says_are_refused(broker: Any) -> None:
+def test_parameters_with_a_wrong_digest_are_refused(broker: Any) -> None:
     broker.versions[1][0] = broker.versions[1][0].model_copy(update={"parameters_digest": "0" * 64})
     with pytest.raises(PayloadError, match="do not match the outer's digest"):
         fetcher(broker).newest()
     assert broker.count(AskVersion) < 20
 
 
-def test_a_blob_larger_than_its_fragment_can_be_is_not_fetched(broker: Any) -> None:
+def test_oversized_blob_is_not_fetched(broker: Any) -> None:
     huge = BlobRef(digest="f" * 64, size_bytes=1 << 40)
     broker.versions[0][0] = broker.versions[0][0].model_copy(update={"parameters": huge})
     with pytest.raises(PayloadError, match="at most"):
@@ -113,7 +113,7 @@ def test_a_blob_larger_than_its_fragment_can_be_is_not_fetched(broker: Any) -> N
     assert broker.count(Fetch) == 0
 
 
-def test_a_broker_that_says_nothing_is_given_up_after_the_timeout(broker: Any) -> None:
+def test_fetch_from_a_silent_broker_times_out(broker: Any) -> None:
     source = fetcher(broker, timeout_seconds=20.0)
     broker.is_silent = True
     before = broker.clock.now()
@@ -122,7 +122,7 @@ def test_a_broker_that_says_nothing_is_given_up_after_the_timeout(broker: Any) -
     assert broker.clock.now() - before < 40.0
 
 
-def test_version_0_can_always_be_had(broker: Any) -> None:
+def test_version_0_stays_available(broker: Any) -> None:
     first = fetcher(broker).newest()
     broker.publish(0, torch.ones(15))
     again = fetcher(broker).first()
@@ -130,7 +130,7 @@ def test_version_0_can_always_be_had(broker: Any) -> None:
     assert all(torch.equal(again.fragments[n].values, first.fragments[n].values) for n in (0, 1))
 
 
-def test_tensors_have_the_models_names_with_ties_under_each_of_theirs(broker: Any) -> None:
+def test_tied_tensors_appear_under_all_their_names(broker: Any) -> None:
     held = fetcher(broker).newest()
     model = broker.new_model()
     held.load_into(model)

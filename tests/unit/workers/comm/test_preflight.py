@@ -26,7 +26,7 @@ MANIFEST = Manifest.build([TensorSpec(f"t{n}", (GB // 10,), "float32", "paramete
     ("module", "memory_text", "disk_text"),
     [(learner, "30.2 GB of host memory", "checkpoint_dir"), (outer, "8.1 GB of memory", "outer.scratch_dir")],
 )
-def test_a_shortage_warns_and_what_cannot_fit_fails(module, memory_text, disk_text, tmp_path, monkeypatch):
+def test_low_memory_warns_and_insufficient_memory_fails(module, memory_text, disk_text, tmp_path, monkeypatch):
     def check(available, possible, disk):
         monkeypatch.setattr(module, "free_memory", lambda: Memory(available * GB, possible * GB))
         monkeypatch.setattr(module, "free_disk_bytes", lambda _: disk * GB)

@@ -14,7 +14,7 @@ from isles.workers.sync.events import PayloadEncoded, SyncRequested, VersionArri
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 
 
-def test_a_mailbox_keeps_one_version_and_one_cue_of_a_fragment_however_many_come() -> None:
+def test_mailbox_keeps_one_version_and_one_sync_request_per_fragment() -> None:
     mailbox = Mailbox()
     for version in range(100):
         mailbox.arrive(VersionArrived(0, version, None))
@@ -23,27 +23,27 @@ def test_a_mailbox_keeps_one_version_and_one_cue_of_a_fragment_however_many_come
     assert mailbox.take() == []
 
 
-def test_what_orders_nothing_now_waits_for_what_does() -> None:
+def test_non_urgent_events_wait_for_an_urgent_one() -> None:
     mailbox = Mailbox()
     mailbox.open_fragments.add(0)
     mailbox.post(PayloadEncoded(ID), is_urgent=False)
     mailbox.sync_request(SyncRequested(0, 3))
     assert mailbox.is_quiet
-    mailbox.open_fragments.discard(0)  # its contribution was closed meanwhile, so the cue asks for the next one
+    mailbox.open_fragments.discard(0)  # its contribution was closed meanwhile, so the request is for the next one
     assert not mailbox.is_quiet
     assert mailbox.take() == [PayloadEncoded(ID), SyncRequested(0, 3)]
     assert mailbox.is_quiet
-    for bring in (
+    for trigger in (
         lambda: mailbox.sync_request(SyncRequested(1, 3)),
         lambda: mailbox.post(PayloadEncoded(ID)),
         mailbox.wake,
     ):
-        bring()
+        trigger()
         assert not mailbox.is_quiet
         mailbox.take()
 
 
-def test_a_mailbox_keeps_facts_in_order_and_the_first_failure() -> None:
+def test_mailbox_keeps_event_order_and_the_first_failure() -> None:
     mailbox = Mailbox()
     mailbox.post(PayloadEncoded(ID))
     mailbox.post(Merged(id=ID, version=1))
@@ -70,7 +70,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), mailbox.is_quiet, mail
 """
 
 
-def test_a_fork_of_the_process_that_trains_is_told_that_it_has_no_courier() -> None:
+def test_mailbox_fails_in_a_forked_child() -> None:
     result = subprocess.run(
         [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=120
     )

@@ -54,7 +54,7 @@ SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
 # ------------------------------------------------------------------------------------------------------ contributing
 
 
-def test_an_account_is_encoded_and_offered_with_its_books(harness: Any) -> None:
+def test_delta_is_encoded_and_offered_with_its_metadata(harness: Any) -> None:
     theta = torch.randn(harness.flat.num_values[0])
     harness.encode(theta.clone())
     assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID)]
@@ -70,7 +70,7 @@ def test_an_account_is_encoded_and_offered_with_its_books(harness: Any) -> None:
     torch.testing.assert_close(decode(payload, num_values=theta.numel()), -theta, atol=0.02, rtol=0)
 
 
-def test_an_account_that_was_handed_over_twice_is_encoded_once(harness: Any) -> None:
+def test_delta_submitted_twice_is_encoded_once(harness: Any) -> None:
     for theta in (1.0, 2.0):
         harness.encode(torch.full((harness.flat.num_values[0],), theta))
     assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID)]
@@ -78,7 +78,7 @@ def test_an_account_that_was_handed_over_twice_is_encoded_once(harness: Any) -> 
     assert offer.contribution.blob.digest == digest_of(harness.comm_thread.payloads[ID])
 
 
-def test_zeros_that_no_token_stands_for_are_not_offered(harness: Any) -> None:
+def test_zero_delta_without_tokens_is_not_offered(harness: Any) -> None:
     harness.encode(torch.zeros(harness.flat.num_values[0]), tokens=0)
     assert harness.comm_thread.mailbox.take() == [PayloadEncoded(ID, is_zero=True)]
     assert harness.connection.take(Offer) == []
@@ -86,7 +86,7 @@ def test_zeros_that_no_token_stands_for_are_not_offered(harness: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-def test_what_is_not_finite_is_never_offered(harness: Any, value: float) -> None:
+def test_non_finite_delta_is_not_offered(harness: Any, value: float) -> None:
     theta = torch.zeros(harness.flat.num_values[0])
     theta[1] = value
     harness.encode(theta)
@@ -97,19 +97,19 @@ def test_what_is_not_finite_is_never_offered(harness: Any, value: float) -> None
     assert harness.connection.take(Offer) == []
 
 
-def test_answers_from_which_something_follows_go_to_the_session_and_ask_for_the_version(harness: Any) -> None:
+def test_expiry_and_rejection_are_forwarded_and_fetch_the_version(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     harness.comm_thread.mailbox.take()
     (offer,) = harness.connection.take(Offer)
     for reply in (Accepted(id=ID), Expired(id=ID, head=9), Rejected(id=ID, reason="norm")):
         harness.answer(offer, reply)
-        is_news = not isinstance(reply, Accepted)
-        assert harness.comm_thread.mailbox.take() == ([reply] if is_news else [])
-        assert harness.wanted() == ([0] if is_news else [])
+        is_forwarded = not isinstance(reply, Accepted)
+        assert harness.comm_thread.mailbox.take() == ([reply] if is_forwarded else [])
+        assert harness.fetched_fragments() == ([0] if is_forwarded else [])
         harness.comm_thread.mailbox.take()
 
 
-def test_an_offer_that_the_broker_spoiled_is_made_again_with_the_same_bytes(harness: Any) -> None:
+def test_offer_is_retried_with_the_same_bytes_after_an_internal_error(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     (offer,) = harness.connection.take(Offer)
     payload = harness.connection.payloads[-1]
@@ -122,7 +122,7 @@ def test_an_offer_that_the_broker_spoiled_is_made_again_with_the_same_bytes(harn
     assert harness.log.events().count("message.refused") == 1
 
 
-def test_an_offer_that_was_forgotten_is_not_made_again(harness: Any) -> None:
+def test_dropped_offer_is_not_retried(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     (offer,) = harness.connection.take(Offer)
     harness.answer(offer, Error(code="internal", text="a mistake"))
@@ -132,14 +132,14 @@ def test_an_offer_that_was_forgotten_is_not_made_again(harness: Any) -> None:
     assert harness.comm_thread.payloads == {}
 
 
-def test_what_is_not_urgent_does_not_wake_the_courier(harness: Any) -> None:
+def test_non_urgent_command_does_not_wake_the_thread(harness: Any) -> None:
     harness.comm_thread.submit(DropPayload(ID), is_urgent=False)
     assert harness.connection.num_wakes == 0
     harness.comm_thread.submit(FetchVersion(0))
     assert harness.connection.num_wakes == 1
 
 
-def test_an_offer_that_the_broker_spoils_again_and_again_ends_the_learner_with_its_words(harness: Any) -> None:
+def test_repeated_internal_errors_stop_the_learner_with_the_brokers_message(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     with pytest.raises(RefusedError, match=r"internal, \d+ times in a row\): a mistake"):  # noqa: PT012
         for _ in range(1000):
@@ -149,56 +149,56 @@ def test_an_offer_that_the_broker_spoils_again_and_again_ends_the_learner_with_i
     assert harness.clock.now() < 600.0
 
 
-def test_an_offer_that_breaks_the_rules_ends_the_learner_with_the_brokers_words(harness: Any) -> None:
+def test_conflicting_offer_stops_the_learner_with_the_brokers_message(harness: Any) -> None:
     harness.encode(torch.ones(harness.flat.num_values[0]))
     (offer,) = harness.connection.take(Offer)
     with pytest.raises(RefusedError, match="names other bytes"):
         harness.answer(offer, Error(code="conflict", text="this id names other bytes already"))
 
 
-# ------------------------------------------------------------------------------------------------------ hints and heads
+# -------------------------------------------------------------------------------------------- notifications and heads
 
 
-def test_the_hint_about_an_open_round_cues_everybody_but_its_own_learner(harness: Any) -> None:
-    harness.hint("contribution", 1, fragment=1, version=3, learner="us-0")
+def test_only_another_learners_contribution_requests_a_sync(harness: Any) -> None:
+    harness.notify("contribution", 1, fragment=1, version=3, learner="us-0")
     assert harness.comm_thread.mailbox.take() == []
-    harness.hint("contribution", 2, fragment=1, version=3, learner="eu-0")
+    harness.notify("contribution", 2, fragment=1, version=3, learner="eu-0")
     assert harness.comm_thread.mailbox.take() == [SyncRequested(1, 3)]
 
 
-def test_hints_about_newer_versions_and_verdicts_ask_for_them(harness: Any) -> None:
-    harness.hint("version", 1, fragment=1, version=3)
-    assert harness.wanted() == []
-    harness.hint("version", 2, fragment=1, version=4)
-    assert harness.wanted() == [1]
-    harness.hint("settled", 3, fragment=0)
-    assert harness.wanted() == [0]
-    harness.hint("version", 4, fragment=99, version=4)
-    assert harness.wanted() == []
+def test_version_and_settlement_notifications_fetch_the_version(harness: Any) -> None:
+    harness.notify("version", 1, fragment=1, version=3)
+    assert harness.fetched_fragments() == []
+    harness.notify("version", 2, fragment=1, version=4)
+    assert harness.fetched_fragments() == [1]
+    harness.notify("settled", 3, fragment=0)
+    assert harness.fetched_fragments() == [0]
+    harness.notify("version", 4, fragment=99, version=4)
+    assert harness.fetched_fragments() == []
 
 
-def test_a_gap_in_the_hints_is_followed_by_a_look_at_all_heads(harness: Any) -> None:
+def test_gap_in_notifications_polls_all_heads(harness: Any) -> None:
     harness.pass_time(0.0)
     harness.connection.take(AskHeads)
-    harness.hint("beat", 1)
-    harness.hint("beat", 2)
+    harness.notify("beat", 1)
+    harness.notify("beat", 2)
     harness.pass_time(0.1)
     assert harness.connection.take(AskHeads) == []
-    harness.hint("beat", 4)
+    harness.notify("beat", 4)
     harness.pass_time(0.1)
     assert len(harness.connection.take(AskHeads)) == 1
 
 
-def test_without_any_hint_all_heads_are_looked_at_every_few_seconds(harness: Any) -> None:
+def test_heads_are_polled_periodically_without_notifications(harness: Any) -> None:
     for _ in range(3):
         harness.pass_time(6.0)
         (ask,) = harness.connection.take(AskHeads)
         heads = (Head(fragment=0, version=4), Head(fragment=1, version=3))
         harness.answer(ask, Heads(broker_incarnation="bbbbbbbb", seq=1, heads=heads))
-        assert harness.wanted() == [0]
+        assert harness.fetched_fragments() == [0]
 
 
-def test_a_verdict_in_the_rows_is_asked_for_until_it_was_delivered(harness: Any) -> None:
+def test_rejection_status_is_fetched_until_delivered(harness: Any) -> None:
     row = Row(id=ID, state="rejected", reason="norm")
     heads = Heads(broker_incarnation="bbbbbbbb", seq=1, heads=(), rows=(row,))
     harness.answer(AskHeads(), heads)
@@ -211,8 +211,8 @@ def test_a_verdict_in_the_rows_is_asked_for_until_it_was_delivered(harness: Any)
     assert harness.connection.take(AskVersion) == []
 
 
-def bring_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None) -> torch.Tensor:
-    """Version 4, of ones, is said to have the own contribution; the account afterwards, if the model is all zeros."""
+def deliver_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None) -> torch.Tensor:
+    """Deliver version 4, which merges this learner's contribution. Return the delta of an all-zero model."""
     harness.submit(FetchVersion(0))
     (ask,) = harness.connection.take(AskVersion)
     meanwhile()
@@ -224,23 +224,23 @@ def bring_own_version(harness: Any, meanwhile: Callable[[], None] = lambda: None
     harness.answer(ask, VersionReply(head=head, updates=(blob,), row=row))
     harness.comm_thread._handle(Fetched(blob, bytearray(update)))
     assert harness.comm_thread.mailbox.take() == [VersionArrived(0, 4, row)]
-    account = harness.accounts.snapshots()[0]
-    assert torch.equal(account.anchor, values)
-    found: torch.Tensor = account.contribution(torch.zeros_like(values))
+    delta = harness.deltas.snapshots()[0]
+    assert torch.equal(delta.anchor, values)
+    found: torch.Tensor = delta.contribution(torch.zeros_like(values))
     return found
 
 
-def test_a_version_is_taken_into_the_account_less_the_own_contribution_in_it(make_harness: Any) -> None:
+def test_merged_contribution_is_subtracted_from_the_delta(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     payload = encode("int8", torch.linspace(0.5, 1.0, count))
-    assert torch.equal(bring_own_version(make_harness(payloads={ID: payload})), -decode(payload, num_values=count))
+    assert torch.equal(deliver_own_version(make_harness(payloads={ID: payload})), -decode(payload, num_values=count))
 
 
-def test_a_contribution_that_was_closed_while_a_version_was_built_is_no_part_of_it(make_harness: Any) -> None:
+def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any) -> None:
     count = make_harness().flat.num_values[0]
     harness = make_harness(payloads={ID: encode("int8", torch.ones(count))})
-    account = bring_own_version(harness, lambda: harness.comm_thread.submit(DropPayload(ID), is_urgent=False))
-    assert torch.equal(account, torch.zeros(count))
+    delta = deliver_own_version(harness, lambda: harness.comm_thread.submit(DropPayload(ID), is_urgent=False))
+    assert torch.equal(delta, torch.zeros(count))
 
 
 # ------------------------------------------------------------------------------------------------------ time and broker
@@ -261,8 +261,8 @@ def test_progress_reports_the_measured_link_times(harness):
     harness.clock.advance(0.5)
     harness.answer(*harness.connection.take(Offer), Accepted(id=ID))
     harness.comm_thread.mailbox.take()
-    harness.hint("version", 1, fragment=0, version=4)
-    bring_own_version(harness, lambda: harness.clock.advance(2.0))
+    harness.notify("version", 1, fragment=0, version=4)
+    deliver_own_version(harness, lambda: harness.clock.advance(2.0))
     harness.pass_time(1.0)
     costs = harness.connection.take(Progress)[-1].costs
     assert (costs.round_trip_seconds, costs.upload_seconds, costs.download_seconds) == (0.25, 0.75, 2.0)
@@ -275,7 +275,7 @@ def test_the_overhead_includes_the_cpu_time_of_messaging(harness, monkeypatch):
 
 
 @pytest.mark.parametrize(("has_dynamic_interval", "wanted"), [(False, []), (True, [StepTimesReported(0.25, 0.5)])])
-def test_the_fleets_pace_goes_to_the_session_if_the_run_has_dynamic_intervals(
+def test_step_times_are_forwarded_only_with_dynamic_intervals(
     make_harness: Any, has_dynamic_interval: bool, wanted: list[StepTimesReported]
 ) -> None:
     harness = make_harness(sync=SYNC.model_copy(update={"has_dynamic_interval": has_dynamic_interval}))
@@ -299,7 +299,7 @@ def test_a_silent_broker_is_reported_once_and_its_return_once(harness: Any) -> N
     assert harness.log.events() == ["broker.lost", "broker.joined"]
 
 
-def test_dropped_messages_are_told_now_and_then_but_not_while_the_broker_is_away(harness: Any) -> None:
+def test_dropped_messages_are_logged_except_during_an_outage(harness: Any) -> None:
     harness.connection.dropped = {"unsent": 1, "unread": 0, "hints": 3}
     for _ in range(3):
         harness.pass_time(6.0)
@@ -315,12 +315,12 @@ def make_welcome(**fields: Any) -> Welcome:
     )
 
 
-def test_a_broker_that_comes_back_without_the_run_ends_the_learner_with_what_to_do(harness: Any) -> None:
+def test_broker_restart_without_the_run_stops_the_learner(harness: Any) -> None:
     with pytest.raises(RefusedError, match="store was emptied"):
         harness.comm_thread._handle(ClientWelcomed(make_welcome()))
 
 
-def test_a_broker_that_comes_back_with_other_settings_ends_the_learner_with_what_to_do(harness: Any) -> None:
+def test_broker_restart_with_other_settings_stops_the_learner(harness: Any) -> None:
     record = make_record(SYNC.model_copy(update={"interval_steps": 1 + SYNC.interval_steps}))
     with pytest.raises(RefusedError, match=r"settings of the run were changed.*Restart this worker"):
         harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=record)))
@@ -349,7 +349,7 @@ def test_shards_are_asked_for_again_while_there_are_fewer_than_wanted(harness: A
     assert harness.connection.take(Shards) == []
 
 
-def test_shards_that_were_lent_to_others_are_asked_for_anew(harness: Any) -> None:
+def test_lost_shard_leases_are_requested_again(harness: Any) -> None:
     harness.submit(RequestShards(2, {}))
     harness.answer(harness.connection.take(Shards)[0], ShardsLeased(shards={1: 0, 2: 5}))
     harness.answer(Progress(), Alive(has_lost_shards=True))
@@ -358,7 +358,7 @@ def test_shards_that_were_lent_to_others_are_asked_for_anew(harness: Any) -> Non
     assert harness.comm_thread.shards == {7: 0, 8: 0}
 
 
-def test_what_is_returned_is_said_until_it_was_heard(harness: Any) -> None:
+def test_returned_shards_are_repeated_until_acknowledged(harness: Any) -> None:
     harness.submit(RequestShards(2, {9: 4}))
     harness.submit(RequestShards(2, {8: 1}))
     first, second = harness.connection.take(Shards)
@@ -368,7 +368,7 @@ def test_what_is_returned_is_said_until_it_was_heard(harness: Any) -> None:
     assert harness.connection.take(Shards) == [Shards(num_wanted=2)]
 
 
-def test_questions_do_not_pile_up_while_the_broker_is_away(make_harness: Any) -> None:
+def test_requests_do_not_accumulate_during_an_outage(make_harness: Any) -> None:
     broker = MemoryBroker()
     connection = Connection(Hello(role="worker", id="us-0", incarnation="aaaaaaaa"), broker.connect(), ManualClock())
     harness = make_harness(connection=connection)
@@ -379,14 +379,14 @@ def test_questions_do_not_pile_up_while_the_broker_is_away(make_harness: Any) ->
     assert len(connection.client._asked) == 4  # shards, version, heads, progress
 
 
-def test_the_goodbye_brings_the_last_counters_and_ends_the_thread(harness: Any) -> None:
+def test_leaving_sends_the_last_counters_and_stops_the_thread(harness: Any) -> None:
     harness.submit(LeaveRun())
     assert [type(message) for message in harness.connection.asked] == [Progress, Leave]
     harness.answer(harness.connection.asked[-1], Done())
     assert harness.comm_thread._is_stopping
 
 
-def test_a_courier_that_dies_ends_the_learner_instead_of_leaving_it_alone(harness: Any) -> None:
+def test_thread_failure_reaches_the_mailbox_and_closes_the_connection(harness: Any) -> None:
     def poll(timeout: float) -> list[Any]:
         raise RefusedError("not you")
 

@@ -51,18 +51,18 @@ from isles.workers.sync.events import PayloadEncoded, SubmitDelta, VersionArrive
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 
-PATIENCE_SECONDS = 20.0
-"""Bound of a wait; nothing passes because of it."""
-BEATS = 5
+TIMEOUT_SECONDS = 20.0
+"""Longest wait before a test fails."""
+NUM_HEARTBEATS = 5
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=1, codec_up="int8", codec_down="int8")
 
 
-class HeldWork(Executor):
-    """Does nothing of what it was given before it is released: the heaviest work there is."""
+class PausedExecutor(Executor):
+    """Holds its jobs until it is released, like a computation of any length."""
 
     def __init__(self) -> None:
-        self.num_given = 0
+        self.num_submitted = 0
         self.is_released = False
         self._held: list[Callable[[], None]] = []
 
@@ -72,28 +72,28 @@ class HeldWork(Executor):
         def work() -> None:
             try:
                 future.set_result(job(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - the future hands it on
+            except Exception as error:  # noqa: BLE001 - the future raises it
                 future.set_exception(error)
 
         self._held.append(work)
-        self.num_given += 1
+        self.num_submitted += 1
         if self.is_released:
-            self.do_one()
+            self.run_one()
         return future
 
-    def do_one(self) -> None:
-        """Does what was given first."""
+    def run_one(self) -> None:
+        """Run the oldest job."""
         self._held.pop(0)()
 
     def release(self) -> None:
-        """Does everything, and at once from now on."""
+        """Run all held jobs, and later ones at once."""
         self.is_released = True
         while self._held:
-            self.do_one()
+            self.run_one()
 
 
-class World:
-    """A comm thread whose thread runs, and a broker that the test plays."""
+class Harness:
+    """A running CommThread and a scripted broker."""
 
     def __init__(self) -> None:
         model = nn.Linear(40, 5)
@@ -110,20 +110,20 @@ class World:
             manifest=manifest.to_text(),
         )
         self.broker = MemoryBroker()
-        self.work = HeldWork()
-        self.heard: list[Message] = []
+        self.work = PausedExecutor()
+        self.received: list[Message] = []
         self.peer = b""
         self.blobs: dict[str, bytes] = {}
         self.payload = encode("int8", torch.ones(self.count))
         hello = Hello(role="worker", id="us-0", incarnation="aaaaaaaa")
         connection = Connection(hello, self.broker.connect(), SystemClock())
-        self.accounts = DeltaBuffers(self.flat, SYNC)
-        self.accounts.open(0, torch.zeros(self.count), version=0, own=ID)
+        self.deltas = DeltaBuffers(self.flat, SYNC)
+        self.deltas.open(0, torch.zeros(self.count), version=0, own=ID)
         self.comm_thread = CommThread(
             connection,
             SYNC,
             self.flat,
-            self.accounts,
+            self.deltas,
             learner="us-0",
             address="memory",
             payloads={ID: self.payload},
@@ -138,29 +138,29 @@ class World:
         self.serve(lambda: self.count_of(Progress) > 0)
 
     def count_of(self, kind: type[Message]) -> int:
-        return sum(isinstance(message, kind) for message in self.heard)
+        return sum(isinstance(message, kind) for message in self.received)
 
-    def serve(self, is_enough: Callable[[], bool]) -> None:
-        """Answers what comes, until something is so."""
-        deadline = SystemClock().now() + PATIENCE_SECONDS
-        while not is_enough():
-            assert SystemClock().now() < deadline, "it did not happen"
+    def serve(self, is_done: Callable[[], bool]) -> None:
+        """Answer requests until `is_done` returns true."""
+        deadline = SystemClock().now() + TIMEOUT_SECONDS
+        while not is_done():
+            assert SystemClock().now() < deadline, "timed out"
             for arrival in self.broker.poll(0.05):
                 self.answer(arrival)
 
     def answer(self, arrival: Arrival) -> None:
         message, self.peer = unpack(arrival.header), arrival.connection
-        self.heard.append(message)
+        self.received.append(message)
         match message:
             case Hello():
                 limits = Limits(heartbeat_seconds=0.01)
                 fields = {"new_session": "cc" * 8, "protocol": (1, 0), "broker_incarnation": "bb" * 8, "seq": 0}
                 fields |= {"limits": limits, "run_record": self.record}
-                self.say(message, Welcome.model_validate(fields))
+                self.reply(message, Welcome.model_validate(fields))
             case Progress():
-                self.say(message, Alive())
+                self.reply(message, Alive())
             case AskVersion():
-                self.say(message, self.version_reply())
+                self.reply(message, self.version_reply())
             case Fetch():
                 chunk = Chunk(transfer=message.transfer, offset=0)
                 self.broker.send(Channel.BULK, self.peer, pack(chunk), self.blobs[message.digest])
@@ -174,108 +174,108 @@ class World:
         head = VersionInfo(fragment=0, version=1, parameters_digest=digest)
         return VersionReply(head=head, updates=(blob,), row=Row(id=ID, state="merged", settled_in=1))
 
-    def say(self, question: Message, reply: Message) -> None:
-        answered = reply.model_copy(update={"request": question.request})
+    def reply(self, request: Message, reply: Message) -> None:
+        answered = reply.model_copy(update={"request": request.request})
         self.broker.send(Channel.CONTROL, self.peer, pack(answered))
 
-    def beats(self) -> None:
-        """Waits for some heartbeats from now on."""
+    def await_heartbeats(self) -> None:
+        """Wait for several more heartbeats."""
         before = self.count_of(Progress)
-        self.serve(lambda: self.count_of(Progress) >= before + BEATS)
+        self.serve(lambda: self.count_of(Progress) >= before + NUM_HEARTBEATS)
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    made = World()
+def harness() -> Iterator[Harness]:
+    made = Harness()
     yield made
     made.work.release()
     made.comm_thread.stop()
 
 
-def test_a_heartbeat_does_not_wait_for_an_account_to_be_encoded(world: World) -> None:
-    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
-    world.serve(lambda: world.work.num_given == 1)
-    world.beats()
-    assert world.count_of(Offer) == 0
-    world.work.release()
-    world.serve(lambda: world.count_of(Offer) == 1)
-    assert world.comm_thread.mailbox.take() == [PayloadEncoded(take.id)]
+def test_heartbeats_continue_during_encoding(harness: Harness) -> None:
+    instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.serve(lambda: harness.work.num_submitted == 1)
+    harness.await_heartbeats()
+    assert harness.count_of(Offer) == 0
+    harness.work.release()
+    harness.serve(lambda: harness.count_of(Offer) == 1)
+    assert harness.comm_thread.mailbox.take() == [PayloadEncoded(instruction.id)]
 
 
-def test_a_heartbeat_does_not_wait_for_a_version_to_be_built_nor_for_the_own_payload_in_it(world: World) -> None:
-    world.comm_thread.submit(FetchVersion(0))
+def test_heartbeats_continue_while_a_version_is_built_and_subtracted(harness: Harness) -> None:
+    harness.comm_thread.submit(FetchVersion(0))
     arrivals: list[Any] = []
 
     def has_arrived() -> bool:
-        arrivals.extend(world.comm_thread.mailbox.take())
+        arrivals.extend(harness.comm_thread.mailbox.take())
         return bool(arrivals)
 
     for number in range(3):  # the update is decoded and added, the sum is checked, the own payload is subtracted
-        world.serve(lambda number=number: world.work.num_given == number + 1)
-        world.beats()
+        harness.serve(lambda number=number: harness.work.num_submitted == number + 1)
+        harness.await_heartbeats()
         assert not has_arrived()
-        world.work.do_one()
-    world.serve(has_arrived)
+        harness.work.run_one()
+    harness.serve(has_arrived)
     assert arrivals == [VersionArrived(0, 1, Row(id=ID, state="merged", settled_in=1))]
-    account = world.accounts.snapshots()[0]
-    merged = decode(world.payload, num_values=world.count)
-    assert torch.equal(account.contribution(torch.zeros(world.count)), -merged)
+    delta = harness.deltas.snapshots()[0]
+    merged = decode(harness.payload, num_values=harness.count)
+    assert torch.equal(delta.contribution(torch.zeros(harness.count)), -merged)
 
 
-def test_news_that_come_during_heavy_work_are_taken_afterwards_in_their_order(world: World) -> None:
-    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
-    world.serve(lambda: world.work.num_given == 1)
+def test_notifications_during_encoding_are_handled_afterwards_in_order(harness: Harness) -> None:
+    instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.serve(lambda: harness.work.num_submitted == 1)
     for seq in range(1, 4):
         hint = Hint(broker_incarnation="bb" * 8, seq=seq, kind="contribution", version=seq, learner="eu-0")
-        world.broker.publish(pack(hint))
-    world.beats()
-    assert world.comm_thread.mailbox.take() == []
-    world.work.release()
-    cued: list[Any] = []
+        harness.broker.publish(pack(hint))
+    harness.await_heartbeats()
+    assert harness.comm_thread.mailbox.take() == []
+    harness.work.release()
+    requests: list[Any] = []
 
-    def is_cued() -> bool:
-        cued.extend(event for event in world.comm_thread.mailbox.take() if not isinstance(event, PayloadEncoded))
-        return bool(cued) and cued[-1].version == 3
+    def has_last_request() -> bool:
+        requests.extend(event for event in harness.comm_thread.mailbox.take() if not isinstance(event, PayloadEncoded))
+        return bool(requests) and requests[-1].version == 3
 
-    world.serve(is_cued)
+    harness.serve(has_last_request)
 
 
-def test_a_heartbeat_does_not_wait_for_bulk_traffic(world: World) -> None:
+def test_heartbeats_continue_during_bulk_traffic(harness: Harness) -> None:
     stray = pack(Chunk(transfer=999, offset=0))
-    before = world.count_of(Progress)
+    before = harness.count_of(Progress)
 
     def flood() -> bool:
         for _ in range(64):
-            world.broker.send(Channel.BULK, world.peer, stray, b"x" * 4096)
-        return world.count_of(Progress) >= before + BEATS
+            harness.broker.send(Channel.BULK, harness.peer, stray, b"x" * 4096)
+        return harness.count_of(Progress) >= before + NUM_HEARTBEATS
 
-    world.serve(flood)
+    harness.serve(flood)
 
 
-def test_a_heartbeat_does_not_wait_for_an_inner_step(world: World) -> None:
-    before, total = world.count_of(Progress), 0
-    while world.count_of(Progress) < before + BEATS:  # the training thread computes and never comes to a boundary
+def test_heartbeats_continue_during_an_inner_step(harness: Harness) -> None:
+    before, total = harness.count_of(Progress), 0
+    while (
+        harness.count_of(Progress) < before + NUM_HEARTBEATS
+    ):  # the training thread computes and never comes to a boundary
         total += sum(number * number for number in range(2000))
-        for arrival in world.broker.poll(0.0):
-            world.answer(arrival)
+        for arrival in harness.broker.poll(0.0):
+            harness.answer(arrival)
     assert total
 
 
-def test_a_courier_that_is_cut_off_by_the_end_of_its_process_says_nothing(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_thread_exits_silently_at_interpreter_shutdown(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     died: list[Any] = []
 
     def refuse(*_: Any) -> None:
-        world.comm_thread._is_stopping = True
+        harness.comm_thread._is_stopping = True
         raise RuntimeError("cannot schedule new futures after shutdown")
 
     monkeypatch.setattr(threading, "excepthook", died.append)
-    monkeypatch.setattr(world.work, "submit", refuse)
-    take = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
-    world.comm_thread.submit(Encode(take, PendingDelta(torch.zeros(world.count)), torch.ones(world.count)))
-    world.comm_thread._thread.join(PATIENCE_SECONDS)
-    assert not world.comm_thread._thread.is_alive()
-    assert (died, world.comm_thread.mailbox.failure) == ([], None)
+    monkeypatch.setattr(harness.work, "submit", refuse)
+    instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
+    harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
+    harness.comm_thread._thread.join(TIMEOUT_SECONDS)
+    assert not harness.comm_thread._thread.is_alive()
+    assert (died, harness.comm_thread.mailbox.failure) == ([], None)

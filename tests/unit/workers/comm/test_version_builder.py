@@ -20,7 +20,7 @@ COUNT = 300
 
 
 class FakeConnection:
-    """Remembers what was asked and fetched."""
+    """Records requests and fetches."""
 
     def __init__(self) -> None:
         self.asked: list[AskVersion] = []
@@ -55,7 +55,7 @@ class History:
         return VersionInfo.model_validate(fields)
 
     def reply(self, version: int, base: int | None, snapshot: int | None = None, **changes: Any) -> VersionReply:
-        """The way from `base` to `version`; without one from the checkpoint `snapshot`, which may be the same."""
+        """Return the update chain to `version` from `base`, or without a base from the version `snapshot`."""
         begin = None if base is not None else self.info(version if snapshot is None else snapshot)
         first = base if begin is None else begin.version
         assert first is not None
@@ -83,7 +83,7 @@ def deliver(builder: VersionBuilder, payload: bytes) -> list[BuiltVersion]:
     return builder.handle(Fetched(blob_of(payload), bytearray(payload)))
 
 
-def test_the_first_version_comes_whole_and_later_ones_by_updates_bit_by_bit() -> None:
+def test_first_version_is_a_snapshot_and_later_ones_are_exact_updates() -> None:
     history = History()
     builder, connection, _ = make()
     assert builder.version(0) == -1
@@ -102,7 +102,7 @@ def test_the_first_version_comes_whole_and_later_ones_by_updates_bit_by_bit() ->
     assert torch.equal(again.held.values, history.values[4])
 
 
-def test_a_model_that_was_made_with_the_runs_first_values_does_not_fetch_them() -> None:
+def test_matching_initial_weights_are_not_fetched() -> None:
     history = History()
     builder, connection, _ = make(own=lambda _: history.values[0].clone())
     builder.want(0)
@@ -111,7 +111,7 @@ def test_a_model_that_was_made_with_the_runs_first_values_does_not_fetch_them() 
     assert torch.equal(built.held.values, history.values[0])
 
 
-def test_who_comes_late_with_the_runs_first_values_fetches_the_updates_alone() -> None:
+def test_late_joiner_with_matching_initial_weights_fetches_only_updates() -> None:
     history = History()
     builder, connection, _ = make(own=lambda _: history.values[0].clone())
     builder.want(0)
@@ -123,7 +123,7 @@ def test_who_comes_late_with_the_runs_first_values_fetches_the_updates_alone() -
 
 
 @pytest.mark.parametrize("snapshot", [0, 1])
-def test_a_model_that_was_made_with_other_values_takes_the_runs(snapshot: int) -> None:
+def test_different_initial_weights_are_replaced(snapshot: int) -> None:
     history = History()
     builder, connection, _ = make(own=lambda _: history.values[0] + 1)
     builder.want(0)
@@ -132,7 +132,7 @@ def test_a_model_that_was_made_with_other_values_takes_the_runs(snapshot: int) -
     assert torch.equal(built.held.values, history.values[snapshot])
 
 
-def test_values_that_were_handed_out_are_never_changed() -> None:
+def test_cached_values_are_not_modified() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     before = history.values[0].clone()
@@ -144,7 +144,7 @@ def test_values_that_were_handed_out_are_never_changed() -> None:
     assert torch.equal(history.values[0], before)
 
 
-def test_a_wish_during_a_build_is_granted_afterwards_once() -> None:
+def test_requests_during_a_build_cause_one_more_fetch() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     for _ in range(3):
@@ -156,7 +156,7 @@ def test_a_wish_during_a_build_is_granted_afterwards_once() -> None:
     assert [ask.base_version for ask in connection.asked] == [0, 1]
 
 
-def test_nothing_is_fetched_that_is_larger_than_the_fragment_can_be() -> None:
+def test_fetch_size_is_bounded_by_the_fragment_size() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
@@ -165,7 +165,7 @@ def test_nothing_is_fetched_that_is_larger_than_the_fragment_can_be() -> None:
 
 
 @pytest.mark.parametrize("fault", ["gone", "damaged", "another value"])
-def test_what_cannot_be_built_by_updates_is_fetched_whole_the_next_time(fault: str) -> None:
+def test_failed_update_chain_falls_back_to_a_snapshot(fault: str) -> None:
     history = History()
     builder, connection, log = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
@@ -185,7 +185,7 @@ def test_what_cannot_be_built_by_updates_is_fetched_whole_the_next_time(fault: s
     assert torch.equal(built.held.values, history.values[2])
 
 
-def test_a_checkpoint_is_brought_forward_by_the_updates_after_it_bit_by_bit() -> None:
+def test_older_snapshot_advances_by_updates_bit_for_bit() -> None:
     history = History()
     builder, connection, _ = make()
     builder.want(0)
@@ -213,7 +213,7 @@ def test_a_catch_up_reports_the_size_of_one_update_and_of_all_downloads():
     assert built.chain_bytes == sum(map(len, payloads))
 
 
-def test_a_checkpoint_that_is_not_what_was_committed_is_left_at_once() -> None:
+def test_snapshot_with_a_wrong_digest_is_abandoned_at_once() -> None:
     history = History()
     builder, connection, log = make()
     builder.want(0)
@@ -225,7 +225,7 @@ def test_a_checkpoint_that_is_not_what_was_committed_is_left_at_once() -> None:
     assert "version 1: the values do not match" in log.records[-1][2]["text"]
 
 
-def test_the_two_ways_to_the_head_are_tried_in_turn() -> None:
+def test_updates_and_snapshot_alternate_after_failures() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     for base, payload in ((0, history.updates[1]), (None, encode("fp32", history.values[1]))) * 2:
@@ -255,7 +255,7 @@ def test_an_update_that_comes_twice_in_one_chain_is_added_twice() -> None:
     assert torch.equal(built[0].held.values, values)
 
 
-def test_a_reply_that_is_no_way_to_the_head_is_not_followed() -> None:
+def test_incomplete_update_chain_is_not_fetched() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(0, history.values[0])})
     builder.want(0)
@@ -265,7 +265,7 @@ def test_a_reply_that_is_no_way_to_the_head_is_not_followed() -> None:
     assert connection.asked[-1].base_version is None
 
 
-def test_a_head_that_went_back_is_ignored() -> None:
+def test_older_head_is_ignored() -> None:
     history = History()
     builder, connection, _ = make({0: CachedVersion(3, history.values[3])})
     builder.want(0)
@@ -273,7 +273,7 @@ def test_a_head_that_went_back_is_ignored() -> None:
     assert builder.version(0) == 3
 
 
-def test_an_error_ends_the_question_and_the_next_one_can_be_asked() -> None:
+def test_error_reply_allows_a_new_request() -> None:
     builder, connection, _ = make()
     builder.want(0)
     assert answer(builder, connection, Error(code="not-found", text="no such fragment")) == []
@@ -290,7 +290,7 @@ def test_one_blob_may_serve_two_fragments() -> None:
     assert [built.fragment for built in deliver(builder, histories[0].updates[1])] == [0, 1]
 
 
-def test_news_about_other_things_is_ignored() -> None:
+def test_unrelated_events_are_ignored() -> None:
     builder, _, _ = make()
     assert builder.handle(Fetched(blob_of(b"x"), bytearray(b"x"))) == []
     assert builder.handle(FetchFailed(blob_of(b"x"), "gone")) == []
@@ -308,7 +308,9 @@ def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkey
     assert connection.fetched[2:] == [blob_of(histories[2].updates[1])]
 
 
-def test_a_fragment_over_the_limit_is_fetched_alone_and_a_failure_makes_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fragment_over_the_limit_is_fetched_alone_and_its_failure_starts_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(2)]
     monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 1)
     builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(2)}, count=2)
@@ -320,7 +322,7 @@ def test_a_fragment_over_the_limit_is_fetched_alone_and_a_failure_makes_way(monk
     assert connection.fetched[1:] == [blob_of(histories[1].updates[1])]
 
 
-def test_whoever_joins_has_a_version_after_one_way_however_fast_the_head_moves_on() -> None:
+def test_build_completes_while_the_head_keeps_advancing() -> None:
     history = History()
     builder, connection, _ = make()
     builder.want(0)

@@ -1,4 +1,4 @@
-"""When the processes of torchrun are one worker."""
+"""Finding a worker's ranks from the variables of torchrun."""
 
 import pytest
 

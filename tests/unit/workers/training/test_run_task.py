@@ -9,7 +9,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.training.run_task import make_task
 
 
-def test_a_worker_is_told_that_only_the_loop_can_join_its_run() -> None:
+def test_worker_cannot_join_the_run_of_a_custom_loop() -> None:
     record = RunRecord(
         run="wave",
         seed=7,
