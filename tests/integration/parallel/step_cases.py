@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from isles.proto.errors import ConfigError, FencedError
+from isles.proto.errors import ConfigError, FencedError, UsageError
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
@@ -89,13 +89,19 @@ def compare_unequal_splits(task, ranks, device):
     assert found[1:] == [pytest.approx(found[0], rel=1e-4)] * 3
 
 
+class ReplacedError(FencedError):
+    """An error class that isles does not know."""
+
+
 def check_decisions(ranks, device):
     def fenced():
-        raise FencedError("replaced")
+        raise ReplacedError("replaced in \udcff")  # as a file name that is not UTF-8 is decoded
 
     assert ranks.leader_time(7.0 + ranks.rank) == 7.0
-    with pytest.raises(FencedError, match="replaced"):
+    with pytest.raises(FencedError, match="replaced in \udcff"):
         ranks.on_leader(fenced)
+    with pytest.raises(UsageError, match="different methods"):
+        ranks.gather(1.0) if ranks.rank else ranks.leader_time(1.0)
     if ranks.rank:
         with pytest.raises(ConfigError, match="batch_size = 8, but rank 0 has 4"):
             ranks.check_equal({"batch_size": 8})

@@ -143,6 +143,16 @@ def test_unnamed_learners_resume_their_own_checkpoints(make: Make, tmp_path: Pat
         assert [(one.name, one.tokens) for one in (third, fourth)] == [(first.name, 3), (second.name, 5)]
 
 
+def test_the_token_count_can_be_set_before_and_after_start(make: Make) -> None:
+    learner = make()
+    learner.tokens = 40
+    with learner:
+        learner.step(tokens=2)
+        assert learner.tokens == 42
+        learner.tokens += 1
+        assert learner.state_dict()["tokens"] == 43
+
+
 def test_a_failed_start_releases_the_id(env: SetEnv, make: Make, tmp_path: Path) -> None:
     env(WORKER__ID="eu-0", WORKER__CHECKPOINT_DIR=tmp_path)
     with pytest.raises(UnreachableError):
