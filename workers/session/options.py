@@ -12,7 +12,7 @@ from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from isles.proto.client.route import Route
-from isles.proto.config.loader import DEFAULT_RUN
+from isles.proto.config.settings import DEFAULT_RUN
 from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.messages import Hello

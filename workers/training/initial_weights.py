@@ -16,7 +16,8 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from isles.proto.client.connection import Connection
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ManifestMismatchError, RefusedError, UsageError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Message, Stored

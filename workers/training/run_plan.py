@@ -6,7 +6,8 @@ import math
 from typing import Final
 
 from isles.proto.automatic import ROUNDS_MIN
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.settings import WorkerSettings

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import RunRecord, Scalar
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task

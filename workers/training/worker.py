@@ -14,7 +14,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
