@@ -130,10 +130,14 @@ class BrokerLostError(UnreachableError, SystemExit):
 
 def unanswered(address: object, timeout_seconds: float) -> UnreachableError:
     """Build the error for a broker at `address` that did not respond within `timeout_seconds`."""
-    return UnreachableError(
-        f"No broker answered at {address} within {timeout_seconds:g} s. Check that it is running and that its three "
-        f"ports are reachable, or run `isles doctor --broker {address}`."
-    )
+    from isles.proto.transport.hop_failures import HOP_FAILURES
+
+    failure = f"No broker answered at {address} within {timeout_seconds:g} s."
+    doctor = f"isles doctor --broker {address}"
+    if cause := HOP_FAILURES.explain(str(address)):
+        return UnreachableError(f"{failure} {cause} `{doctor}` checks each hop.")
+    ports = "WebSocket port is" if str(address).lower().startswith(("ws://", "wss://")) else "three ports are"
+    return UnreachableError(f"{failure} Check that it is running and that its {ports} reachable, or run `{doctor}`.")
 
 
 class OutOfMemoryError(IslesError):

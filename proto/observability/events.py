@@ -19,11 +19,13 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "message.refused": ("code", "text"),
     "broker.joined": ("address", "run"),
     "broker.lost": ("address", "silent_seconds"),
+    "websocket.failed": ("address", "hop", "text"),
     "way.changed": ("address", "silent_seconds"),
     "messages.dropped": ("unsent", "unread", "hints"),
     "blob.unavailable": ("digest", "text"),
     # broker
     "broker.started": ("address", "store", "incarnation"),
+    "websocket.started": ("address",),
     "client.joined": ("role", "id", "incarnation", "region"),
     "client.refused": ("role", "id", "code", "text"),
     "client.left": ("role", "id"),
