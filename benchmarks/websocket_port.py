@@ -24,7 +24,7 @@ from typing import Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
-from benchmarks.broker import BRIEF_FACTOR, BRIEF_MIB, MIB, Learner, Outer, Served, manifest_of, payload_of
+from benchmarks.broker import BRIEF_FACTOR, BRIEF_MIB, MIB, Learner, Outer, RunningBroker, manifest_of, payload_of
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import speed_ratio
 from benchmarks.scale.processes import read_cost, wait_for_address
@@ -37,7 +37,7 @@ STOP_SECONDS: Final = 20.0
 
 
 @contextmanager
-def broker(folder: Path, websocket_port: int) -> Iterator[Served]:
+def broker(folder: Path, websocket_port: int) -> Iterator[RunningBroker]:
     """Run a broker with keys and an empty store."""
     folder.mkdir()
     keys = KeyFolder(folder / "keys")
@@ -48,7 +48,7 @@ def broker(folder: Path, websocket_port: int) -> Iterator[Served]:
         ChildProcess(["broker", *flags], output=folder / "broker.err", environment=child_environment(2))
     ) as child:
         try:
-            yield Served(wait_for_address(folder, child), keys, child.pid, folder / "store" / BLOBS_NAME)
+            yield RunningBroker(wait_for_address(folder, child), keys, child.pid, folder / "store" / BLOBS_NAME)
         finally:
             child.terminate()
             child.wait(STOP_SECONDS)
@@ -57,9 +57,9 @@ def broker(folder: Path, websocket_port: int) -> Iterator[Served]:
 class Uploader:
     """A learner that adds up the CPU time of its uploads."""
 
-    def __init__(self, served: Served, name: str, size: int, num_uploads: int) -> None:
-        self.learner = Learner(served, name, manifest_of(size, num_uploads), payload_of(size, 1))
-        self._pid = served.pid
+    def __init__(self, running: RunningBroker, name: str, size: int, num_uploads: int) -> None:
+        self.learner = Learner(running, name, manifest_of(size, num_uploads), payload_of(size, 1))
+        self._pid = running.pid
         self._gigabytes = size * num_uploads / 1e9
         self._client_seconds = self._broker_seconds = 0.0
 
@@ -85,15 +85,15 @@ def compare(folder: Path, mebibytes: int, num_pairs: int) -> float:
         port = probe.getsockname()[1]
     os.environ["no_proxy"] = "127.0.0.1"
     size = mebibytes * MIB
-    with broker(folder, port) as served, ExitStack() as stack:
-        direct = stack.enter_context(closing(Uploader(served, "direct", size, num_pairs + 1)))
+    with broker(folder, port) as running, ExitStack() as stack:
+        direct = stack.enter_context(closing(Uploader(running, "direct", size, num_pairs + 1)))
         direct.learner.start_run()
-        behind_port = replace(served, address=f"ws://127.0.0.1:{port}")
+        behind_port = replace(running, address=f"ws://127.0.0.1:{port}")
         tunnelled = stack.enter_context(closing(Uploader(behind_port, "websocket", size, num_pairs + 1)))
         spare = stack.enter_context(
-            closing(Learner(served, "spare", manifest_of(size, num_pairs + 1), payload_of(MIB, 2)))
+            closing(Learner(running, "spare", manifest_of(size, num_pairs + 1), payload_of(MIB, 2)))
         )
-        outer = stack.enter_context(closing(Outer(served)))
+        outer = stack.enter_context(closing(Outer(running)))
 
         def make_room() -> None:
             for one in (direct, tunnelled):
