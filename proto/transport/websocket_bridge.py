@@ -15,14 +15,12 @@ import time
 from contextlib import ExitStack
 from typing import Final
 
-from websockets.asyncio.client import ClientConnection
-
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Channel
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.proto.transport.websocket_dial import DialError, open_websocket
+from isles.proto.transport.websocket_dial import ClientEnd, DialError, open_websocket
 from isles.proto.transport.websocket_options import WebSocketOptions
-from isles.proto.transport.websocket_tunnel import OPEN_SECONDS, LoopThread, Tunnel, shut_down
+from isles.proto.transport.websocket_tunnel import OPEN_SECONDS, LoopThread, shut_down
 
 HAS_ABSTRACT_SOCKETS: Final = sys.platform == "linux"
 """Abstract Unix sockets leave no file after a crash, and no cleaner of temporary folders can remove them."""
@@ -93,9 +91,9 @@ class WebSocketBridge:
 
     async def _carry(self, channel: Channel, local: socket.socket) -> None:
         if _is_own_user(local) and (remote := await self._open(channel)) is not None:
-            await Tunnel(local, remote).run()
+            await remote.carry(local)
 
-    async def _open(self, channel: Channel) -> ClientConnection | None:
+    async def _open(self, channel: Channel) -> ClientEnd | None:
         address, deadline = str(self._options.address), time.monotonic() + HOLD_SECONDS
         while time.monotonic() < deadline:
             try:

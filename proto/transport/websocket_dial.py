@@ -15,7 +15,7 @@ from websockets.exceptions import InvalidProxyStatus, InvalidStatus, ProxyError,
 from isles.proto.messages import Channel
 from isles.proto.transport.hop_failures import Hop, HopFailure
 from isles.proto.transport.websocket_options import CA_VARIABLE, WebSocketOptions
-from isles.proto.transport.websocket_tunnel import SUBPROTOCOL, abort, connection_options
+from isles.proto.transport.websocket_tunnel import SUBPROTOCOL, TunnelEnd, abort, connection_options
 
 NEXT_ADDRESS_SECONDS: Final = 0.25
 """Delay before also trying a name's next IP address, as RFC 8305 recommends."""
@@ -39,19 +39,23 @@ class DialError(Exception):
         self.failure = failure
 
 
+class ClientEnd(TunnelEnd, ClientConnection):
+    """The client's end of one tunnel."""
+
+
 class _Connect(connect):
     def process_redirect(self, exc: Exception) -> Exception:
         """Follow no redirect. The proxy and the trusted certificates were chosen for the given address."""
         return exc
 
 
-async def open_websocket(options: WebSocketOptions, channel: Channel, timeout_seconds: float) -> ClientConnection:
+async def open_websocket(options: WebSocketOptions, channel: Channel, timeout_seconds: float) -> ClientEnd:
     """Open the WebSocket of one channel. Raises DialError."""
     address, proxy = options.address, options.proxy
-    made: list[ClientConnection] = []
+    made: list[ClientEnd] = []
 
     def create_connection(*arguments: Any, **keywords: Any) -> ClientConnection:
-        made.append(ClientConnection(*arguments, **keywords))
+        made.append(ClientEnd(*arguments, **keywords))
         return made[0]
 
     keywords = connection_options() | {"create_connection": create_connection}
@@ -80,7 +84,7 @@ async def open_websocket(options: WebSocketOptions, channel: Channel, timeout_se
     if remote.subprotocol != SUBPROTOCOL:
         abort(remote.transport)
         raise DialError(HopFailure("websocket", f"{address} is a WebSocket server, but not a broker", _PATH))
-    return remote
+    return made[0]
 
 
 def _unreached(options: WebSocketOptions, error: Exception) -> HopFailure:

@@ -30,7 +30,7 @@ from isles.proto.transport.websocket_tunnel import (
     MESSAGE_BYTES_MAX,
     OPEN_SECONDS,
     LoopThread,
-    Tunnel,
+    TunnelEnd,
     abort,
     connection_options,
     shut_down,
@@ -43,37 +43,34 @@ DESCRIPTORS_PER_CONNECTION: Final = 4
 UNAUTHENTICATED_BYTES_MAX: Final = 32 << 10
 """Maximum bytes accepted before the broker has accepted a key: the HTTP request and the CurveZMQ handshake."""
 HELD_BYTES_MAX: Final = 8 * MESSAGE_BYTES_MAX
-"""Maximum bytes buffered for one connection. Back-pressure keeps a tunnel below it; only a flood of pings or of empty
-fragments gets there.
-"""
+"""Maximum bytes buffered for one connection. With back-pressure, only a flood of pings gets there."""
 SWEEP_SECONDS: Final = 0.25
 """Interval between checks of the total of buffered bytes."""
 BACKLOG: Final = 512
 """Connections that the kernel queues until they are accepted."""
 
 
-class _Connection(ServerConnection):
+class _Connection(TunnelEnd, ServerConnection):
     """A connection that reports to its port from the first byte on, before the library has parsed a request."""
 
     def __init__(self, port: WebSocketPort, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self._port = port
-        self.tunnel: Tunnel | None = None
         self._unread_bytes = 0
-        """Bytes received in total before authentication, and afterwards since the tunnel last took a message."""
-        self._num_received = 0
+        """Bytes received in total before authentication, and afterwards since the last data frame."""
+        self._num_seen = 0
 
     @property
     def is_authenticated(self) -> bool:
         """Whether the broker has sent more than it ever sends to a client whose key it has not accepted."""
-        return self.tunnel is not None and self.tunnel.sent_bytes > GREETED_BYTES_MAX
+        return self.sent_bytes > GREETED_BYTES_MAX
 
     @property
     def held_bytes(self) -> int:
         """An estimate of the bytes buffered in both directions."""
-        if self.tunnel is not None and self.is_authenticated and self.tunnel.num_received != self._num_received:
-            self._num_received, self._unread_bytes = self.tunnel.num_received, 0
-        return self._unread_bytes + self.transport.get_write_buffer_size()
+        if self.is_authenticated and self.num_received != self._num_seen:
+            self._num_seen, self._unread_bytes = self.num_received, 0
+        return self._unread_bytes + self.buffered_bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -211,8 +208,7 @@ class WebSocketPort:
             with suppress(OSError):  # the broker is reopening the port, and the client will try again
                 connecting = asyncio.get_running_loop().sock_connect(local, (self._peer[0], port, *self._peer[2:]))
                 await asyncio.wait_for(connecting, OPEN_SECONDS)
-                connection.tunnel = Tunnel(local, connection)
-                await connection.tunnel.run()
+                await connection.carry(local)
         finally:
             shut_down(local)
 

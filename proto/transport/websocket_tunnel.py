@@ -2,8 +2,8 @@
 
     libzmq  <->  local socket  <->  WebSocket  <->  local socket  <->  libzmq
 
-The tunnel does not parse the bytes, so CurveZMQ, heartbeats and reconnection work from end to end. Each direction reads
-its next piece only after the last one was written, which passes back-pressure on. ZeroMQ's heartbeats cross every
+The tunnel does not parse the bytes, so CurveZMQ, heartbeats and reconnection work from end to end. Neither side is read
+while writes to the other are waiting, which passes back-pressure on. ZeroMQ's heartbeats cross every
 tunnel in both directions, so WebSocket pings are not needed to keep a proxy from closing it.
 """
 
@@ -16,10 +16,11 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from websockets.asyncio.connection import Connection
-from websockets.exceptions import ConnectionClosed
+from websockets.frames import DATA_OPCODES, Frame
+from websockets.protocol import Event, State
 from websockets.typing import Subprotocol
 
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
@@ -28,8 +29,6 @@ SUBPROTOCOL: Final = Subprotocol("isles.zmtp.1")
 """Names the content of the messages: binary pieces of a ZMTP stream."""
 MESSAGE_BYTES_MAX: Final = 256 << 10
 """Maximum size of a WebSocket message. Pieces of this size stay in the CPU's cache while they are copied."""
-QUEUED_MAX: Final = 2
-"""Received frames above which a WebSocket is no longer read."""
 OPEN_SECONDS: Final = 10.0
 """Timeout for opening a WebSocket, including the proxy and TLS."""
 CLOSE_SECONDS: Final = 1.0
@@ -50,57 +49,108 @@ def connection_options() -> dict[str, Any]:
         "ping_interval": None,
         "close_timeout": CLOSE_SECONDS,
         "max_size": MESSAGE_BYTES_MAX,
-        "max_queue": QUEUED_MAX,
         "logger": logger,
     }
 
 
-class Tunnel:
-    """Copies bytes between a non-blocking socket and a WebSocket."""
+class TunnelEnd(Connection):
+    """A WebSocket that copies bytes to and from a local socket. Mix it into the library's client or server class.
 
-    def __init__(self, local: socket.socket, remote: Connection) -> None:
-        self._local = local
-        self._remote = remote
-        self._loop = asyncio.get_running_loop()
-        self.num_received = 0
-        """Messages taken from the WebSocket."""
-        self.sent_bytes = 0
+    It works in the event loop's callbacks, because the coroutines `send` and `recv` cost more than the copies do.
+    """
 
-    async def run(self) -> None:
-        """Copy until either side closes, and then close the WebSocket. The caller closes the socket."""
-        tasks = [asyncio.create_task(work) for work in (self._send(), self._receive(), self._await_silence())]
+    _local: asyncio.Transport | None = None
+    _early = b""
+    """Bytes that arrived before `carry` was called."""
+    num_received = 0
+    """Data frames passed on to the local socket."""
+    sent_bytes = 0
+
+    async def carry(self, local: socket.socket) -> None:
+        """Copy until either side closes or the peer falls silent. Then close both."""
+        end = _LocalEnd(self)
         try:
-            try:
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
+            await self.loop.create_connection(lambda: end, sock=local)
+            seen = -1
+            while seen != self.num_received and not end.closed.done() and self.state is State.OPEN:
+                seen = self.num_received
+                closings = (end.closed, self.connection_lost_waiter)
+                await asyncio.wait(closings, timeout=SILENT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_SECONDS):
-                    await self._remote.close()
+                    await self.close()
         finally:
-            abort(self._remote.transport)
+            for transport in filter(None, (self._local, self.transport)):
+                abort(transport)
 
-    async def _send(self) -> None:
-        with suppress(OSError, ConnectionClosed):
-            while piece := await self._loop.sock_recv(self._local, MESSAGE_BYTES_MAX):
-                self.sent_bytes += len(piece)
-                await self._remote.send(piece)
-                await asyncio.sleep(0)  # neither call yields on a fast link, and bulk must not starve control
+    @property
+    def buffered_bytes(self) -> int:
+        """Bytes that wait to be written, in both directions."""
+        return sum(one.get_write_buffer_size() for one in (self._local, self.transport) if one is not None)
 
-    async def _receive(self) -> None:
-        with suppress(OSError, ConnectionClosed):
-            while True:
-                piece = await self._remote.recv(decode=False)
-                self.num_received += 1
-                await self._loop.sock_sendall(self._local, piece)
+    def attach(self, local: asyncio.Transport) -> None:
+        self._local = local
+        local.write(self._early)
 
-    async def _await_silence(self) -> None:
-        seen = -1
-        while seen != self.num_received:
-            seen = self.num_received
-            await asyncio.sleep(SILENT_SECONDS)
+    def forward(self, piece: memoryview) -> None:
+        """Send bytes of the local socket as one message."""
+        if self.state is State.OPEN and not self.transport.is_closing():
+            self.sent_bytes += len(piece)
+            self.protocol.send_binary(piece)
+            self.send_data()
+
+    def process_event(self, event: Event) -> None:
+        if not isinstance(event, Frame) or event.opcode not in DATA_OPCODES:
+            super().process_event(event)
+        elif self._local is None:
+            self._early += event.data
+        elif not self._local.is_closing():
+            self.num_received += 1
+            self._local.write(event.data)
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if self._local is not None:
+            self._local.pause_reading()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._local is not None:
+            self._local.resume_reading()
+
+
+class _LocalEnd(asyncio.BufferedProtocol):
+    """The socket to libzmq."""
+
+    _thread = threading.local()
+    """Holds one read buffer for all tunnels of a thread. Each piece is copied out before the next read."""
+
+    def __init__(self, remote: TunnelEnd) -> None:
+        self._remote = remote
+        self.closed: asyncio.Future[None] = remote.loop.create_future()
+        if not hasattr(self._thread, "buffer"):
+            self._thread.buffer = memoryview(bytearray(MESSAGE_BYTES_MAX))
+        self._buffer: memoryview = self._thread.buffer
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._remote.attach(cast("asyncio.Transport", transport))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._remote.forward(self._buffer[:nbytes])
+
+    def pause_writing(self) -> None:
+        if not self._remote.transport.is_closing():
+            self._remote.transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        if not self._remote.transport.is_closing():
+            self._remote.transport.resume_reading()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed.set_result(None)
 
 
 def abort(transport: asyncio.Transport) -> None:

@@ -312,11 +312,11 @@ def test_an_oversized_message_closes_its_connection(served, monkeypatch):
         assert receive_to_end(raw).rcvd.code == 1009
 
 
-def test_endless_empty_fragments_close_their_connection(served, monkeypatch):
+def test_a_flood_of_pings_closes_its_connection(served, monkeypatch):
     monkeypatch.setattr(websocket_port._Connection, "is_authenticated", True)
     monkeypatch.setattr(websocket_port, "HELD_BYTES_MAX", 6000)
     with open_raw(served.address) as raw:
-        raw.socket.sendall(b"\x02\x80" + bytes(4) + (b"\x00\x80" + bytes(4)) * 1001)
+        raw.socket.sendall((b"\x89\x80" + bytes(4)) * 1001)
         receive_to_end(raw)
     assert served.port.take_cuts() == {"overfull": 1}
 
