@@ -91,8 +91,8 @@ Use `--set` for the settings of a custom task. Common flags and those of a comma
 The `sync` settings, seed and budget are part of the run record. The first worker writes it and the others adopt it.
 A process with a conflicting value is refused.
 
-For background, see [Algorithm](../concepts/algorithm.md), [Compression](../concepts/compression.md),
-[Security](../concepts/security.md), [Relays](../concepts/relays.md) and the [Glossary](../glossary.md).
+For background, see [Algorithm](../concepts/algorithm.md), [Compression](../concepts/algorithm.md#compression),
+[Security](../concepts/security.md), [Relays](../concepts/architecture.md#relays) and the [Glossary](../glossary.md).
 """
 
 OLD_SETTINGS_TEXT: Final = """\
@@ -280,7 +280,7 @@ def messages_page() -> str:
 EVENTS_TEXT: Final = """
 Processes log one JSON object per line, or coloured text on a terminal. Each line has `event`, `timestamp`, `level`,
 `process`, `id` and the fields listed below. Event names are stable, so scripts and alerts can rely on them. See
-[Operations](../guides/operations.md) for monitoring and [Fault tolerance](../concepts/fault-tolerance.md) for recovery.
+[Operations](../guides/operations.md) for monitoring and [Fault tolerance](../concepts/architecture.md#fault-tolerance) for recovery.
 """
 
 

@@ -20,8 +20,8 @@ from isles.ops.cli.options import (
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override, RunSettings
-from isles.workers.comm.run_record import task_name
 from isles.workers.tasks.base import PRETRAINED
+from isles.workers.training.run_task import task_name
 
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest

@@ -22,10 +22,10 @@ from isles.ops.launcher.script import check_script, default_run_dir
 from isles.ops.launcher.start import start_run
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override, RunSettings
-from isles.workers.comm.run_record import task_name
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
+from isles.workers.training.run_task import task_name
 
 TEXT: Final = """Train on this machine with a broker, an outer optimizer, workers and an evaluator.
 

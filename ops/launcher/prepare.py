@@ -12,11 +12,11 @@ import click
 from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.loader import Config, RunSettings
 from isles.proto.run_record import Budget, RunRecord
-from isles.workers.comm.run_record import data_messages, make_task, own_task_settings, shared_task_settings, task_name
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
 from isles.workers.training.run_plan import plan_budget
+from isles.workers.training.run_task import data_messages, make_task, own_task_settings, shared_task_settings, task_name
 
 
 def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[str, str]) -> Budget:

@@ -25,10 +25,10 @@ from isles.proto.config.loader import Config, Override, RunSettings, resolve
 from isles.proto.config.timeouts import times_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
-from isles.workers.comm.run_record import task_name
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS
 from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_WORKER
+from isles.workers.training.run_task import task_name
 
 FIXED_SECTIONS: Final = ("run", "task")
 """Sections that are fixed once the run has started."""

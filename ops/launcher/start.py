@@ -43,11 +43,11 @@ from isles.proto.config.loader import Config, RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.run_record import task_name
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.sharing import SOURCES
+from isles.workers.training.run_task import task_name
 
 SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
 """Settings that name the model and the data."""

@@ -146,8 +146,8 @@ def test_running_out_of_memory_names_the_flags_and_restarts_nothing(small_run):
 
 @pytest.mark.long
 def test_a_hub_model_is_pinned_to_a_commit(chat_file):
-    from isles.workers.comm.run_record import shared_task_settings
     from isles.workers.tasks.discovery import load_task
+    from isles.workers.training.run_task import shared_task_settings
 
     name, data = "HuggingFaceTB/SmolLM2-135M-Instruct", chat_file(range(3))
     task = load_task("hf", {"model": name, "data": str(data), "eval_data": str(data), "lora_rank": 8})

@@ -62,7 +62,7 @@ NAMES_BY_VALUE = {
     "workers/tensors/flat.py": "dtypes, which a manifest has only from a closed table",
     "workers/models/gpt.py": "fields of the task",
     "workers/comm/global_parameters.py": "dtypes, which a manifest has only from a closed table",
-    "workers/sync/executor.py": "the level of a log line of ours",
+    "workers/session/executor.py": "the level of a log line of ours",
     "workers/tensors/optimizer_state.py": "inner tensors of the caller's own optimizer state",
     "workers/tasks/custom.py": "members of the user's own task",
     "workers/tasks/discovery.py": "a task that was given to this process by its owner; never the one of a run record",

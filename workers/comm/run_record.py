@@ -15,8 +15,6 @@ from isles.proto.run_record import RunRecord, Scalar
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.identity import Identity, new_incarnation
 
-from isles.workers.training.run_task import RECORD_KEYS as RECORD_KEYS, data_messages as data_messages, explicit_settings as explicit_settings, make_task as make_task, own_task_settings as own_task_settings, shared_task_settings as shared_task_settings, task_name as task_name  # noqa: E501, PLC0414  # fmt: skip  # isort: skip
-
 SLICE_SECONDS: Final = 0.25
 """Longest wait between checks for a stop request."""
 

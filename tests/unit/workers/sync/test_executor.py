@@ -19,9 +19,9 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.comm.queues import Mailbox
+from isles.workers.session.executor import SyncExecutor, prefetched_first
 from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
-from isles.workers.sync.executor import SyncExecutor, prefetched_first
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe

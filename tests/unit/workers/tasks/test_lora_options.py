@@ -9,7 +9,6 @@ import transformers
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.run_record import make_task, shared_task_settings
 from isles.workers.models.blocks import offload_blocks
 from isles.workers.models.quantisation import FORMAT
 from isles.workers.settings import WorkerSettings
@@ -17,6 +16,7 @@ from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
 from isles.workers.tensors.optimizer_state import load_state, save_state
 from isles.workers.training.memory_estimate import optimizer_state_bytes
+from isles.workers.training.run_task import make_task, shared_task_settings
 from isles.workers.training.step import InnerStep
 
 pytestmark = pytest.mark.slow

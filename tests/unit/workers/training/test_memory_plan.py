@@ -13,7 +13,6 @@ from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.run_record import make_task, shared_task_settings
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.training import evaluator
@@ -23,6 +22,7 @@ from isles.workers.training.memory_fit import MemoryFit, make_planner
 from isles.workers.training.memory_plan import MemoryPlan, MemoryPlanner
 from isles.workers.training.parallel.ranks import SINGLE, Ranks
 from isles.workers.training.precision import autocast
+from isles.workers.training.run_task import make_task, shared_task_settings
 from isles.workers.training.step import InnerStep
 from isles.workers.training.tensor_memory import TensorMemory
 

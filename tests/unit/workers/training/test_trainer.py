@@ -25,13 +25,13 @@ from isles.proto.messages import Workload
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.comm.run_record import explicit_settings, make_task, shared_task_settings
 from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.leases import STALL_SECONDS
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
+from isles.workers.training.run_task import explicit_settings, make_task, shared_task_settings
 from isles.workers.training.trainer import SKIPPED_MAX, Trainer
 from isles.workers.training.worker import _Worker, rate_fractions
 
