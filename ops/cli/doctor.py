@@ -43,6 +43,13 @@ def build(name: str) -> click.Command:
         help="Check this relay instead. The key file must list it.",
     )
     @click.option(
+        "--invite",
+        default=None,
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="Check the broker of this invite, with its key.",
+    )
+    @click.option(
         "--run-dir",
         default=None,
         type=click.Path(path_type=Path),
@@ -63,6 +70,7 @@ def build(name: str) -> click.Command:
         broker: str | None,
         key: Path | None,
         relay: str | None,
+        invite: Path | None,
         run_dir: Path | None,
         timeout: float,
         device: str | None,
@@ -82,6 +90,13 @@ def build(name: str) -> click.Command:
         """
         from isles.ops.doctor.findings import is_healthy
 
+        if invite is not None:
+            if (run_dir, device) != (None, None):
+                raise click.UsageError("--invite cannot be combined with --run-dir or --device")
+            from isles.proto.auth.key_files import read_invite
+
+            key, addresses = invite, read_invite(invite).broker
+            broker = broker or (None if relay else addresses)
         if device is not None:
             if (broker, relay, run_dir) != (None, None, None):
                 raise click.UsageError("--device cannot be combined with --broker, --relay or --run-dir")
@@ -89,8 +104,8 @@ def build(name: str) -> click.Command:
         if relay is not None and (broker is not None or run_dir is not None):
             raise click.UsageError("--relay cannot be combined with --broker or --run-dir")
         endpoint = find_endpoint(relay or broker, key, run_dir)
-        addresses, client_key = Address.parse_all(endpoint.address), _read_key(endpoint.key)
-        findings, measured = examine_active(addresses, client_key, timeout, is_relay=relay is not None)
+        found, client_key = Address.parse_all(endpoint.address), _read_key(endpoint.key)
+        findings, measured = examine_active(found, client_key, timeout, is_relay=relay is not None)
         if is_json:
             click.echo(json.dumps(as_json(endpoint.address, findings, measured), indent=2))
         else:

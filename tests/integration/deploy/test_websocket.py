@@ -99,7 +99,7 @@ def test_a_worker_behind_a_proxy_trains_through_restarts_and_follows_a_move(
     start(*home, "isles", "invite", "--region=eu", "--name=guest", "--ca-file", certificates, "-o", invite).finish()
 
     behind = {"folder": folder, "HTTPS_PROXY": f"http://me:{PASSWORD}@10.0.0.1:3128"}
-    doctor = (*away, "isles", "doctor", "--broker=wss://localhost/isles", "--key=eu.invite", "--timeout=60")
+    doctor = (*away, "isles", "doctor", "--invite=eu.invite", "--timeout=60")
     assert "set HTTPS_PROXY" in start(*doctor, folder=folder, COLUMNS="300").finish(1)
     assert "nothing is wrong" in start(*doctor, **behind).finish()
     worker = start(*away, "isles", "worker", "--invite=eu.invite", "--log-level=debug", **behind)
