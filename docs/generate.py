@@ -280,7 +280,8 @@ def messages_page() -> str:
 EVENTS_TEXT: Final = """
 Processes log one JSON object per line, or coloured text on a terminal. Each line has `event`, `timestamp`, `level`,
 `process`, `id` and the fields listed below. Event names are stable, so scripts and alerts can rely on them. See
-[Operations](../guides/operations.md) for monitoring and [Fault tolerance](../concepts/architecture.md#fault-tolerance) for recovery.
+[Monitoring](../guides/monitoring.md) for reading logs
+and [Fault tolerance](../concepts/architecture.md#fault-tolerance) for recovery.
 """
 
 
