@@ -10,6 +10,7 @@ from isles.proto.client.connection import Connection
 from isles.proto.manifest import summarize_roles
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.run_record import Budget, RunRecord
+from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
 from isles.workers.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.comm.join_progress import await_heads
@@ -73,6 +74,7 @@ class Startup:
         self.log = options.log or make_logger("worker", self._name, level="warning")
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
+        HOP_FAILURES.log_with(self.log.warning)
         self._progress_log = options.log or make_logger("worker", self._name)
         self._connection: Connection
         self._joined: Joined

@@ -20,10 +20,11 @@ from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
-from isles.proto.observability.logs import SilentLogger
+from isles.proto.observability.logs import ListLogger, SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
+from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
 from isles.workers.identity import Identity
@@ -151,6 +152,14 @@ def test_the_token_count_can_be_set_before_and_after_start(make: Make) -> None:
         assert learner.tokens == 42
         learner.tokens += 1
         assert learner.state_dict()["tokens"] == 43
+
+
+def test_a_websocket_failure_reaches_the_learners_log(make: Make) -> None:
+    log, address = ListLogger(), "wss://broker.invalid"
+    with make(log=log):
+        HOP_FAILURES.record(address, HopFailure("tls", "bad certificate", "renew it"))
+        HOP_FAILURES.clear(address)
+    assert "websocket.failed" in log.events()
 
 
 def test_a_failed_start_releases_the_id(env: SetEnv, make: Make, tmp_path: Path) -> None:
