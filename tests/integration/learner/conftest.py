@@ -252,17 +252,3 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
     yield make
     for cluster in clusters:
         cluster.close()
-
-
-# Deprecated aliases.
-World = Cluster
-
-
-@pytest.fixture
-def world(cluster: Cluster) -> Cluster:
-    return cluster
-
-
-@pytest.fixture
-def make_world(make_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
-    return make_cluster

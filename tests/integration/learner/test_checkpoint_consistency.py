@@ -39,7 +39,7 @@ def test_checkpoint_has_model_and_cursor_of_one_step(cluster: Any, tmp_path: Pat
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0) as toy:
         for _ in range(6):
             train(toy, 7)
-            toy.learner._writer.wait()
+            toy.learner._running.checkpoints.wait()
             if (folder / "checkpoint.json").exists():
                 copies.append(shutil.copytree(folder, tmp_path / f"age-{len(copies)}"))
     assert copies
@@ -63,7 +63,7 @@ def test_submitted_data_is_not_reread_after_a_stale_checkpoint(cluster: Any, tmp
         toy.train_until(lambda: SHARD in toy.learner.shards)
         train(toy, 5)
         toy.train_until((folder / "checkpoint.json").exists)
-        toy.learner._writer.wait()
+        toy.learner._running.checkpoints.wait()
         shutil.copytree(folder, old)
         train(toy, 30)
     for checkpoint in (old, folder, None):
@@ -79,7 +79,7 @@ def test_restarted_and_late_learners_skip_warmup(cluster: Any, tmp_path: Path) -
     with cluster.make(checkpoint_dir=folder, checkpoint_seconds=0.0, budget=Budget(tokens=400)) as toy:
         assert schedule.at(toy.learner.progress) < 0.2
         toy.train_until((folder / "checkpoint.json").exists)
-        toy.learner._writer.wait()
+        toy.learner._running.checkpoints.wait()
         shutil.copytree(folder, old)
         toy.train_until(lambda: toy.learner.progress > 0.3)
     reached = toy.learner.progress
@@ -112,7 +112,7 @@ def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp
     with owner as first, other as second:
         first.train(3)
         first.learner.drain(timeout_seconds=0.0)
-        first.learner._writer.wait()
+        first.learner._running.checkpoints.wait()
         second.train(2)
         second.learner.drain(timeout_seconds=0.0)
     assert (saved(tmp_path)["learner"], saved(tmp_path)["num_steps"]) == ("us-0", 3)

@@ -17,8 +17,9 @@ from torch.optim import SGD, Optimizer
 from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageError
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
-from isles.workers import Learner
 from isles.workers.comm.thread import CommThread
+from isles.workers.session import startup
+from isles.workers.session.local import LocalSession
 from isles.workers.tensors.snapshots import Snapshotter
 
 
@@ -125,7 +126,7 @@ def comm_threads() -> list[threading.Thread]:
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(CommThread, "start"), (Snapshotter, "start"), (Learner, "_await_heads"), (Learner, "request_shards")],
+    [(CommThread, "start"), (Snapshotter, "start"), (startup, "await_heads"), (LocalSession, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_interrupted_start_leaves_no_comm_thread(

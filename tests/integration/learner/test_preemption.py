@@ -15,7 +15,7 @@ def test_a_drain_checkpoints_before_it_waits(cluster, tmp_path, monkeypatch, is_
             toy.learner.flush()
 
         def kill(*_):
-            toy.learner._writer.wait()
+            toy.learner._running.checkpoints.wait()
             shutil.copytree(tmp_path / "own", tmp_path / "at-kill")
             raise SystemExit
 
@@ -33,7 +33,7 @@ def test_a_drain_checkpoints_before_it_waits(cluster, tmp_path, monkeypatch, is_
 def test_an_idle_learner_writes_the_checkpoint_that_is_due(make_cluster, tmp_path):
     with make_cluster().make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:
         toy.train(5)
-        toy.learner._next_checkpoint = 0.0
+        toy.learner._running.checkpoints._due_at = 0.0
         assert any(toy.learner.flush(0.1) for _ in range(600))
-        toy.learner._writer.wait()
+        toy.learner._running.checkpoints.wait()
         assert (tmp_path / "own" / "checkpoint.json").exists()

@@ -49,7 +49,7 @@ def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule
         for version in range(1, 5):
             first.train_to(version)
             first.train_until((folder / "checkpoint.json").exists)
-            first.learner._writer.wait()
+            first.learner._running.checkpoints.wait()
             copies.append(shutil.copytree(folder, tmp_path / f"age-{version}"))
     for checkpoint in copies:
         with cluster.make(checkpoint_dir=checkpoint) as again:
@@ -127,9 +127,9 @@ def test_checkpoint_with_nan_does_not_corrupt_the_restart(cluster: Any, tmp_path
             for one in toy.model.parameters():
                 one.fill_(torch.nan)
                 toy.optimizer.state[one]["exp_avg"].fill_(torch.nan)
-        toy.learner._writer.wait()
-        toy.learner._checkpoint()
-        toy.learner._writer.wait()
+        toy.learner._running.checkpoints.wait()
+        toy.learner._running.checkpoints.write()
+        toy.learner._running.checkpoints.wait()
         shutil.copytree(folder, kept)
         toy.train_to(toy.version + 3)
     shutil.rmtree(folder)
