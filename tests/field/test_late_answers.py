@@ -88,13 +88,13 @@ class SlowRoute(Route):
 
 
 def read_record(broker: SlowBroker) -> None:
-    route = SlowRoute("tcp://there:7700", transport=broker)
+    route = SlowRoute("tcp://127.0.0.1:1", transport=broker)
     assert read_run_record(route, TIMEOUT_SECONDS, clock=broker.clock) is None
 
 
 def watch(broker: SlowBroker) -> None:
     assert (
-        StatusPoller(broker, clock=broker.clock).wait(TIMEOUT_SECONDS, address="tcp://there:7700").uptime_seconds >= 0
+        StatusPoller(broker, clock=broker.clock).wait(TIMEOUT_SECONDS, address="tcp://127.0.0.1:1").uptime_seconds >= 0
     )
 
 
@@ -104,7 +104,7 @@ def examine(broker: SlowBroker) -> None:
 
 def ask(broker: SlowBroker) -> None:
     connection = Connection(Hello(role="operator", id="me", incarnation="ab" * 8), broker, broker.clock)
-    assert isinstance(connection.ask_and_wait(AskStatus(), TIMEOUT_SECONDS, address="tcp://there:7700"), Status)
+    assert isinstance(connection.ask_and_wait(AskStatus(), TIMEOUT_SECONDS, address="tcp://127.0.0.1:1"), Status)
 
 
 CLIENTS: dict[str, Callable[[SlowBroker], None]] = {

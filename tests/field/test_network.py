@@ -49,21 +49,29 @@ ADVICE = "Check that it is running and that its three ports"
 
 LISTENERS = {
     "ops/dashboard/service.py": "the dashboard's HTTP port, which no training process needs",
-    "ops/chaos/proxy.py": "the links that stand in for a bad network",
+    "ops/chaos/proxy.py": "proxies that emulate a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
     "workers/integrations/session.py": "binds arguments to a signature, not a socket",
-    "ops/run_dir.py": "looks whether a port is free",
-    "proto/transport/sockets.py": "inproc, by which a thread that waits is woken",
+    "workers/session/startup.py": "binds a model to the run, not a socket",
+    "ops/run_dir.py": "checks whether a port is free",
+    "ops/hosts/agent.py": "the broker's ports on an SSH host's loopback, and a Unix socket for the launcher's sessions",
+    "proto/transport/websocket_bridge.py": "Unix sockets, for the same user only, that connect libzmq to WebSockets",
+    "proto/transport/websocket_port.py": "the broker's optional WebSocket port",
+    "proto/transport/sockets.py": "an inproc socket that wakes a waiting thread",
     "proto/transport/zmq_transport.py": "the broker's three sockets",
 }
 """Files that may listen, with the reason. All other code only connects out, so it works behind NAT."""
 
 STARTERS = {
-    "ops/chaos/compose.py": "asks docker",
-    "ops/chaos/targets.py": "thaws what was frozen, should the one who froze it die",
+    "ops/chaos/compose.py": "docker commands",
+    "ops/hosts/agent.py": "detaches itself from the ssh session",
+    "ops/hosts/bootstrap.py": "uv, pip and nvidia-smi on an SSH host",
+    "ops/hosts/ssh.py": "the ssh client",
+    "ops/hosts/wheel.py": "pip, to download uv for a host that has neither",
+    "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",
     "ops/launcher/child_process.py": "everything that `isles up` supervises, with a log of its own",
-    "ops/cli/simulate.py": "asks git which commit this is",
-    "ops/simulation/seeds.py": "seeds side by side",
+    "ops/cli/simulate.py": "git, for the current commit",
+    "ops/simulation/seeds.py": "a pool that runs seeds in parallel",
     "workers/data/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers that torch forks",
 }
 """Files that may start processes, with the reason. No training process has a hidden helper process."""
@@ -210,14 +218,14 @@ class RefusingBroker(MemoryBroker):
 
 
 WAITS: dict[str, Callable[[Connection], object]] = {
-    "for a welcome": lambda connection: connection.wait_for_welcome(9.0, address="tcp://there:7700"),
+    "for a welcome": lambda connection: connection.wait_for_welcome(9.0, address="tcp://127.0.0.1:1"),
     "for a welcome that may be stopped": lambda connection: say_hello(
-        connection, 9.0, address="tcp://there:7700", should_stop=lambda: False
+        connection, 9.0, address="tcp://127.0.0.1:1", should_stop=lambda: False
     ),
-    "for an answer": lambda connection: connection.ask_and_wait(AskHeads(), 9.0, address="tcp://there:7700"),
-    "for a reply of a kind": lambda connection: ask(connection, AskHeads(), Welcome, 9.0, address="tcp://there:7700"),
+    "for an answer": lambda connection: connection.ask_and_wait(AskHeads(), 9.0, address="tcp://127.0.0.1:1"),
+    "for a reply of a kind": lambda connection: ask(connection, AskHeads(), Welcome, 9.0, address="tcp://127.0.0.1:1"),
     "for a blob": lambda connection: connection.fetch_and_wait(
-        BlobRef(digest="ab" * 32, size_bytes=9), 9.0, bytes_max=9, address="tcp://there:7700"
+        BlobRef(digest="ab" * 32, size_bytes=9), 9.0, bytes_max=9, address="tcp://127.0.0.1:1"
     ),
 }
 
@@ -229,17 +237,17 @@ def test_refusal_names_the_broker_and_quotes_its_text(wait: str) -> None:
     connection = Connection(Hello(role="outer", id="x", incarnation="ab" * 8), broker.connect(), ManualClock())
     with pytest.raises(RefusedError) as found:
         WAITS[wait](connection)
-    assert f"The broker at tcp://there:7700 refused this process (run): {refusal.text}" in str(found.value)
+    assert f"The broker at tcp://127.0.0.1:1 refused this process (run): {refusal.text}" in str(found.value)
 
 
 @pytest.mark.parametrize("wait", [name for name in WAITS if "welcome" not in name and "blob" not in name])
 def test_fenced_error_names_the_broker_and_the_client(wait: str) -> None:
     broker = RefusingBroker(Fenced(), is_welcoming=True)
     connection = Connection(Hello(role="worker", id="us-0", incarnation="ab" * 8), broker.connect(), ManualClock())
-    connection.wait_for_welcome(1.0, address="tcp://there:7700")
+    connection.wait_for_welcome(1.0, address="tcp://127.0.0.1:1")
     with pytest.raises(RefusedError) as found:
         WAITS[wait](connection)
-    assert "The broker at tcp://there:7700 refused this process (fenced): " in str(found.value)
+    assert "The broker at tcp://127.0.0.1:1 refused this process (fenced): " in str(found.value)
     assert "worker us-0" in str(found.value)
 
 
