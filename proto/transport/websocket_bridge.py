@@ -12,7 +12,7 @@ import struct
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from isles.proto.errors import ConfigError
@@ -44,6 +44,7 @@ class WebSocketBridge:
         self._retry_seconds_max = retry_seconds_max
         self._retry_seconds = RETRY_SECONDS
         self._listeners: dict[Channel, socket.socket] = {}
+        self._tunnels: set[asyncio.Task[None]] = set()
         self._pid = os.getpid()
         try:
             with ExitStack() as stack:
@@ -74,20 +75,28 @@ class WebSocketBridge:
             self._resources.close()
 
     async def _serve(self) -> None:
-        await asyncio.gather(*map(self._accept, Channel))
-
-    async def _accept(self, channel: Channel) -> None:
-        tunnels: set[asyncio.Task[None]] = set()
+        loop, has_pending = asyncio.get_running_loop(), asyncio.Event()
         while True:
+            for listener in self._listeners.values():
+                loop.add_reader(listener, has_pending.set)
+            await has_pending.wait()
+            for listener in self._listeners.values():
+                loop.remove_reader(listener)
+            has_pending.clear()
             try:
-                local, _ = await asyncio.get_running_loop().sock_accept(self._listeners[channel])
+                for channel in Channel:
+                    self._accept(channel)
             except OSError:  # out of descriptors
                 await asyncio.sleep(self._retry_seconds_max)
-                continue
+
+    def _accept(self, channel: Channel) -> None:
+        """Start a tunnel if libzmq has connected. The loop's `sock_accept` would leak the socket when cancelled."""
+        with suppress(BlockingIOError):
+            local, _ = self._listeners[channel].accept()
             task = asyncio.create_task(self._carry(channel, local))
-            tunnels.add(task)
-            task.add_done_callback(tunnels.discard)
-            task.add_done_callback(lambda _, local=local: shut_down(local))  # type: ignore[misc]
+            self._tunnels.add(task)
+            task.add_done_callback(self._tunnels.discard)
+            task.add_done_callback(lambda _: shut_down(local))
 
     async def _carry(self, channel: Channel, local: socket.socket) -> None:
         if _is_own_user(local) and (remote := await self._open(channel)) is not None:

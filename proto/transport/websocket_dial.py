@@ -17,8 +17,6 @@ from isles.proto.transport.hop_failures import Hop, HopFailure
 from isles.proto.transport.websocket_options import CA_VARIABLE, WebSocketOptions
 from isles.proto.transport.websocket_tunnel import SUBPROTOCOL, TunnelEnd, abort, connection_options
 
-NEXT_ADDRESS_SECONDS: Final = 0.25
-"""Delay before also trying a name's next IP address, as RFC 8305 recommends."""
 CAUSE_CHARACTERS_MAX: Final = 160
 """Length of a quoted error, which may repeat a peer's bytes."""
 
@@ -69,7 +67,6 @@ async def open_websocket(options: WebSocketOptions, channel: Channel, timeout_se
             proxy=None if proxy is None else proxy.url,
             open_timeout=timeout_seconds,
             user_agent_header="isles",
-            happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,
             **keywords,
         )
     except (OSError, EOFError, ValueError, WebSocketException) as error:

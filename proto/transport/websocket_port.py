@@ -48,6 +48,8 @@ SWEEP_SECONDS: Final = 0.25
 """Interval between checks of the total of buffered bytes."""
 BACKLOG: Final = 512
 """Connections that the kernel queues until they are accepted."""
+ACCEPT_ITERATIONS: Final = 4
+"""Loop iterations in which asyncio sets up an accepted connection. Closing the server earlier would leak it."""
 
 
 class _Connection(TunnelEnd, ServerConnection):
@@ -190,7 +192,9 @@ class WebSocketPort:
                 await asyncio.sleep(SWEEP_SECONDS)
                 self._sweep()
         finally:
-            self._connections_max = 0  # for connections that are already accepted
+            asyncio.get_running_loop().remove_reader(self._listener)
+            for _ in range(ACCEPT_ITERATIONS):
+                await asyncio.sleep(0)
             server.close(close_connections=False)
             for connection in list(self._connections):
                 self.forget(connection)
@@ -206,8 +210,7 @@ class WebSocketPort:
             local.setblocking(False)
             local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with suppress(OSError):  # the broker is reopening the port, and the client will try again
-                connecting = asyncio.get_running_loop().sock_connect(local, (self._peer[0], port, *self._peer[2:]))
-                await asyncio.wait_for(connecting, OPEN_SECONDS)
+                await connection.loop.sock_connect(local, (self._peer[0], port, *self._peer[2:]))
                 await connection.carry(local)
         finally:
             shut_down(local)

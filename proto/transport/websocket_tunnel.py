@@ -31,6 +31,8 @@ MESSAGE_BYTES_MAX: Final = 256 << 10
 """Maximum size of a WebSocket message. Pieces of this size stay in the CPU's cache while they are copied."""
 OPEN_SECONDS: Final = 10.0
 """Timeout for opening a WebSocket, including the proxy and TLS."""
+CONNECT_SECONDS: Final = 4.0
+"""TCP connect timeout, after which a name's next IP address is tried. It allows two lost packets."""
 CLOSE_SECONDS: Final = 1.0
 """Wait for the last bytes to leave, such as a refusal of the client's key."""
 SILENT_SECONDS: Final = 2 * HEARTBEAT_TIMEOUT_SECONDS
@@ -168,9 +170,14 @@ def shut_down(local: socket.socket) -> None:
 
 
 class EventLoop(asyncio.SelectorEventLoop):
-    """Resolves names in daemon threads. The default pool would delay an exit, and refuses work during one."""
+    """An event loop on which no name lookup or unreachable IP address blocks for long."""
+
+    async def sock_connect(self, sock: socket.socket, address: Any) -> None:
+        async with asyncio.timeout(CONNECT_SECONDS):
+            await super().sock_connect(sock, address)
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        """Resolve a name in a daemon thread. The default pool would delay an exit, and refuses work during one."""
         found: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
         def resolve() -> None:

@@ -1,5 +1,6 @@
 """A broker transport with keys that runs in a thread, and echoes what it receives."""
 
+import secrets
 import threading
 import time
 from contextlib import closing, contextmanager
@@ -11,6 +12,7 @@ from isles.proto.transport.zmq_transport import ZmqBroker
 
 WAIT_SECONDS = 60
 """Bounds a wait; no test passes because of it."""
+RETRY_SECONDS = 2
 
 
 def make_keys():
@@ -58,6 +60,13 @@ def receive(client, channel, header):
 
 
 def echo(client, channel=Channel.CONTROL, payload=None):
-    """Send one message as soon as the client is connected, and return the reply."""
-    until(lambda: (client.poll(0.02), client.send(channel, b"echo", payload))[1])
-    return receive(client, channel, b"echo")
+    """Send a new message, repeat it as the protocol would, and return the reply."""
+    header, due = secrets.token_bytes(8), 0
+
+    def step():
+        nonlocal due
+        if time.monotonic() >= due and client.send(channel, header, payload):
+            due = time.monotonic() + RETRY_SECONDS
+        return next((one for one in client.poll(0.02) if one.header == header), None)
+
+    return until(step)

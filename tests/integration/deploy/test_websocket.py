@@ -2,10 +2,14 @@
 
 import json
 import os
+import select
 import socket
+import socketserver
+import ssl
 import sys
+import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -190,6 +194,34 @@ def test_idle_connections_outlast_the_timeouts_of_both_proxies(chain, certificat
         until(lambda: not client.poll(0.5) and time.monotonic() > deadline)
         echo(client, Channel.BULK)
     assert (invite.parent / "proxy.log").read_text().count("CONNECT localhost") == len(Channel)
+
+
+def test_a_proxy_can_itself_have_tls(chain, certificates, monkeypatch):
+    _, secure, proxy, invite = chain
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificates.with_name("server.pem"), certificates.with_name("server.key"))
+
+    class Terminator(socketserver.BaseRequestHandler):
+        def handle(self):
+            with (
+                suppress(OSError),
+                context.wrap_socket(self.request, server_side=True) as outer,
+                socket.create_connection(("127.0.0.1", proxy)) as inner,
+            ):
+                outer.settimeout(0.2)  # a record may carry no data
+                other = {outer: inner, inner: outer}
+                while True:
+                    for source in select.select(other, [], [])[0]:
+                        with suppress(TimeoutError):
+                            if not (data := source.recv(1 << 16)):
+                                return
+                            other[source].sendall(data)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Terminator) as server, ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        stack.callback(server.shutdown)
+        monkeypatch.setenv("HTTPS_PROXY", f"https://me:{PASSWORD}@localhost:{server.server_address[1]}")
+        echo(stack.enter_context(closing(dial(f"wss://localhost:{secure}/isles", invite))))
 
 
 def test_an_invite_takes_only_the_certificates_of_a_file(certificates, tmp_path, monkeypatch, capsys):

@@ -144,13 +144,13 @@ def test_keys_are_checked_from_end_to_end(served, keys, dial, monkeypatch, fault
 def test_an_outage_is_logged_once_and_explained_but_denies_nothing(keys, dial, log):
     [port] = free_ports(1)
     client = dial(address := f"ws://127.0.0.1:{port}/")
-    for _ in range(2):
+    for num_outages in (1, 2):
         poll_until(client, lambda: "Connection refused" in HOP_FAILURES.explain(address))
         assert f"Cause: cannot connect to 127.0.0.1:{port} (Connection refused)" in str(unanswered(address, 1))
         with serve(keys, port):
             echo(client)
             assert not HOP_FAILURES.explain(address)
-    assert sum("Connection refused" in fields["text"] for _, _, fields in log.records[:2]) == 2
+            assert sum("Connection refused" in fields["text"] for _, _, fields in log.records) == num_outages
     assert client.denial is None
 
 
