@@ -16,6 +16,7 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.ops.cli.simulate import code_version
+from isles.ops.simulation import scenario
 from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import (
     DELIVERIES_MIN,
@@ -100,6 +101,16 @@ def test_commits_are_safe_without_leases(monkeypatch: pytest.MonkeyPatch) -> Non
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""
     without_leases(monkeypatch.setattr)
     check(map(run_seed, range(FEW_SEEDS)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("max_staleness", [1, 2])
+def test_work_is_conserved_when_most_late_contributions_expire(max_staleness, monkeypatch):
+    draw = scenario._draw_sync
+    monkeypatch.setattr(
+        scenario, "_draw_sync", lambda *args: draw(*args).model_copy(update={"horizon_versions": max_staleness})
+    )
+    check(map(run_seed, range(FEW_SEEDS // 2)))
 
 
 @pytest.mark.long
