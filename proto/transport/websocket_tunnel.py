@@ -71,6 +71,8 @@ class TunnelEnd(Connection):
     async def carry(self, local: socket.socket) -> None:
         """Copy until either side closes or the peer falls silent. Then close both."""
         end = _LocalEnd(self)
+        with suppress(OSError, AttributeError):  # asyncio does this only for the sockets that it creates
+            self.transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
             await self.loop.create_connection(lambda: end, sock=local)
             seen = -1

@@ -114,6 +114,13 @@ def test_all_channels_pass_under_any_prefix_and_nothing_is_left(keys, monkeypatc
     assert not folder.exists()
 
 
+def test_small_messages_are_not_delayed_by_nagles_algorithm(served, dial):
+    echo(client := dial(served.address))
+    echo(client, Channel.BULK), receive(client, Channel.EVENTS, b"notice")
+    sockets = [one.transport.get_extra_info("socket") for one in list(served.port._connections)]
+    assert [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) for one in sockets] == [1, 1, 1]
+
+
 def test_there_is_no_port_and_no_client_without_a_key(served):
     with closing(ZmqBroker("127.0.0.1")) as broker, pytest.raises(ConfigError, match="requires keys"):
         broker.open_websocket_port("127.0.0.1", 0)
@@ -185,8 +192,8 @@ def test_bulk_messages_wait_for_a_websocket_that_opens_after_control(served, dia
     may_open, open_websocket = threading.Event(), websocket_bridge.open_websocket
 
     async def open_late(options, channel, seconds):
-        while channel is Channel.BULK and not may_open.is_set():
-            await asyncio.sleep(0.01)
+        if channel is Channel.BULK:
+            await asyncio.to_thread(may_open.wait, WAIT_SECONDS)
         return await open_websocket(options, channel, seconds)
 
     monkeypatch.setattr(websocket_bridge, "open_websocket", open_late)
