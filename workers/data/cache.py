@@ -18,6 +18,8 @@ from isles.proto.runtime.file_locks import NO_LOCKS, try_lock, wait_for_lock
 
 FORMAT_VERSION: Final = 2
 """Increase this when the same input would produce a different entry."""
+CHECKPOINT_NAME: Final = "checkpoint.json"
+"""An unfinished entry that has this file is kept, and given to the next build."""
 
 
 def cache_root() -> Path:
@@ -40,7 +42,8 @@ def cached(key: object, build: Callable[[Path], dict[str, Any]]) -> tuple[Path, 
 
     Args:
         key: Everything that the entry depends on, as JSON values.
-        build: Writes the entry's files into the given folder and returns its metadata, as JSON values.
+        build: Writes the entry's files into the given folder and returns its metadata, as JSON values. The folder
+            is empty, unless an interrupted build left `CHECKPOINT_NAME` in it.
     """
     folder = cache_root() / digest_of(json.dumps([FORMAT_VERSION, key]).encode())[:32]
     if (metadata := _read(folder)) is not None:
@@ -70,7 +73,8 @@ def _lock_entry(lock: IO[str]) -> bool:
 
 
 def _sizes(folder: Path) -> dict[str, int]:
-    return {path.name: path.stat().st_size for path in folder.iterdir() if path.name != "entry.json"}
+    paths = (path for path in folder.iterdir() if not path.name.startswith(("entry.json", CHECKPOINT_NAME)))
+    return {path.name: path.stat().st_size for path in paths}
 
 
 def _read(folder: Path) -> dict[str, Any] | None:
@@ -84,9 +88,10 @@ def _read(folder: Path) -> dict[str, Any] | None:
 def _write(folder: Path, build: Callable[[Path], dict[str, Any]], *, is_locked: bool) -> dict[str, Any]:
     """Build the entry. Without the lock, each process builds its own copy, and the first complete one is kept."""
     partial = folder.with_suffix(".partial" if is_locked else f".{uuid.uuid4().hex}.partial")
-    for stale in (folder, partial):
+    for stale in [folder] if (partial / CHECKPOINT_NAME).exists() else [folder, partial]:
         shutil.rmtree(stale, ignore_errors=True)
-    partial.mkdir()
+    partial.mkdir(exist_ok=True)
+    is_resumable = False
     try:
         metadata = build(partial)
         (partial / "entry.json").write_text(json.dumps({"metadata": metadata, "sizes": _sizes(partial)}))
@@ -98,6 +103,13 @@ def _write(folder: Path, build: Callable[[Path], dict[str, Any]], *, is_locked: 
         except OSError:
             if _read(folder) is None:
                 raise
+        (folder / CHECKPOINT_NAME).unlink(missing_ok=True)
+    except BaseException as error:
+        # Repairing bad data changes the key, so no later build would use this one. A failed read may be repeated.
+        is_bad_data = isinstance(error, UsageError) and getattr(error.__cause__, "errno", None) is None
+        is_resumable = is_locked and not is_bad_data and (partial / CHECKPOINT_NAME).exists()
+        raise
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
+        if not is_resumable:
+            shutil.rmtree(partial, ignore_errors=True)
     return metadata

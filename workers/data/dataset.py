@@ -8,12 +8,12 @@ Example:
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
@@ -24,11 +24,11 @@ from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats import format_of
 from isles.workers.data.layouts import Layouts
 from isles.workers.data.notes import Notes, counted
-from isles.workers.data.progress import ReadProgress
+from isles.workers.data.preparation import Builder, write_splits
 from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.sources import NoFilesError, Sources, find_sources
-from isles.workers.data.store import Examples, validation_rows, write_examples
+from isles.workers.data.store import Examples, validation_rows
 
 
 @dataclass(frozen=True)
@@ -69,12 +69,6 @@ class PreparedData:
     stop_token_ids: tuple[int, ...] = ()
     special_token_ids: tuple[int, ...] = ()
     chat_template: str = ""
-
-
-class _Builder(Protocol):
-    def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]: ...
-
-    def describe(self) -> dict[str, Any]: ...
 
 
 def load_text(
@@ -137,7 +131,7 @@ def holds_images(settings: DataSettings) -> bool:
 def _load(
     settings: DataSettings,
     key: object,
-    make_builder: Callable[[Notes], _Builder],
+    make_builder: Callable[[Notes], Builder],
     make_decoder: Callable[[list[str]], Callable[[bytes], Any]],
     *,
     images: bool,
@@ -198,17 +192,15 @@ def _load(
 
 
 def _build(
-    settings: DataSettings, sources: Sources, make_builder: Callable[[Notes], _Builder], folder: Path
+    settings: DataSettings, sources: Sources, make_builder: Callable[[Notes], Builder], folder: Path
 ) -> dict[str, Any]:
     notes, digests = Notes(), []
     builder = make_builder(notes)
-    splits = [("train", sources.train, settings.data)]
-    if sources.validation:
-        splits.append(("validation", sources.validation, settings.eval_data or settings.data))
-    with ReadProgress("Preparing data", sources.train + sources.validation) as progress:
-        for split, files, name in splits:
-            count, digest = write_examples(folder / split, builder.examples(files, progress))
+    splits = {"train": sources.train} | ({"validation": sources.validation} if sources.validation else {})
+    with closing(write_splits(folder, splits, builder)) as results:
+        for split, (count, digest) in zip(splits, results, strict=True):
             if not count:
+                name = settings.data if split == "train" else settings.eval_data or settings.data
                 failure = f"{name} has no usable {split} examples."
                 raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
             digests.append(digest)

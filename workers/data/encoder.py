@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,13 @@ _LAST_BREAKS: Final = (re.compile(r".*\w(?= \w)", re.DOTALL), re.compile(r".*\S\
 
 Ids = NDArray[np.int64]
 Mask = NDArray[np.bool_]
+
+
+class Encoded(NamedTuple):
+    """The tokens of a text, without BOS or EOS, and their character ranges if these were asked for."""
+
+    ids: Ids
+    offsets: Ids | None = None
 
 
 def tokenizer_fingerprint(tokenizer: Any) -> str:
@@ -46,6 +53,20 @@ def special_tokens(tokenizer: Any) -> dict[str, int]:
     }
 
 
+def _offset_array(ranges: list[tuple[int, int]]) -> Ids:
+    return np.fromiter(chain.from_iterable(ranges), np.int64, 2 * len(ranges)).reshape(-1, 2)
+
+
+def _is_plain_backend(tokenizer: Any) -> bool:
+    """Return whether calling a tokenizer only calls its Rust backend. Some subclasses add rules of their own."""
+    if not hasattr(tokenizer, "backend_tokenizer") or hasattr(tokenizer, "_switch_to_input_mode"):
+        return False
+    from transformers import PreTrainedTokenizerFast
+
+    names = ("__call__", "_encode_plus")
+    return all(getattr(type(tokenizer), name) is getattr(PreTrainedTokenizerFast, name) for name in names)
+
+
 class Encoder:
     """Wraps a transformers tokenizer. With None, tokens are UTF-8 bytes and a line break serves as EOS."""
 
@@ -56,6 +77,19 @@ class Encoder:
         self._bos: list[int] = []
         if tokenizer is not None and self._tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]:
             self._bos = [] if self._encode("a")[0] == tokenizer.bos_token_id else [tokenizer.bos_token_id]
+        self.can_batch = _is_plain_backend(tokenizer)
+        """Whether `encode_batch` is available."""
+        if self.can_batch:
+            self._call("a")  # sets the backend's options, which cannot change while threads use it
+
+    def encode_batch(self, texts: Sequence[str], *, with_offsets: bool = False) -> list[Encoded]:
+        """Tokenise valid Unicode texts without holding the GIL. Needs `can_batch`; threads may call it together."""
+        backend = self._tokenizer.backend_tokenizer
+        encode = backend.encode_batch if with_offsets else backend.encode_batch_fast
+        return [
+            Encoded(np.array(one.ids, np.int64), _offset_array(one.offsets) if with_offsets else None)
+            for one in (encode(texts, add_special_tokens=False) if texts else ())
+        ]
 
     def with_eos(self, text: str) -> str:
         """Return the text with EOS at its end, unless it is there already."""
@@ -63,21 +97,26 @@ class Encoder:
             return text.rstrip()
         return text if text.endswith(self.eos) else text + self.eos
 
-    def document(self, blocks: Iterable[str]) -> Iterator[Ids]:
-        """Yield the tokens of a document, with EOS, and with BOS if the tokenizer adds one. Blank text yields none."""
-        for index, piece in enumerate(self._pieces(blocks)):
-            yield self._encode(piece) if index else self._with_bos(self._encode(piece))
+    def piece(self, text: str, *, is_first: bool, known: Encoded | None = None) -> Ids:
+        """Return the tokens of one of a document's `pieces`; the first has BOS if the tokenizer adds one.
 
-    def masked(self, text: str, spans: list[tuple[int, int]], *, add_bos: bool) -> tuple[Ids, Mask]:
+        `known`, here and in other methods, is the result of `encode_batch` for the text, if there is one.
+        """
+        ids = self._encode(text) if known is None else known.ids
+        return self._with_bos(ids) if is_first else ids
+
+    def masked(
+        self, text: str, spans: list[tuple[int, int]], *, add_bos: bool, known: Encoded | None = None
+    ) -> tuple[Ids, Mask]:
         """Return the tokens of a text, and which of them overlap the character ranges in `spans`."""
         if hasattr(self._tokenizer, "backend_tokenizer"):
-            ids, mask, _ = self._with_offsets(text, spans)
+            ids, mask, _ = self._with_offsets(text, spans, known)
         else:
             ids, mask = self._in_parts(text, spans, [""] * len(spans))
         return self._finish(ids, mask, add_bos)
 
     def generated(
-        self, text: str, spans: list[tuple[int, int]], stops: list[str], *, is_chat: bool
+        self, text: str, spans: list[tuple[int, int]], stops: list[str], *, is_chat: bool, known: Encoded | None = None
     ) -> tuple[Ids, Mask]:
         """Like `masked`, for ranges that a model must generate.
 
@@ -86,13 +125,14 @@ class Encoder:
             spans: The generated ranges.
             stops: The token that ends each range. It gets its ID even where the tokenizer would spell it out.
             is_chat: Add no BOS, and let no token join the end of a prompt to its reply, as none can at inference.
+            known: The result of `encode_batch` for the text, with offsets.
         """
         stops = [
             stop if end <= len(text) and stop in self.special_ids else ""
             for (_, end), stop in zip(spans, stops, strict=True)
         ]
         if hasattr(self._tokenizer, "backend_tokenizer"):
-            ids, mask, ends = self._with_offsets(text, spans)
+            ids, mask, ends = self._with_offsets(text, spans, known)
             lasts = np.searchsorted(ends, [end for _, end in spans])
             if all(
                 ids[last : last + 1].tolist() == [self.special_ids[stop]]
@@ -112,11 +152,14 @@ class Encoder:
             return "".join(f"{token} " for token in ids)
         return bytes(ids.tolist()).decode(errors="replace")
 
-    def _with_offsets(self, text: str, spans: list[tuple[int, int]]) -> tuple[Ids, Mask, Ids]:
+    def _with_offsets(self, text: str, spans: list[tuple[int, int]], known: Encoded | None) -> tuple[Ids, Mask, Ids]:
         """Return the tokens, their mask and the offsets at which they end."""
-        encoded = self._call(text, return_offsets_mapping=True)
-        ids = np.array(encoded["input_ids"], np.int64)
-        starts, ends = np.array(encoded["offset_mapping"]).reshape(-1, 2).T
+        if known is None or known.offsets is None:
+            encoded = self._call(text, return_offsets_mapping=True)
+            ids, offsets = np.array(encoded["input_ids"], np.int64), _offset_array(encoded["offset_mapping"])
+        else:
+            ids, offsets = known.ids, known.offsets
+        starts, ends = offsets.T
         mask = np.zeros(len(ids), bool)
         for start, end in spans:
             mask |= (ends > start) & ((starts < end) | (ends == end))  # a space can have an empty offset range
@@ -150,7 +193,8 @@ class Encoder:
             ids = self._with_bos(ids)
         return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
 
-    def _pieces(self, blocks: Iterable[str]) -> Iterator[str]:
+    def pieces(self, blocks: Iterable[str]) -> Iterator[str]:
+        """Cut a document into texts that are tokenised separately. The last ends with EOS. Blank text yields none."""
         pending, is_long = "", False
         for block in blocks:
             pending += block

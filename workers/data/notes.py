@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
 
 from isles.proto.errors import shown
 
@@ -48,6 +49,21 @@ class Notes:
         if name not in names and len(names) <= FIELDS_MAX:
             names[name] = str(place)
 
+    def state(self) -> dict[str, Any]:
+        """Return everything collected so far, as JSON values."""
+        return {
+            "added": [[key, count, self._places[key], self._remedies[key]] for key, count in self._counts.items()],
+            "ignored": list(self._ignored.items()),
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from the result of `state`, in notes that are still empty."""
+        for (verb, noun, reason), count, places, remedy in state["added"]:
+            key = verb, noun, reason
+            self.totals[f"{verb} {noun}"] += count
+            self._counts[key], self._places[key], self._remedies[key] = count, places, remedy
+        self._ignored = {(noun, remedy): names for (noun, remedy), names in state["ignored"]}
+
     def sentences(self) -> tuple[str, ...]:
         """Return the warnings in order of first occurrence, followed by those about ignored fields."""
         sentences = []
@@ -63,6 +79,30 @@ class Notes:
             sentences.append(f"Ignored the {noun}{'s' * (len(names) > 1)} {listed}{more}. {remedy}")
         # File names need not be Unicode.
         return tuple(sentence.encode(errors="backslashreplace").decode() for sentence in sentences)
+
+
+Deferred = Sequence[tuple[Callable[..., None], tuple[Any, ...]]]
+"""Methods of a `Notes`, each with its arguments."""
+
+
+class DeferredNotes(Notes):
+    """Holds back the warnings for `target`, so that those of records which were read ahead reach it in order."""
+
+    def __init__(self, target: Notes) -> None:
+        super().__init__()
+        self._target = target
+        self._calls: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
+
+    def add(self, verb: str, noun: str, reason: str, place: object, remedy: str = "") -> None:
+        self._calls.append((self._target.add, (verb, noun, reason, place, remedy)))
+
+    def ignore(self, noun: str, name: str, place: object, remedy: str) -> None:
+        self._calls.append((self._target.ignore, (noun, name, place, remedy)))
+
+    def take(self) -> Deferred:
+        """Return the calls since the last `take`."""
+        calls, self._calls = self._calls, []
+        return calls
 
 
 def counted(count: int, noun: str) -> str:

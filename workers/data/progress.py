@@ -45,6 +45,10 @@ class ReadProgress:
             yield file
         self._finished += path.stat().st_size
 
+    def skip(self, files: Sequence[Path]) -> None:
+        """Count files as read without opening them."""
+        self._finished += sum(path.stat().st_size for path in files)
+
     def update(self, file: BinaryIO) -> None:
         """Advance to the current position of the open file."""
         done = self._finished + file.tell()

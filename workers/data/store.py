@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import numpy as np
 
 from isles.proto.digests import begin_digest, digest_of
+from isles.proto.runtime.atomic_files import sync_descriptor
 
 HELD_OUT_SHARE: Final = 0.05
 HELD_OUT_MAX: Final = 1000
@@ -20,22 +22,69 @@ class Continuation(bytes):
     """An example that repeats text of the one before it, so that validation must take both or neither."""
 
 
-def write_examples(path: Path, examples: Iterable[bytes]) -> tuple[int, str]:
-    """Store examples, and return their number and content digest."""
-    digest, count, size = begin_digest(), 0, 0
-    with (
-        path.with_suffix(".data").open("wb") as data,
-        path.with_suffix(".offsets").open("wb") as offsets,
-        path.with_suffix(".continued").open("wb") as continued,
-    ):
-        offsets.write(bytes(8))
+def _file_sizes(path: Path, count: int, size: int) -> dict[Path, int]:
+    sizes = {".data": size, ".offsets": 8 * (count + 1), ".continued": count}
+    return {path.with_suffix(suffix): length for suffix, length in sizes.items()}
+
+
+def holds_examples(path: Path, count: int, size: int) -> bool:
+    """Return whether the files hold at least `count` examples of `size` bytes in all."""
+    return all(file.stat().st_size >= length for file, length in _file_sizes(path, count, size).items())
+
+
+class ExampleWriter:
+    """Appends examples to the files at `path`. Use it as a context manager.
+
+    The first `count` examples that the files already hold, of `size` bytes in all, are kept.
+    """
+
+    def __init__(self, path: Path, count: int = 0, size: int = 0) -> None:
+        self.count, self._size, self._digest = count, size, begin_digest()
+        with ExitStack() as stack:
+            sizes = _file_sizes(path, count, size)
+            self._files = self._data, self._offsets, self._continued = [
+                stack.enter_context(file.open("r+b" if count else "wb")) for file in sizes
+            ]
+            if count:
+                self._hash_kept()
+            for file, length in zip(self._files, sizes.values(), strict=True):
+                file.truncate(length)  # also writes the first offset, 0
+                file.seek(length)
+            self._stack = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    @property
+    def digest(self) -> str:
+        """The content digest of the examples so far."""
+        return self._digest.hexdigest()
+
+    def write(self, examples: Iterable[bytes]) -> None:
+        """Append examples."""
         for example in examples:
-            continued.write(b"\1" if isinstance(example, Continuation) else b"\0")
-            count += 1
-            size += data.write(example)
-            offsets.write(size.to_bytes(8, "little"))
-            digest.update(size.to_bytes(8, "little") + example)
-    return count, digest.hexdigest()
+            self._continued.write(b"\1" if isinstance(example, Continuation) else b"\0")
+            self.count += 1
+            self._size += self._data.write(example)
+            end = self._size.to_bytes(8, "little")
+            self._offsets.write(end)
+            self._digest.update(end + example)
+
+    def sync(self) -> tuple[int, int]:
+        """Make the examples so far survive a power failure, and return the `count` and `size` that keep them."""
+        for file in self._files:
+            file.flush()
+            sync_descriptor(file.fileno())
+        return self.count, self._size
+
+    def _hash_kept(self) -> None:
+        self._offsets.seek(8)
+        for _ in range(self.count):
+            end = self._offsets.read(8)
+            self._digest.update(end + self._data.read(int.from_bytes(end, "little") - self._data.tell()))
 
 
 def hold_out(count: int) -> list[int]:
@@ -60,7 +109,7 @@ class Examples:
     """A map-style dataset over stored examples.
 
     Args:
-        path: The path given to `write_examples`.
+        path: The path given to `ExampleWriter`.
         decode: Turns the stored bytes into an item.
         only: Rows to include. By default all rows are included.
         without: Rows to leave out, in ascending order. Not to be combined with `only`.

@@ -8,9 +8,10 @@ from __future__ import annotations
 import copy
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from functools import cached_property
-from itertools import pairwise
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import cached_property, partial
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,9 +20,10 @@ import numpy as np
 from isles.proto.errors import UsageError
 from isles.workers.data.chat import ChatExamples, ChatRenderer, Example
 from isles.workers.data.chat_template import template_of
-from isles.workers.data.encoder import PIECE_CHARS, Encoder, Ids, Mask
+from isles.workers.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
 from isles.workers.data.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
-from isles.workers.data.notes import Notes, RecordError
+from isles.workers.data.lookahead import Position, Step, encode_ahead
+from isles.workers.data.notes import DeferredNotes, Notes, RecordError
 from isles.workers.data.progress import ReadProgress
 from isles.workers.data.readers import read_records, reading
 from isles.workers.data.settings import DataSettings
@@ -40,10 +42,21 @@ def decode_example(stored: bytes) -> tuple[Ids, Ids]:
     return np.where(values < 0, ~values, values), np.where(values < 0, IGNORED_LABEL, values)
 
 
+_Tokenised = tuple[Ids, Mask, bool]
+"""Tokens, their mask, and whether text far beyond the context was left out."""
+
+
+def _not_unicode(error: UnicodeEncodeError, place: str) -> UsageError:
+    return UsageError(f"{place}: {error.object[error.start]!a} is not a Unicode character. Fix or remove the record.")
+
+
 class TextBuilder:
     """Converts files to stored examples, and keeps counts and previews.
 
     The arguments are those of `load_text`, and `template`: the text of the `--chat-template` file, if there is one.
+
+    Records are read, converted and rendered ahead into steps (the `_plan` methods), whose texts are tokenised in
+    batches. The steps then run in order, and only they may count, pack, preview or use `_notes`.
     """
 
     def __init__(
@@ -56,7 +69,8 @@ class TextBuilder:
         truncate: bool,
         notes: Notes,
     ) -> None:
-        self._layouts = Layouts(settings, notes)
+        self._early_notes = DeferredNotes(notes)
+        self._layouts = Layouts(settings, self._early_notes)
         if template:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
@@ -65,6 +79,9 @@ class TextBuilder:
         self._limit = context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
+        self._position = Position()
+        self._has_tokens = False
+        self._total_before_file = 0
         self._counts: Counter[str] = Counter()
         self._first_places: dict[str, str] = {}
         self._previews: list[dict[str, Any]] = []
@@ -76,16 +93,61 @@ class TextBuilder:
 
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split."""
-        for path in files:
-            before = self._counts.total(), self._notes.totals.total()
-            with reading(path), progress.open(path) as file:
-                for place, record in read_records(path, file, self._layouts, self._notes):
-                    for example in self._record(record, place):
-                        progress.update(file)
-                        yield example
-            if before == (self._counts.total(), self._notes.totals.total()):
-                self._notes.skip("file", "no records", path)
+        return chain.from_iterable(self.groups(files, progress))
+
+    def groups(self, files: list[Path], progress: ReadProgress) -> Iterator[list[bytes]]:
+        """Yield the examples of one split in small groups. `state` may be called between two of them."""
+        with (
+            closing(self._plan_files(files, progress, self._position)) as steps,
+            closing(encode_ahead(steps, self._encoder)) as ready,
+        ):
+            for index in range(self._position.files, len(files)):
+                with reading(files[index]):
+                    for step, known in ready:
+                        examples = self._run(step, known)
+                        self._position = step.position
+                        yield examples
+                        if step.position.files > index:
+                            break
+        last = list(map(self._stored, self._last_windows()))
+        self._total_before_file = self._total()
+        yield last
+        self._position = Position()
+
+    def convert(self, records: Sequence[tuple[str, Any]]) -> Iterator[bytes]:
+        """Yield the examples of (place, record) pairs, ending with the last, short window."""
+        self._layouts.start_file(lambda: (record for _, record in records))
+        steps = (step for place, record in records for step in self._plan_record(record, place))
+        with closing(encode_ahead(steps, self._encoder)) as ready:
+            for step, known in ready:
+                yield from self._run(step, known)
         yield from map(self._stored, self._last_windows())
+
+    def state(self) -> dict[str, Any]:
+        """Return, as JSON values, what a new builder needs to continue after the last group."""
+        return {
+            "position": self._position,
+            "pending": [token for ids in self._pending for token in ids.tolist()],
+            "has_tokens": self._has_tokens,
+            "total_before_file": self._total_before_file,
+            "counts": self._counts,
+            "first_places": self._first_places,
+            "previews": self._previews,
+            "template": self._template,
+            "stops": sorted(self._stops),
+            "seen": np.flatnonzero(self._is_seen).tolist(),
+            "notes": self._notes.state(),
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Make the next call of `groups` continue from a `state`."""
+        self._position = Position(*state["position"])
+        self._pending, self._num_pending = [np.array(state["pending"], np.int64)], len(state["pending"])
+        self._has_tokens, self._total_before_file = state["has_tokens"], state["total_before_file"]
+        self._counts, self._first_places = Counter(state["counts"]), state["first_places"]
+        self._previews, self._template, self._stops = state["previews"], state["template"], set(state["stops"])
+        self._is_seen[state["seen"]] = True
+        self._notes.restore(state["notes"])
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""
@@ -115,64 +177,154 @@ class TextBuilder:
 
     @cached_property
     def _version_1_chats(self) -> ChatRenderer:
-        return ChatRenderer(self._tokenizer, self._notes)
+        return ChatRenderer(self._tokenizer, self._early_notes)
 
-    def _record(self, record: Any, place: str) -> Iterator[bytes]:
+    # ---------------------------------------------------------------------------------------------------- reading ahead
+
+    def _plan_files(self, files: list[Path], progress: ReadProgress, start: Position) -> Generator[Step, None, None]:
+        """Yield the steps after `start`. Earlier records of its file are read again, but not tokenised."""
+        progress.skip(files[: start.files])
+        for index, path in enumerate(files[start.files :], start.files):
+            with reading(path), progress.open(path) as file:
+                for number, (place, record) in enumerate(read_records(path, file, self._layouts, self._early_notes)):
+                    if (index, number) < start[:2]:
+                        self._early_notes.take()
+                        progress.update(file)
+                        continue
+                    for count, step in enumerate(self._plan_record(record, place), 1):
+                        step.position = Position(index, number, count)
+                        if step.size:
+                            progress.update(file)
+                        if step.position > start:
+                            yield step
+            yield Step(partial(self._end_file, path), notes=self._early_notes.take(), position=Position(index + 1))
+
+    def _plan_record(self, record: Any, place: str) -> Iterator[Step]:
+        noun = "file" if isinstance(record, Document) else "row"
         try:
-            layout, content = self._layouts.convert(record, place)
-            for index, example in enumerate(map(self._stored, self._encode(content, place))):
-                yield Continuation(example) if index and isinstance(content, Chat) else example
+            for step in self._plan_content(*self._layouts.convert(record, place), noun, place):
+                step.place, step.notes = place, self._early_notes.take()
+                yield step
         except RecordError as error:
-            self._notes.skip("file" if isinstance(record, Document) else "row", str(error), place)
+            self._early_notes.skip(noun, str(error), place)
+            yield Step(lambda _: (), notes=self._early_notes.take())
         except UnicodeEncodeError as error:
-            value = error.object[error.start]
-            raise UsageError(f"{place}: {value!a} is not a Unicode character. Fix or remove the record.") from error
-        else:
-            self._counts[layout] += 1
-            self._first_places.setdefault(layout, place)
+            raise _not_unicode(error, place) from error
 
-    def _encode(self, content: Content, place: str) -> Iterable[Ids]:
+    def _plan_content(self, layout: str, content: Content, noun: str, place: str) -> Iterator[Step]:
         if isinstance(content, Document):
-            return self._pack(self._encoder.document(content.blocks), place)
-        if isinstance(content, Chat):
-            self._template = self._template or template_of(self._tokenizer)
-            return self._chat(content, place)
-        if isinstance(content, Completion):
-            if not content.completion.strip():
-                raise RecordError("empty completion")
-            text = content.prompt + self._encoder.with_eos(content.completion)
-            example = Example(text, [(len(content.prompt), len(text))], [self._encoder.eos])
-            if self._tokenizer is not None and not self._tokenizer.eos_token:
-                self._notes.add("Trained no stop token in", "row", "the tokenizer has no EOS", place)
-            return self._truncate([self._tokenise(example, is_chat=False)], place)
-        if content.mask is None:
-            return self._pack(content.blocks, place)
-        return self._truncate([(next(iter(content.blocks)), content.mask, False)], place)
+            for index, text in enumerate(self._encoder.pieces(content.blocks)):
+                yield Step(partial(self._pack_text, text, not index, place), text, size=len(text))
+        elif isinstance(content, Chat):
+            yield self._plan_chat(content, layout, place)
+            return
+        elif isinstance(content, Completion):
+            yield self._plan_completion(content, layout, place)
+            return
+        elif content.mask is None:
+            for ids in content.blocks:
+                yield Step(partial(self._pack_tokens, ids, place), size=len(ids))
+        else:
+            whole = (next(iter(content.blocks)), content.mask, False)
+            yield Step(
+                partial(self._store, lambda _: self._truncate([whole], place), layout, place), size=len(whole[0])
+            )
+            return
+        yield Step(partial(self._end_document, layout, noun, place))
 
-    def _chat(self, chat: Chat, place: str) -> list[Ids]:
+    def _plan_completion(self, content: Completion, layout: str, place: str) -> Step:
+        if not content.completion.strip():
+            raise RecordError("empty completion")
+        text = content.prompt + self._encoder.with_eos(content.completion)
+        example = Example(text, [(len(content.prompt), len(text))], [self._encoder.eos])
+        if self._tokenizer is not None and not self._tokenizer.eos_token:
+            self._early_notes.add("Trained no stop token in", "row", "the tokenizer has no EOS", place)
+
+        def make(known: Encoded | None) -> list[Ids]:
+            return self._truncate([self._tokenise(example, known, is_chat=False)], place)
+
+        return Step(partial(self._store, make, layout, place), self._start(example), with_offsets=True, size=len(text))
+
+    def _plan_chat(self, chat: Chat, layout: str, place: str) -> Step:
+        """Render only the first example ahead. The others can be many, and may not be needed."""
+        self._template = self._template or template_of(self._tokenizer)
+        warnings: dict[tuple[str, str], None] = {}  # each is counted once, and only if the chat is used
         if self._is_version_1:
             self._stops.add(self._version_1_chats.end_of_turn or self._encoder.eos)
-            example = Example(*self._version_1_chats.render(chat, place))
-            return self._truncate([self._tokenise(example, is_chat=True)], place)
-        warnings: dict[tuple[str, str], None] = {}  # each is counted once, and only if the chat is used
-        rendered = self._chats.render(chat, lambda verb, reason: warnings.setdefault((verb, reason)))
-        examples = self._truncate((self._tokenise(example, is_chat=True) for example in rendered), place)
-        self._stops.add(self._chats.end_of_turn)
-        for verb, reason in warnings:
-            self._notes.add(verb, "chat", reason, place)
-        return examples
+            rendered: Iterator[Example] = iter([Example(*self._version_1_chats.render(chat, place))])
+        else:
+            rendered = self._chats.render(chat, lambda verb, reason: warnings.setdefault((verb, reason)))
+        first = next(rendered)
 
-    def _tokenise(self, example: Example, *, is_chat: bool) -> tuple[Ids, Mask, bool]:
-        """Return the tokens, their mask, and whether text far beyond the context was left out."""
-        text = example.text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
+        def make(known: Encoded | None) -> list[Ids]:
+            others = (self._tokenise(example, None, is_chat=True) for example in rendered)
+            examples = self._truncate(chain([self._tokenise(first, known, is_chat=True)], others), place)
+            if not self._is_version_1:
+                self._stops.add(self._chats.end_of_turn)
+            for verb, reason in warnings:
+                self._notes.add(verb, "chat", reason, place)
+            return examples
+
+        size = max(len(first.text), sum(len(message["content"]) for message in chat.messages))
+        return Step(partial(self._store, make, layout, place), self._start(first), with_offsets=True, size=size)
+
+    def _start(self, example: Example) -> str:
+        """Return the part of an example's text that is tokenised."""
+        return example.text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
+
+    # -------------------------------------------------------------------------------------------------- steps, in order
+
+    def _run(self, step: Step, known: Encoded | None) -> list[bytes]:
+        for note, arguments in step.notes:
+            note(*arguments)
+        try:
+            return list(step.run(known))
+        except UnicodeEncodeError as error:
+            raise _not_unicode(error, step.place) from error
+
+    def _store(
+        self, make: Callable[[Encoded | None], list[Ids]], layout: str, place: str, known: Encoded | None
+    ) -> list[bytes]:
+        """Return the examples of a record that is not packed."""
+        try:
+            first, *others = map(self._stored, make(known))
+        except RecordError as error:
+            self._notes.skip("row", str(error), place)
+            return []
+        self._count(layout, place)
+        return [first, *map(Continuation, others)]
+
+    def _end_document(self, layout: str, noun: str, place: str, _: object) -> list[bytes]:
+        if self._has_tokens:
+            self._count(layout, place)
+        else:
+            self._notes.skip(noun, "empty text", place)
+        self._has_tokens = False
+        return []
+
+    def _end_file(self, path: Path, _: object) -> list[bytes]:
+        if self._total() == self._total_before_file:
+            self._notes.skip("file", "no records", path)
+        self._total_before_file = self._total()
+        return []
+
+    def _total(self) -> int:
+        return self._counts.total() + self._notes.totals.total()
+
+    def _count(self, layout: str, place: str) -> None:
+        self._counts[layout] += 1
+        self._first_places.setdefault(layout, place)
+
+    def _tokenise(self, example: Example, known: Encoded | None, *, is_chat: bool) -> _Tokenised:
+        text = self._start(example)
         self._stops.update(example.stops)
         if self._is_version_1:
-            ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat)
+            ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat, known=known)
         else:
-            ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat)
+            ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat, known=known)
         return ids, mask, len(text) < len(example.text)
 
-    def _truncate(self, tokenised: Iterable[tuple[Ids, Mask, bool]], place: str) -> list[Ids]:
+    def _truncate(self, tokenised: Iterable[_Tokenised], place: str) -> list[Ids]:
         """Cut the examples of one record to the context. Stop at the first that has nothing left to train on."""
         kept, is_cut = [], False
         for ids, mask, is_partial in tokenised:
@@ -190,23 +342,25 @@ class TextBuilder:
             self._preview(ids, mask)
         return [np.where(mask, ids, ~ids) for ids, mask in kept]
 
-    def _pack(self, blocks: Iterable[Ids], place: str) -> Iterator[Ids]:
-        """Yield full windows, keeping at least two tokens back so that the last window has a target."""
-        is_empty = True
-        for ids in filter(len, blocks):
-            self._check_ids(ids, place)
-            if is_empty:
-                shown = ids[:PREVIEW_DOCUMENT_TOKENS]
-                self._preview(shown, np.ones(len(shown), bool))
-                is_empty = False
-            self._pending.append(ids.astype(np.int64, copy=False))
-            self._num_pending += len(ids)
-            if (size := (self._num_pending - 2) // self._context * self._context) > 0:
-                tokens = np.concatenate(self._pending)
-                self._pending, self._num_pending = [tokens[size:]], len(tokens) - size
-                yield from tokens[:size].reshape(-1, self._context)
-        if is_empty:
-            raise RecordError("empty text")
+    def _pack_text(self, text: str, is_first: bool, place: str, known: Encoded | None) -> list[bytes]:
+        return self._pack_tokens(self._encoder.piece(text, is_first=is_first, known=known), place, None)
+
+    def _pack_tokens(self, ids: Ids, place: str, _: object) -> list[bytes]:
+        """Return full windows, keeping at least two tokens back so that the last window has a target."""
+        if not len(ids):
+            return []
+        self._check_ids(ids, place)
+        if not self._has_tokens:
+            shown = ids[:PREVIEW_DOCUMENT_TOKENS]
+            self._preview(shown, np.ones(len(shown), bool))
+            self._has_tokens = True
+        self._pending.append(ids.astype(np.int64, copy=False))
+        self._num_pending += len(ids)
+        if (size := (self._num_pending - 2) // self._context * self._context) <= 0:
+            return []
+        tokens = np.concatenate(self._pending)
+        self._pending, self._num_pending = [tokens[size:]], len(tokens) - size
+        return list(map(self._stored, tokens[:size].reshape(-1, self._context)))
 
     def _last_windows(self) -> list[Ids]:
         tokens = np.concatenate([np.empty(0, np.int64), *self._pending])
