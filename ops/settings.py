@@ -34,6 +34,12 @@ SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
 }
 """Section -> module and class of its model. None of these modules imports a tensor library."""
 
+HOST_SETTINGS: Final = (
+    "copy_paths", "requirements", "forward_env", "torch_source", "host_python", "host_dir", "ssh_config",
+)  # fmt: skip
+"""The `up` settings that apply only with `hosts`."""
+
+Text = Annotated[str, Field(max_length=65_536)]
 WorkerCounts = Annotated[
     str,
     Field(max_length=4096),
@@ -73,7 +79,7 @@ class OperatorSettings(BaseModel):
 
 
 class UpSettings(BaseModel):
-    """Settings of `isles up`, which runs all processes on one machine."""
+    """Settings of `isles up`, which runs all processes on one machine, or the workers on SSH hosts."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -104,10 +110,36 @@ class UpSettings(BaseModel):
         description="connect each region's workers to the broker through a relay; needs the `relay` extra",
     )
     has_evaluator: bool = Field(default=True, description="run an evaluator that validates the global parameters")
+    hosts: Text = Field(
+        default="",
+        description="train on SSH hosts: [REGION=][USER@]HOST[:PORT][/GPUS],... or @FILE",
+    )
+    copy_paths: Text = Field(
+        default="", description="further files, folders or globs to copy to the hosts, separated by commas"
+    )
+    requirements: Text = Field(default="", description="requirements file with further packages for the hosts")
+    forward_env: Text = Field(
+        default="", description="names of variables, such as HF_TOKEN, to pass to the workers on the hosts"
+    )
+    torch_source: Text = Field(
+        default="",
+        description="index URL or local folder of wheels with torch for the hosts; if empty, uv chooses by driver",
+    )
+    host_python: Text = Field(
+        default="", description="a Python on the hosts that already has torch and the other packages; skips installing"
+    )
+    host_dir: Text = Field(
+        default="", description="folder on the hosts in which isles keeps its folder `isles`; if empty, ~/.cache"
+    )
+    ssh_config: Text = Field(default="", description="ssh config file to use instead of the user's")
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        parse_workers(self.workers)
+        if not self.worker_ids and not self.hosts:
+            raise ValueError(
+                f"up.workers = {self.workers!r:.200}: one machine takes from 1 to {WORKERS_MAX} workers in all, or 0 "
+                "with --hosts"
+            )
         if twice := set(self.relay_names.values()) & self.worker_ids.keys():
             raise ValueError(
                 f"up.workers = {self.workers!r:.200}: {min(twice)} would be both a worker and a relay; give that "
@@ -149,7 +181,7 @@ def parse_workers(text: str) -> dict[str, int]:
         if match[1] in counts:
             raise ValueError(f"up.workers = {text!r:.200} names the region {match[1]} twice: add the counts up")
         counts[match[1]] = int(match[2])
-    if not 1 <= sum(counts.values()) <= WORKERS_MAX:
+    if sum(counts.values()) > WORKERS_MAX:
         raise ValueError(f"up.workers = {text!r:.200}: one machine takes from 1 to {WORKERS_MAX} workers in all")
     return {region: count for region, count in counts.items() if count}
 

@@ -1,4 +1,4 @@
-"""`isles up`: run a complete, supervised training job on one machine."""
+"""`isles up`: run a complete, supervised training job from one machine."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from isles.ops.launcher.run_config import (
 )
 from isles.ops.launcher.script import check_script, default_run_dir
 from isles.ops.launcher.start import start_run
-from isles.ops.settings import section_models
+from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override, RunSettings
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.training.run_task import task_name
 
-TEXT: Final = """Train on this machine with a broker, an outer optimizer, workers and an evaluator.
+TEXT: Final = """Train on this machine or on SSH hosts, with a broker, an outer optimizer, workers and an evaluator.
 
 Crashed processes are restarted. Ctrl-C submits pending work and stops; a second Ctrl-C stops at once. Reuse the run
 folder RUN to resume, optionally with other workers, devices, sync settings or a larger budget. With --model, the
@@ -61,8 +61,11 @@ class _UpCommand(click.Command):
 
 def build(name: str) -> click.Command:
     run = ("task", "seed", "tokens", "rounds", "epochs", "id")
+    remote = ("hosts", *HOST_SETTINGS)
+    local = [name for name in UpSettings.model_fields if name not in remote]
     parameters: list[click.Parameter] = [
-        *setting_options("up", "Local processes", own="up"),
+        *setting_options("up", "Local processes", own="up", only=local),
+        *setting_options("up", "SSH hosts", own="up", only=remote, flags={"up.copy_paths": "--copy"}),
         *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
         *setting_options("task", "Model and data", own="up"),
         *setting_options("evaluator", "Run", own="up", only=("save_every", "save_best")),

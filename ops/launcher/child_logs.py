@@ -17,6 +17,8 @@ SHOWN_FIRST: Final = ("text", "reason", "error")
 """Fields that describe a problem, most informative first."""
 OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "source", "event", "traceback", "exception"})
 CHARACTERS_MAX: Final = 200
+CHOICES_MAX: Final = 1024
+"""A few for each worker. A host could send any number."""
 
 
 @dataclass(frozen=True)
@@ -42,18 +44,24 @@ class ChildLogs:
         self.choices: dict[str, str] = {}
         """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
 
+    def follow(self, child: str, path: Path) -> None:
+        """Follow one more file from its current end, unless it is followed already."""
+        if child not in self._readers:
+            self._readers[child] = LogReader(path, skips_existing=True)
+
     def poll(self) -> list[LoggedWarning]:
         """Return the warnings and errors since the last call, grouped by process."""
         warnings = []
         for child, reader in self._readers.items():
             for line in reader.read(READ_BYTES_MAX):
+                has_room = len(self.choices) < CHOICES_MAX
                 if line["event"] == "device.selected":
                     self.devices[child] = _device_text(line)
                 elif line["event"] == "join.progressed":
                     self.joining[child] = str(line.get("text"))
-                elif line["event"] == "model.prepared":
+                elif line["event"] == "model.prepared" and has_room:
                     self.choices[str(line.get("text"))] = str(line.get("text"))
-                elif line["event"] == "memory.planned" and line.get("level") == "info":
+                elif line["event"] == "memory.planned" and line.get("level") == "info" and has_room:
                     # A worker that loses the race to start the run plans again, with the free memory of that moment.
                     self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
                 elif (warned := _warned(child, line)) is not None:

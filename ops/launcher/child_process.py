@@ -102,6 +102,10 @@ class ChildProcess:
     def pid(self) -> int:
         return self._process.pid
 
+    @property
+    def pids(self) -> list[int]:
+        return [self.pid]
+
     def poll(self) -> int | None:
         """Return the exit code (negative for a signal), or None while running.
 

@@ -13,6 +13,18 @@ EVALUATOR_MEMORY_REMEDY: Final = (
     "fewer workers or add --no-evaluator."
 )
 
+HOST_REMEDIES: Final = {
+    "ModuleNotFoundError": "Send packages to the hosts with --requirements, and your own modules with --copy.",
+    "FileNotFoundError": "Send further files to the hosts with --copy.",
+    "HF_TOKEN": "Send this machine's token to the hosts with --forward-env HF_TOKEN.",
+}
+"""Text in the last output of a remote worker -> its remedy."""
+
+
+def host_remedy(child: Child, message: str) -> str:
+    """Return what to send to a host whose worker ended with `message`; empty if nothing seems to be missing."""
+    return next((remedy for sign, remedy in HOST_REMEDIES.items() if child.host and sign in message), "")
+
 
 def failure_text(child: Child, message: str, log: PurePath, *, saves_models: bool) -> str:
     """Describe a child that was given up: the cause, the consequence and the remedy.
@@ -21,7 +33,7 @@ def failure_text(child: Child, message: str, log: PurePath, *, saves_models: boo
     """
     if child.role == "worker":
         consequence = "It stays stopped until the run is resumed, and other workers take over its share."
-        remedy = ""
+        remedy = host_remedy(child, message)
     else:
         consequence = "Training is not affected, but there is no further validation"
         consequence += ", and --save-every and --save-best write no more models." if saves_models else "."

@@ -1,10 +1,10 @@
-"""Launch a run's processes on one machine, supervise them and write the summary."""
+"""Launch a run's processes, supervise them and write the summary."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Final
@@ -15,15 +15,18 @@ from isles import __version__
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.format import make_console
+from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.child_process import child_environment
 from isles.ops.launcher.gpus import num_required
+from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.launcher.live import View, make_display
 from isles.ops.launcher.prepare import derived_keys, model_flags
 from isles.ops.launcher.relays import write_relay_settings
+from isles.ops.launcher.remote_workers import RemoteWorkers
 from isles.ops.launcher.report import RunFailedError, print_summary, typed_command, write_summary
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
-from isles.ops.launcher.run_config import all_times, saving_flag
+from isles.ops.launcher.run_config import all_times, saving_flag, worker_flags
 from isles.ops.launcher.script import Script, unset_keys
 from isles.ops.launcher.supervisor import Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
@@ -32,7 +35,7 @@ from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
-from isles.proto.config.loader import Config, RunSettings, flag_name
+from isles.proto.config.loader import Config, RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
@@ -65,6 +68,8 @@ class Launch:
     is_json: bool
     script: Script | None = None
     has_dashboard: bool = False
+    logins: Logins = field(default_factory=Logins)
+    """The first connections to the hosts."""
 
     def run(self) -> int:
         """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
@@ -97,12 +102,17 @@ class Launch:
             return []
         return ["--model-output", str(self.folder.model_dir), *model_flags(self.config)]
 
+    @property
+    def _unset(self) -> set[str]:
+        """The settings that workers derive or take from the run, and that their settings file must not fix."""
+        unset = unset_keys(self.config) if self.script else derived_keys(self.config)
+        return unset | automatic_keys(self.record.features if self.record else ())
+
     def _begin(self) -> Logger:
         """Persist the state and configuration, and log the start."""
         folder, config = self.folder, self.config
         folder.write_state(self.state)
-        unset = unset_keys(config) if self.script else derived_keys(config)
-        atomic_write(folder.config, config.to_toml(unset | automatic_keys(self.record.features if self.record else ())))
+        atomic_write(folder.config, config.to_toml(self._unset))
         write_relay_settings(folder, self.state, config)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
@@ -136,6 +146,8 @@ class Launch:
         """Supervise all processes. Return the outcome, the child that caused a failure, and the chaos session."""
         settings, clock = self.config.section("up", UpSettings), SystemClock()
         children = commands(self.folder, self.config, self.state)
+        epoch = len(self.record.past_sync) if self.record else 0
+        planner = HostPlanner(self.folder, self.state, self.config, self._unset, self.script, epoch)
         policy = RestartPolicy.of(
             [(name, role) for name, (role, _) in children.items()],
             drain_seconds=settings.drain_seconds,
@@ -144,6 +156,8 @@ class Launch:
             num_load_turns=settings.ranks if settings.parallel == "fsdp" else 1,
             num_required=num_required(self.config),
         )
+        policy.unreachable_seconds = planner.broker_timeout_seconds
+        view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
         chaos = self._chaos_session(lines, policy)
         supervisor = Supervisor(
@@ -153,7 +167,7 @@ class Launch:
             folder=self.folder,
             state=self.state,
             poller=poller,
-            view=self._view(policy, clock.now()),
+            view=view,
             display=make_display(make_console(), is_silent=self.is_json),
             logger=logger,
             clock=clock,
@@ -163,6 +177,7 @@ class Launch:
             num_ranks=settings.ranks,
             script=self.script,
             saves_models=bool(saving_flag(self.config)),
+            hosts=RemoteWorkers(planner, self.logins, view, logger),
         )
         with chaos or nullcontext():
             end = supervisor.run()
@@ -262,8 +277,6 @@ def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple
             own += ["--parallel", settings.parallel]
         if region in settings.relay_names:
             own += ["--relay", state.relays[settings.relay_names[region]]]
-        for key, value in state.worker_settings.items():
-            if key.rpartition(".")[0] == worker:
-                own += [flag_name(f"worker.{key.rpartition('.')[2]}", "worker"), value]
+        own += worker_flags(state.worker_settings, worker)
         children[worker] = ("worker", command("worker", worker, *own))
     return children

@@ -29,6 +29,7 @@ from isles.ops.format import (
     seconds_text,
     sparkline,
 )
+from isles.ops.hosts.link import CONNECTING
 from isles.ops.launcher.child_logs import LoggedWarning
 from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.summary import bits_down, bits_up
@@ -45,6 +46,7 @@ REDRAW_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 10.0
 """Interval between progress lines if the output is not a terminal."""
 EVENTS_SHOWN: Final = 5
+HOSTS_SHOWN: Final = 8
 EVENTS_KEPT: Final = 256
 """Enough for all events between two updates, even if every process of a large run dies at once."""
 BAR_WIDTH: Final = 24
@@ -55,6 +57,16 @@ STOPPED_BY_LAUNCHER: Final = frozenset({"learners.missing", "outer.missing"})
 """Findings that are expected while the run shuts down."""
 LEARNER_COLUMNS: Final = ("steps", "tokens/s", "s/step")
 REGION_COLOURS: Final = ("cyan", "magenta", "yellow", "green", "blue", "red")
+
+
+@dataclass
+class HostView:
+    """What is shown of a host that is not connected."""
+
+    activity: str = ""
+    """The current step of its set-up, with any details after a colon."""
+    error: str = ""
+    retry_at: float = 0.0
 
 
 @dataclass
@@ -90,6 +102,8 @@ class View:
     """Process -> the device that it computes on."""
     failures: list[str] = field(default_factory=list)
     """One message for each child without which the run goes on. They stay on the screen."""
+    hosts: dict[str, HostView] = field(default_factory=dict)
+    """Remote worker -> its host."""
 
     def warn(self, now: float, warned: LoggedWarning) -> None:
         """Record a child's warning."""
@@ -148,11 +162,14 @@ class LineDisplay:
         self._last_event: tuple[float, str] | None = None
         self._num_warned = self._num_failures = 0
         self._devices: dict[str, str] = {}
+        self._host_errors: dict[str, str] = {}
+        self._host_steps: dict[str, str] = {}
 
     def update(self, view: View, now: float) -> None:
         for child, device in sorted(view.devices.items() - self._devices.items()):
             self._devices[child] = device
             self._print(now - view.started_at, f"{child} uses {device}")
+        self._print_hosts(view, now)
         for event in self._new_events(view):
             self._print(event[0], event[1])
         for text in view.failures[self._num_failures :]:
@@ -165,6 +182,17 @@ class LineDisplay:
                 self._num_warned = view.num_warned
                 self._print(view.warned_at - view.started_at, warning_line(view.warned, others))
             self._print(now - view.started_at, progress_line(view))
+
+    def _print_hosts(self, view: View, now: float) -> None:
+        """Print each new error and each new step, and repeat a step with its details as often as the progress."""
+        is_due = self._printed_at is not None and now - self._printed_at >= LINE_SECONDS
+        for name, host in view.hosts.items():
+            if host.error and host.error != self._host_errors.get(name):
+                self._print(now - view.started_at, f"warning: {name}: {host.error}")
+            step = host.activity.partition(":")[0]
+            if step and not (host.error and step == CONNECTING) and (is_due or step != self._host_steps.get(name)):
+                self._print(now - view.started_at, f"{name}: {host.activity}")
+            self._host_errors[name], self._host_steps[name] = host.error, step
 
     def _new_events(self, view: View) -> list[tuple[float, str]]:
         events = list(view.events)
@@ -271,7 +299,7 @@ def render(view: View, now: float) -> RenderableType:
         parts.append(Text.assemble(("device  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
     if view.status is not None:
         parts += [_metrics(view, view.status), Text()]
-    parts += [_process_table(view, now)]
+    parts += [_process_table(view, now), *_host_lines(view)]
     parts += [Text(text, style="yellow") for text in view.failures]
     if view.awaited:
         parts.append(Text(f"waiting for {view.awaited}", no_wrap=True, overflow="ellipsis"))
@@ -286,6 +314,27 @@ def render(view: View, now: float) -> RenderableType:
     for seconds, text in list(view.events)[-EVENTS_SHOWN:]:
         parts.append(Text.assemble((f"{clock_text(seconds)}  ", "dim"), text))
     return Group(*parts)
+
+
+def _host_lines(view: View) -> list[Text]:
+    """Render the progress of each host that is being set up, and each host's error with its remedy."""
+    lines, width = [], max(map(len, view.hosts), default=0)
+    for name, host in view.hosts.items():
+        if host.activity and not (host.error and host.activity == CONNECTING):
+            lines.append(Text.assemble((f"{name:{width}}  ", "dim"), host.activity, no_wrap=True, overflow="ellipsis"))
+        elif host.error:
+            lines.append(Text(f"{name}: {host.error}", style="yellow"))
+    more = [Text(f"and {len(lines) - HOSTS_SHOWN} more hosts", style="dim")] if len(lines) > HOSTS_SHOWN else []
+    return [*lines[:HOSTS_SHOWN], *more, *([Text()] if lines else [])]
+
+
+def _host_state(child: Child, host: HostView | None, now: float) -> str:
+    """Return the state of a worker whose host is not connected, with colour markup."""
+    if host is None:
+        return "[dim]removed[/]"
+    if host.activity or not host.error:
+        return "[yellow]connecting[/]" if host.activity in ("", CONNECTING) else "[yellow]setting up[/]"
+    return f"[red]{child.host}, retry in {max(0.0, host.retry_at - now):.0f} s[/]"
 
 
 def _faults(faults: FaultProgress, now: float) -> Text:
@@ -411,6 +460,8 @@ def _process_table(view: View, now: float) -> RenderableType:
         peer = learner or relay
         silent_seconds = max(0.0, view.unix - seen_unix[child.name]) if peer and child.name in seen_unix else None
         state = child_state(child, peer, now, silent_seconds)
+        if not child.is_reachable and not child.failure:
+            state = _host_state(child, view.hosts.get(child.name), now)
         if child.is_running and child.name in hit and _is_hit(child, hit[child.name]):
             state = f"[bold yellow]{hit[child.name].state}, {_seconds_left(hit[child.name], now)}[/]"
         table.add_row(

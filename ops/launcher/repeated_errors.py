@@ -29,9 +29,12 @@ class RepeatedErrors:
     _work: float = 0.0
     _work_max: float = 0.0
 
-    def add(self, code: int, message: str) -> int:
-        """Record an exit, and return how often it has occurred without progress; 0 if it does not count."""
-        if code in UNCOUNTED_CODES:
+    def add(self, code: int, message: str, *, had_link: bool = False) -> int:
+        """Record an exit, and return how often it has occurred without progress; 0 if it does not count.
+
+        `had_link` means that the way to the broker is known to have been open, so something else was unreachable.
+        """
+        if code in UNCOUNTED_CODES and not (had_link and code == UnreachableError.exit_code):
             return 0
         error = code, VARYING_PARTS.sub("", message)
         self._counts[error] += 1

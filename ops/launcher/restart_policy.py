@@ -1,6 +1,6 @@
 """State machine that restarts a run's processes and shuts them down in order. Performs no I/O.
 
-Events: ChildExited, Busy, Observed, Interrupted, Misconfigured, Finalized, Tick.
+Events: ChildExited, Busy, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
@@ -8,6 +8,9 @@ A child is given up after running out of memory, repeated refusals or a crash lo
 repeating an error without progress. The run continues without the evaluator, and without a worker while others can
 train. Giving up any other child fails it. The only unbounded wait is for a script that has left a finished run, and may
 be evaluating or saving its model.
+
+A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
+shutdown waits for it.
 
 Every shutdown has the same stages: workers drain, the evaluator reports, results are written (`Finalize`), then the
 outer, the relays and the broker stop. Children are kept alive until their own stage, because a draining worker needs
@@ -55,6 +58,8 @@ NAMES_SHOWN: Final = 3
 """Maximum number of children named in a "waiting for" message."""
 
 Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
+HostState = Literal["added", "preparing", "connected", "unreachable", "unusable", "removed"]
+"""`unusable` means that the user must change something."""
 Status = Literal["finished", "interrupted", "failed"]
 
 DISPENSABLE: Final = ("worker", "evaluator")
@@ -102,6 +107,15 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
+class HostChanged:
+    """Event: news of a worker's host. `added` comes first, and `preparing` repeats while the set-up goes on."""
+
+    child: str
+    state: HostState
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Interrupted:
     """Event: the user asked to stop. A second interrupt stops the run immediately."""
 
@@ -134,7 +148,7 @@ class Busy:
     """Its memory reached a new peak, which unlike file I/O cannot go on for ever."""
 
 
-Event = ChildExited | Busy | Observed | Interrupted | Misconfigured | Finalized | Tick
+Event = ChildExited | Busy | Observed | HostChanged | Interrupted | Misconfigured | Finalized | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +232,22 @@ class Child:
     last_code: int | None = None
     killed_at: float | None = None
     """Deadline at which the child is killed if still running."""
+    host: HostState | None = None
+    """The state of a remote worker's host; None for a local process."""
+    host_error: str = ""
+    has_started: bool = False
+    was_cut_off: bool = False
+    """Its host has been out of reach since it last started."""
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether it can be started and signalled."""
+        return self.host in (None, "connected") or (self.host == "removed" and self.is_running)
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether it is not running, and cannot start until its host is connected."""
+        return not self.is_running and not self.is_reachable
 
 
 @dataclass
@@ -234,6 +264,8 @@ class RestartPolicy:
     """Ranks of a worker that load the model one after another. Each gets the full startup time."""
     num_required: int = 0
     """Learners without which the outer does not merge."""
+    unreachable_seconds: float = 0.0
+    """How long a worker trains on without a broker. The run waits that long for a host that is out of reach."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
@@ -280,7 +312,7 @@ class RestartPolicy:
         """Description of the pending shutdown step; empty if there is none."""
         is_finishing = self.status is None and self._completed_at is not None
         stage = "worker" if is_finishing else next(iter(self._stages), None)
-        members = [child for child in self.children.values() if child.role == stage]
+        members = [child for child in self.children.values() if child.role == stage and not child.is_absent]
         names = [child.name for child in members if child.is_running or (is_finishing and child.restart_at is not None)]
         names += self._invited if is_finishing else []
         if stage is None or not (names or stage == "finalize"):
@@ -304,6 +336,7 @@ class RestartPolicy:
             return []
         if missed := self._pause_detector.missed(now):
             self._extend_deadlines(missed)
+        instructions: list[Instruction] = []
         match event:
             case ChildExited():
                 self._handle_exit(self.children[event.child], event.code, event.message, now)
@@ -311,6 +344,8 @@ class RestartPolicy:
                 self._handle_busy(self.children[event.child], event.has_grown, now)
             case Observed():
                 self._observe(event, now)
+            case HostChanged():
+                instructions = self._handle_host(event, now)
             case Interrupted():
                 if self.status == "interrupted":
                     return self._stop_at_once("stopped at once; unsubmitted work is in the last checkpoints, or lost")
@@ -319,19 +354,38 @@ class RestartPolicy:
                 self._close("failed", event.text, now)
             case Finalized():
                 self._handle_finalized(event)
-        return [*self._advance(now), *self._tick(now)]
+        return [*instructions, *self._advance(now), *self._tick(now)]
 
     # --------------------------------------------------------------------------------------------------------- children
 
     def _start(self, child: Child, now: float) -> list[Instruction]:
         child.is_running, child.started_at, child.restart_at, child.killed_at = True, now, None, None
-        child.rounds_at_start = self.rounds
+        child.rounds_at_start, child.has_started, child.was_cut_off = self.rounds, True, False
         return [Start(child.name)]
+
+    def _handle_host(self, event: HostChanged, now: float) -> list[Instruction]:
+        child = self.children.setdefault(event.child, Child(event.child, "worker"))
+        if event.state == "added":  # a host that is added again starts afresh, but its restarts stay counted
+            fresh = Child(child.name, "worker", num_restarts=child.num_restarts, has_started=child.has_started)
+            fresh.host, fresh.restart_at = "added", now
+            self.children[child.name] = fresh
+        elif "removed" in (event.state, child.host):
+            is_draining = child.is_running and child.is_reachable and event.state == "removed"
+            child.host, child.restart_at, child.is_running = "removed", None, is_draining
+            return self._terminate([child], now) if is_draining else []
+        else:
+            child.host, child.host_error = event.state, event.error
+            child.was_cut_off |= event.state != "connected"
+            if event.error:
+                self.last_warning = f"{child.name}: {event.error}"
+            else:
+                self._progressed_at = now
+        return []
 
     def _handle_exit(self, child: Child, code: int, message: str, now: float) -> None:
         child.is_running, child.ended_at, child.last_code = False, now, code
         child.killed_at = None
-        if self._is_stopping(child):
+        if self._is_stopping(child) or child.host == "removed":
             child.is_done = True
             if child.role == "evaluator" and self.status == "finished" and code not in (0, TERMINATED):
                 child.failure = f"{child.name} failed in the last validation ({describe_exit(code)})"
@@ -345,7 +399,9 @@ class RestartPolicy:
 
     def _plan_restart(self, child: Child, code: int, message: str, now: float) -> None:
         self._count_death(child, code, child.ended_at - child.started_at)
-        num_repeats = child.errors.add(code, message) if child.role in DISPENSABLE and code not in WAIT_CODES else 0
+        is_counted = child.role in DISPENSABLE and code not in WAIT_CODES
+        had_link = child.host == "connected" and not child.was_cut_off
+        num_repeats = child.errors.add(code, message, had_link=had_link) if is_counted else 0
         if code == OutOfMemoryError.exit_code:
             reason = "ran out of memory"
         elif child.num_refusals >= REFUSALS_MAX:
@@ -363,16 +419,18 @@ class RestartPolicy:
             self._close("failed", child.failure, now)
 
     def _check_workers_left(self, now: float) -> None:
-        """Fail an unfinished run if the workers that were given up leave too few learners."""
-        workers = [child for child in self.children.values() if child.role == "worker"]
-        failed = [child for child in workers if child.failure]
-        num_left = len(workers) - len(failed) + len(self._invited)
+        """Fail an unfinished run if the workers that were given up, and unusable hosts, leave too few learners."""
+        workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
+        failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
+        unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]
+        num_left = len(workers) - len(failed) - len(unseen) + len(self._invited)
         if not failed or num_left >= max(1, self.num_required):
             return
         last = max(failed, key=lambda child: child.ended_at)
         shortage = f"--require-learners {self.num_required} cannot be met" if num_left else "no worker is left"
-        self.culprit = last.name
-        self._close("failed", f"{shortage}: {last.failure}" if len(workers) > 1 else last.failure, now)
+        self.culprit = last.name if last.failure else ""
+        reason = last.failure or f"cannot use the host {last.name}: {last.host_error}"
+        self._close("failed", f"{shortage}: {reason}" if len(workers) > 1 else reason, now)
 
     def _count_death(self, child: Child, code: int, lifetime: float) -> None:
         child.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else child.num_crashes + 1
@@ -384,7 +442,7 @@ class RestartPolicy:
             child.num_refusals = 1 if lifetime >= REFUSAL_MEMORY_SECONDS else child.num_refusals + 1
 
     def _restart(self, child: Child, now: float) -> list[Instruction]:
-        child.num_restarts += 1
+        child.num_restarts += child.has_started
         return self._start(child, now)
 
     # -------------------------------------------------------------------------------------------- progress and shutdown
@@ -406,7 +464,7 @@ class RestartPolicy:
             return
         if observed.progress < 1:
             self._completed_at = None
-            for child in self.children.values():
+            for child in (one for one in self.children.values() if one.host != "removed"):
                 if child.is_done and child.ended_at < observed.asked_at and not self.has_script:
                     child.is_done = False
                     self._plan_restart(child, 0, "", now)
@@ -416,10 +474,12 @@ class RestartPolicy:
     def _tick(self, now: float) -> list[Instruction]:
         instructions: list[Instruction] = []
         for child in self.children.values():
-            if child.restart_at is not None and now >= child.restart_at and not self._is_stopping(child):
+            is_due = child.restart_at is not None and now >= child.restart_at
+            if is_due and child.is_reachable and not self._is_stopping(child):
                 instructions += self._restart(child, now)
             elif child.is_running and child.killed_at is not None and now >= child.killed_at:
                 child.killed_at = None
+                child.is_running = child.host is None or not child.is_reachable  # a host may never confirm the kill
                 instructions.append(Kill(child.name))
         if self.status is None and (text := self._stall(now)):
             self._close("failed", text, now)
@@ -459,6 +519,8 @@ class RestartPolicy:
         if not self._has_committed:  # the ranks of a resumed run load in turns too
             seconds += self.stall_seconds * STARTUP_FRACTION * (self.num_load_turns - 1)
         seconds = max(seconds, round(STALL_CYCLES * self._cycle_seconds, 0))
+        if has_begun and any(child.is_running and not child.is_reachable for child in self.children.values()):
+            seconds = max(seconds, self.unreachable_seconds)
         if not self.stall_seconds or now - self._progressed_at < seconds:
             return ""
         text = (
@@ -491,7 +553,7 @@ class RestartPolicy:
             if not self._is_stage_begun:
                 self._is_stage_begun = True
                 instructions += [Finalize()] if stage == "finalize" else self._terminate(members, now)
-            if members or stage == "finalize":
+            if any(child.is_reachable for child in members) or stage == "finalize":
                 return instructions
             self._next_stage()
         if self.status is not None:
@@ -502,6 +564,7 @@ class RestartPolicy:
     def _have_workers_ended(self) -> bool:
         """Return whether a worker has exited normally, and every other one has too or was given up."""
         workers = [child for child in self.children.values() if child.role == "worker" and not child.failure]
+        workers = [child for child in workers if child.host != "removed" and child.has_started]
         return bool(workers) and all(child.is_done for child in workers)
 
     def _has_lost_evaluator(self) -> bool:
@@ -512,10 +575,10 @@ class RestartPolicy:
     def _is_complete(self, now: float) -> bool:
         if self._completed_at is None:
             return False
-        workers = [child for child in self.children.values() if child.role == "worker"]
+        workers = [child for child in self.children.values() if child.role == "worker" and not child.is_absent]
         # Later restarts are not awaited: a script that always fails at its end would restart for ever.
         deadline = self._completed_at + self.drain_seconds
-        if self.has_script and any(one.is_running and one.has_left and one.started_at <= deadline for one in workers):
+        if self.has_script and any(_is_saving(one) and one.started_at <= deadline for one in workers):
             return False
         is_over = not self._invited and all(one.is_done or one.failure or _is_quarantined(one) for one in workers)
         return is_over or now - self._completed_at >= self.drain_seconds
@@ -550,6 +613,11 @@ class RestartPolicy:
         self.text, self._has_ended = text, True
         kills: list[Instruction] = [Kill(child.name) for child in self.children.values() if child.is_running]
         return [*kills, End("interrupted", text, has_lost_evaluator=self._has_lost_evaluator())]
+
+
+def _is_saving(child: Child) -> bool:
+    """Return whether a script still runs after it has left the run, as far as is known."""
+    return child.is_running and child.has_left and child.is_reachable
 
 
 def _is_quarantined(child: Child) -> bool:

@@ -12,6 +12,7 @@ from isles.ops.admin.reconfigure import (
     check_budget,
     record_overrides,
 )
+from isles.ops.hosts.host_list import read_hosts
 from isles.ops.launcher.gpus import default_workers
 from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.prepare import absolute, with_absolute_paths
@@ -21,7 +22,7 @@ from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.config.loader import Config, Override, RunSettings, resolve
+from isles.proto.config.loader import Config, Override, RunSettings, flag_name, resolve
 from isles.proto.config.timeouts import times_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
@@ -105,12 +106,14 @@ def _merge_unstarted(stored: Config, requested: Config, *, is_changed: bool) -> 
 
 
 def with_derived(requested: Config) -> Config:
-    """Let `--workers` and `--device` also replace what an earlier start derived from them."""
+    """Let `--workers`, `--hosts` and `--device` also replace what an earlier start derived from them."""
     derived = []
     if workers := requested.stated.get("up.workers"):
         derived.append(
-            Override("run.learners", str(len(requested.section("up", UpSettings).worker_ids)), workers.source)
+            Override("run.learners", str(len(requested.section("up", UpSettings).worker_ids) or 1), workers.source)
         )
+    elif requested.section("up", UpSettings).hosts:
+        derived.append(Override("up.workers", "0", requested.stated["up.hosts"].source))
     if device := requested.stated.get("worker.device"):
         derived.append(replace(device, key="evaluator.device"))
     models = {name: type(section) for name, section in requested.sections.items()}
@@ -160,7 +163,7 @@ def check_ranks(config: Config, requested: Config) -> None:
     up, worker = config.section("up", UpSettings), config.section("worker", WorkerSettings)
     if worker.parallel != "none":
         raise ConfigError(f"worker.parallel is for torchrun. Give `isles up` --ranks N --parallel {worker.parallel}.")
-    if up.ranks == 1 and "up.parallel" in requested.stated and "up.ranks" not in requested.stated:
+    if up.ranks == 1 and not up.hosts and "up.parallel" in requested.stated and "up.ranks" not in requested.stated:
         raise ConfigError(f"--parallel {up.parallel} has no effect on a worker with one rank. Add --ranks N.")
 
 
@@ -177,7 +180,8 @@ def parse_worker_overrides(assignments: Sequence[str]) -> dict[str, str]:
 
 def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dict[str, str]:
     """Validate per-worker settings and make their data paths absolute. Raises ConfigError."""
-    workers = config.section("up", UpSettings).worker_ids
+    up = config.section("up", UpSettings)
+    workers = [*up.worker_ids, *read_hosts(up.hosts)]
     models = {name: section_models()[name] for name in ("worker", "task")}
     for key, value in per_worker.items():
         worker, _, name = key.rpartition(".")
@@ -189,6 +193,13 @@ def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dic
         is_task = name in PER_WORKER_TASK_SETTINGS
         resolve(models, flags=[Override(f"{'task' if is_task else 'worker'}.{name}", value, source)])
     return {key: absolute(value) if key.endswith(".data") else value for key, value in per_worker.items()}
+
+
+def worker_flags(per_worker: Mapping[str, str], worker: str) -> list[str]:
+    """Return one worker's own settings as flags of `isles worker`."""
+    pairs = ((key.rpartition("."), value) for key, value in per_worker.items())
+    own = ((name, value) for (owner, _, name), value in pairs if owner == worker)
+    return [word for name, value in own for word in (flag_name(f"worker.{name}", "worker"), value)]
 
 
 def bind_to_folder(folder: RunFolder, state: State, config: Config, *, has_port: bool) -> Config:

@@ -70,8 +70,9 @@ def check_script(command: Sequence[str], requested: Config, other_flags: Sequenc
     if shutil.which(command[0]) is None:
         raise ConfigError(f"Cannot run {command[0]!r}: no such program. Write it as in `isles up -- python train.py`.")
     unused = list(other_flags)
+    on_hosts = ["worker.broker_timeout_seconds"] if requested.section("up", UpSettings).hosts else []
     for key, one in requested.stated.items():
-        is_built_in = key.partition(".")[0] in BUILT_IN_SECTIONS and key not in RUN_KEYS
+        is_built_in = key.partition(".")[0] in BUILT_IN_SECTIONS and key not in (*RUN_KEYS, *on_hosts)
         wants_evaluator = key == "up.has_evaluator" and requested.section("up", UpSettings).has_evaluator
         if is_built_in or wants_evaluator or key == "up.parallel":
             unused.append(f"{one.source}: {key}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, Final
 
@@ -20,7 +21,9 @@ from isles.ops.admin.reconfigure import (
 )
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.target_list import TargetList, targets_of
-from isles.ops.launcher.gpus import sharing_warning
+from isles.ops.hosts.logins import Logins
+from isles.ops.launcher.gpus import count_gpus, sharing_warning
+from isles.ops.launcher.host_settings import check_hosts, with_hosts
 from isles.ops.launcher.prepare import prepare
 from isles.ops.launcher.relays import check_relays
 from isles.ops.launcher.run_config import (
@@ -73,23 +76,24 @@ def start_run(
         has_dashboard: Serve the dashboard.
     """
     run_dir = requested.section("up", UpSettings).run_dir
-    with RunFolder(run_dir) as folder:
+    with RunFolder(run_dir) as folder, closing(Logins()) as logins:
         state = folder.read_state()
         record = read_record(folder.store)
         check_resume(script, folder, state, record, requested)
         config = with_default_workers(merge_with_stored(folder, with_derived(requested), record))
         check_ranks(config, requested)
         check_relays(config.section("up", UpSettings))
-        plan = read_faults(targets_of(config.section("up", UpSettings)))
+        plan = _read_faults(read_faults, config.section("up", UpSettings))
         per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
         check_saving(config)
         summary = folder.read_summary()
         is_finished = _is_finished(summary, record, has_script=bool(script))
         is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
-        if not is_over and task_name(config) == PRETRAINED:
-            check_hf_versions()
-        if not is_over and (warning := sharing_warning(config, per_worker)):
-            click.echo(f"warning: {warning}", err=True)
+        if not is_over:
+            config = with_hosts(config, requested)
+            _check_machine(config, per_worker)
+        if not is_finished:
+            check_hosts(config, logins)
         budget = _budget(config) if is_over or script else prepare(config, record, per_worker)
         if record is not None and "run.epochs" in config.stated:
             config = with_token_budget(config, budget)
@@ -107,6 +111,7 @@ def start_run(
                 return _report_finished(folder, summary, config, changes, has_plan=plan is not None, is_json=is_json)
         check_task(config.section("run", RunSettings).task)
         check_times(all_times(config))
+        check_hosts(config, logins)
         folder.check_disk_space(config.section("broker", BrokerSettings).disk_free_bytes_min)
         state = replace(state, num_starts=state.num_starts + 1, worker_settings=per_worker, has_script=bool(script))
         config = bind_to_folder(folder, state, config, has_port="broker.port" in requested.stated)
@@ -115,7 +120,25 @@ def start_run(
         from isles.ops.launcher.launch import Launch
 
         planned = plan_script(script, folder, state, config, new) if script else None
-        return Launch(folder, state, config, new, changes, plan, budget, is_json, planned, has_dashboard).run()
+        return Launch(folder, state, config, new, changes, plan, budget, is_json, planned, has_dashboard, logins).run()
+
+
+def _read_faults(read_faults: Callable[[TargetList], Plan | None], up: UpSettings) -> Plan | None:
+    plan = read_faults(targets_of(up))
+    if plan is not None and up.hosts:
+        raise ConfigError("--chaos injects faults only into local processes. Leave out --chaos or --hosts.")
+    return plan
+
+
+def _check_machine(config: Config, per_worker: Mapping[str, str]) -> None:
+    """Check this machine's libraries, and warn of work for which it lacks GPUs."""
+    up = config.section("up", UpSettings)
+    if task_name(config) == PRETRAINED:
+        check_hf_versions()
+        if up.hosts and up.has_evaluator and not count_gpus():
+            click.echo("validation: on this machine, without a GPU; for a large model add --no-evaluator", err=True)
+    if warning := sharing_warning(config, per_worker):
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *, has_script: bool) -> bool:

@@ -9,18 +9,21 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.hosts.agent import Worker
 from isles.ops.launcher.child_logs import ChildLogs
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
-from isles.ops.launcher.failure_text import failure_text
+from isles.ops.launcher.failure_text import failure_text, host_remedy
 from isles.ops.launcher.finalize import Finalizer
 from isles.ops.launcher.live import Display, View, warning_line
 from isles.ops.launcher.rank_group import RankGroup
+from isles.ops.launcher.remote_workers import LOST, RemoteWorker, RemoteWorkers
 from isles.ops.launcher.restart_policy import (
     Busy,
     ChildExited,
     End,
     Event,
     Finalize,
+    HostChanged,
     Instruction,
     Interrupted,
     Kill,
@@ -120,12 +123,14 @@ class Supervisor:
         num_ranks: int = 1,
         script: Script | None = None,
         saves_models: bool = False,
+        hosts: RemoteWorkers | None = None,
     ) -> None:
         """Set up the supervisor without starting any process.
 
         `commands` holds each child's arguments after `isles`. `state` is saved to the folder periodically. `faults`
         supplies injected faults for display. `export_flags` are added to the final `isles export`. Each worker has
         `num_ranks` processes, which run `script` if there is one. `saves_models` means that the evaluator keeps models.
+        `hosts` runs the workers of `--hosts`, which are not among `commands`.
         """
         self._policy = policy
         self._commands = commands
@@ -143,7 +148,8 @@ class Supervisor:
         self._num_ranks = num_ranks
         self._script = script
         self._saves_models = saves_models
-        self._running: dict[str, ChildProcess | RankGroup] = {}
+        self._hosts = hosts
+        self._running: dict[str, Worker] = {}
         self._activity = ActivityMonitor()
         self._finalizer: Finalizer | None = None
         self._has_asked_record = self._is_described = self._is_script_checked = False
@@ -163,7 +169,7 @@ class Supervisor:
             self._perform(self._policy.start(self._clock.now()))
             while self._end is None:
                 self._step()
-            return replace(self._end, warnings=tuple(self._view.failures))
+            return replace(self._end, warnings=(*self._view.failures, *self._host_warnings()))
         finally:
             self._stop_rest()
             self._display.close()
@@ -174,6 +180,7 @@ class Supervisor:
         events = [
             *self._observations(is_new),
             *self._check_script(),
+            *self._host_events(),
             *self._exits(),
             *self._busy(),
             *(Interrupted() for _ in range(self._signals.take())),
@@ -238,8 +245,19 @@ class Supervisor:
         self._is_script_checked, self._view.budget = True, self._budget or record.budget
         return [Misconfigured(text)] if (text := self._script.conflict(record)) else []
 
+    def _host_events(self) -> list[Event]:
+        if self._hosts is None:
+            return []
+        events = self._hosts.poll(self._policy.children, self._clock.now(), is_ending=self._policy.status is not None)
+        for event in events:
+            if isinstance(event, HostChanged) and event.state == "added":
+                self._running.pop(event.child, None)
+                self._failed.discard(event.child)
+                self._logs.follow(event.child, self._folder.log(event.child))
+        return events
+
     def _busy(self) -> list[Event]:
-        pids = {name: one.pids if isinstance(one, RankGroup) else [one.pid] for name, one in self._running.items()}
+        pids = {name: one.pids for name, one in self._running.items()}
         return [Busy(*found) for found in self._activity.poll(pids, self._clock.now()).items()]
 
     def _exits(self) -> list[Event]:
@@ -247,8 +265,11 @@ class Supervisor:
         events: list[Event] = []
         for name, code in codes.items():
             if code is not None:
-                self._running.pop(name).close()
-                events.append(ChildExited(name, code, self._folder.last_output(name) if code > 0 else ""))
+                process = self._running.pop(name)
+                process.close()
+                message = self._folder.last_output(name) if code > 0 else ""
+                is_lost = isinstance(process, RemoteWorker) and process.is_lost
+                events.append(ChildExited(name, code, LOST if is_lost else message))
         return events
 
     # ----------------------------------------------------------------------------------------------------- instructions
@@ -277,6 +298,10 @@ class Supervisor:
                     self._end = instruction
 
     def _start(self, child: str) -> None:
+        if self._hosts is not None and child not in self._commands:
+            self._running[child] = self._hosts.start(child)
+            self._logger.info("child.started", child=child, pid=None)
+            return
         is_worker = self._commands[child][0] == "worker"
         script = self._script if is_worker else None
         # A script is shown only its own GPUs. Other children see all of them, and take the one at this index.
@@ -305,6 +330,8 @@ class Supervisor:
         for process in self._running.values():
             process.wait(REAP_SECONDS)
             process.close()
+        if self._hosts is not None:
+            self._hosts.close()
 
     # ------------------------------------------------------------------------------------------------ display and state
 
@@ -318,7 +345,10 @@ class Supervisor:
         self._logger.warning("child.died", child=child.name, code=event.code, restart_seconds=delay)
         is_asked = event.code == RestartError.exit_code and self._script is None
         text = f"{child.name} " + ("asked for a restart" if is_asked else f"died ({describe_exit(event.code)})")
-        text += f": {event.message}" if event.message else ""
+        if event.message == LOST:
+            text = f"{child.name} ended while its host was out of reach"
+        elif event.message:
+            text += f": {event.message}"
         self._view.note(self._clock.now(), text + (", started again" if child.is_running else ""))
 
     def _note_failures(self) -> None:
@@ -331,6 +361,15 @@ class Supervisor:
                 text = failure_text(child, message, log, saves_models=self._saves_models)
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
+
+    def _host_warnings(self) -> list[str]:
+        """Describe the hosts that were not used or not stopped, and what the one that failed the run may lack."""
+        if self._hosts is None:
+            return []
+        policy = self._policy
+        culprit = policy.children.get(policy.culprit)
+        remedy = host_remedy(culprit, self._folder.last_output(culprit.name)) if culprit else ""
+        return [*self._hosts.warnings(policy.children, policy.text), *filter(None, [remedy])]
 
     def _note_changes(self, status: Status) -> None:
         now = self._clock.now()

@@ -1,0 +1,211 @@
+"""Keep one host connected: a thread that logs in, sets the host up, runs the tunnel, and starts over on any failure."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import threading
+import time
+from collections import deque
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+
+from pydantic import ValidationError
+
+from isles.ops.hosts.errors import HostError, SetupError
+from isles.ops.hosts.host_list import Host
+from isles.ops.hosts.logins import Login, log_in
+from isles.ops.hosts.logs import LogSink
+from isles.ops.hosts.messages import LOG_BYTES_MAX, Job, Report, Request, Wish
+from isles.ops.hosts.provision import HostPlan, Provisioner
+from isles.ops.hosts.ssh import SshConnection
+from isles.ops.hosts.tunnel import Tunnel, TunnelClosedError
+from isles.ops.run_dir import ports_of
+from isles.proto.transport.address import Address
+
+POLL_SECONDS: Final = 0.25
+RETRY_SECONDS: Final = (1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
+"""Delay after the n-th failure in a row."""
+SETUP_RETRY_SECONDS: Final = (30.0, 120.0, 600.0)
+"""The same for errors that need the user. Frequent failed logins get an address banned."""
+STABLE_SECONDS: Final = 30.0
+"""A connection that lasted this long resets the delay."""
+CONNECT_SECONDS: Final = 5.0
+CHANGES_KEPT: Final = 64
+CONNECTING: Final = "connecting"
+
+
+@dataclass(frozen=True)
+class Connected:
+    """The host is set up, and its agent answers."""
+
+    num_ranks: int
+    has_worker: bool
+    """A worker from an earlier connection is still running."""
+
+
+@dataclass(frozen=True)
+class Failed:
+    """An attempt failed or the connection broke."""
+
+    error: HostError
+    retry_seconds: float
+
+
+class HostLink:
+    """One host's thread. The supervisor sets what it wants and reads what is known; neither ever blocks."""
+
+    def __init__(
+        self,
+        host: Host,
+        plan: HostPlan,
+        ssh_config: str,
+        broker: Address,
+        logs: LogSink,
+        first: Login | HostError | None,
+    ) -> None:
+        """Start the thread. `first` is the outcome of an earlier attempt to log in, if there was one."""
+        self.host = host
+        self.activity = CONNECTING
+        """The current step of the set-up; empty while the host is connected or waits for another attempt."""
+        self.changes: deque[Connected | Failed] = deque(maxlen=CHANGES_KEPT)
+        self.busy: deque[bool] = deque(maxlen=1)
+        self._ssh_config, self._broker, self._logs, self._first = ssh_config, broker, logs, first
+        self._provisioner = Provisioner(plan, self._set_activity)
+        self._wanted: tuple[str, Wish] = ("", "run")
+        self._confirmed = ""
+        """The last start that the agent is known to have carried out."""
+        self._exit: tuple[str, int | None] = ("", None)
+        self._is_connected = self._is_quitting = False
+        self._should_stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"host {host.worker}", daemon=True)
+        self._thread.start()
+
+    def start_worker(self) -> None:
+        """Start the worker, or adopt one that is running."""
+        self._wanted = (secrets.token_hex(8), "run")
+
+    def signal_worker(self, wish: Wish) -> None:
+        """Terminate or kill the worker, now or when the host is next connected."""
+        self._wanted = (self._wanted[0], wish)
+
+    def worker_exit(self) -> tuple[bool, int | None]:
+        """Return whether the worker has ended, and its exit code. There is none if it ended out of reach."""
+        start, code = self._exit
+        return bool(start) and start == self._wanted[0], code
+
+    def quit(self) -> None:
+        """Have the agent kill any worker and exit, and then end the thread."""
+        self._is_quitting = True
+        if not self._is_connected:
+            self._should_stop.set()
+
+    def join(self, seconds: float) -> bool:
+        """Wait for the thread after `quit`, and return whether it has ended."""
+        self._thread.join(seconds)
+        return not self._thread.is_alive()
+
+    def abort(self) -> None:
+        """End the thread without waiting for the agent's answer."""
+        self._should_stop.set()
+
+    def _set_activity(self, text: str) -> None:
+        self.activity = text
+
+    def _run(self) -> None:
+        num_failures = num_setup_failures = 0
+        while not (self._is_quitting or self._should_stop.is_set()) or self._first is not None:
+            began_at = time.monotonic()
+            try:
+                self._attempt()
+            except (HostError, OSError) as error:
+                if self._is_connected and time.monotonic() - began_at >= STABLE_SECONDS:
+                    num_failures = num_setup_failures = 0
+                self._is_connected, self.activity = False, ""
+                if self._is_quitting:
+                    return
+                if isinstance(error, SetupError):
+                    delay = SETUP_RETRY_SECONDS[min(num_setup_failures, len(SETUP_RETRY_SECONDS) - 1)]
+                    num_setup_failures += 1
+                else:
+                    delay = RETRY_SECONDS[min(num_failures, len(RETRY_SECONDS) - 1)]
+                    num_failures += 1
+                self.changes.append(Failed(error if isinstance(error, HostError) else HostError(f"{error}."), delay))
+                self._should_stop.wait(delay)
+
+    def _attempt(self) -> None:
+        first, self._first = self._first, None
+        if isinstance(first, HostError):
+            raise first
+        self.activity = CONNECTING
+        login = first or log_in(self.host, self._ssh_config, self._should_stop)
+        with closing(login.connection) as connection:
+            connection.should_stop, self.activity = self._should_stop, "checking files"
+            job = self._provisioner.set_up(connection, login.facts)
+            tunnel = Tunnel(connection.reader, connection.writer, self._dial, bytes(connection.received))
+            connection.received.clear()
+            try:
+                self._converse(tunnel, connection, job)
+            except TunnelClosedError:
+                ended = connection.explain_end()  # the agent was killed, or the host is shutting down
+                raise HostError("Its agent has ended.") if isinstance(ended, SetupError) else ended from None
+            finally:
+                tunnel.close()
+
+    def _converse(self, tunnel: Tunnel, connection: SshConnection, job: Job) -> None:
+        """Exchange one request and one report at a time, until the agent has quit."""
+        asked: Request | None = None
+        due_at = 0.0
+        while not self._should_stop.is_set():
+            if asked is None and time.monotonic() >= due_at:
+                asked, due_at = self._request(job), time.monotonic() + POLL_SECONDS
+                tunnel.send(asked.model_dump_json().encode())
+            for message in tunnel.pump(POLL_SECONDS if asked else due_at - time.monotonic()):
+                if asked is None:
+                    raise HostError("The host sent a report that was not asked for.")
+                self._take(_parse_report(message), asked, job)
+                if asked.wish == "quit":
+                    return
+                asked = None
+            connection.read_errors()
+
+    def _request(self, job: Job) -> Request:
+        start, wish = self._wanted
+        if self._is_quitting:
+            wish = "quit"
+        if not self._is_connected:  # first learn what has become of the worker
+            return Request(start="", wish="run", job=job, cursor=self._logs.cursor)
+        is_over = start == self._exit[0]
+        return Request(start="" if is_over else start, wish=wish, cursor=self._logs.cursor)
+
+    def _take(self, report: Report, asked: Request, job: Job) -> None:
+        self._logs.append(report, job.num_ranks)
+        if report.busy is not None:
+            self.busy.append(report.busy)
+        if asked.start:
+            self._confirmed = asked.start
+        if self._confirmed != self._exit[0] and (report.start != self._confirmed or not report.is_running):
+            self._exit = (self._confirmed, report.code if report.start == self._confirmed else None)
+        if not self._is_connected:
+            self._is_connected, self.activity = True, ""
+            self.changes.append(Connected(job.num_ranks, report.is_running))
+
+    def _dial(self, channel: int) -> socket.socket:
+        """Connect to one of the broker's three ports. A host can reach nothing else through the tunnel."""
+        ports = ports_of(self._broker)
+        if channel >= len(ports):
+            raise HostError(f"The host asked for channel {channel}, which the broker does not have.")
+        connection = socket.create_connection((self._broker.host.strip("[]"), ports[channel]), CONNECT_SECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connection
+
+
+def _parse_report(message: bytes) -> Report:
+    try:
+        report = Report.model_validate_json(message)
+    except ValidationError as error:
+        raise HostError("The host sent an invalid report.") from error
+    if sum(map(len, report.logs.values())) > LOG_BYTES_MAX:
+        raise HostError("The host sent more logs than it may.")
+    return report

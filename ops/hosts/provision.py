@@ -1,0 +1,134 @@
+"""The launcher's side of a host's set-up. `bootstrap` is the host's side."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from isles.ops.format import bytes_text
+from isles.ops.hosts.errors import HostError, SetupError
+from isles.ops.hosts.messages import Done, Environment, Facts, Job, Missing, Opened
+from isles.ops.hosts.ssh import LINE_BYTES_MAX, SshConnection
+from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
+from isles.ops.hosts.wheel import download_uv
+from isles.proto.digests import digest_of
+
+SEND_BYTES: Final = 1 << 20
+REPLY_BYTES_PER_FILE: Final = 48
+
+Progress = Callable[[str], None]
+"""Receives the current activity, followed by any details after a colon."""
+
+
+@dataclass(frozen=True)
+class Installation:
+    """What to install. Hosts keep one environment for each distinct value. Paths are relative to the host's folder."""
+
+    wheel: str
+    extras: str
+    python: str
+    """Preferred version, such as 3.12."""
+    preferences: Sequence[str] = ()
+    """Versions to use where they exist for the host."""
+    requirements: Sequence[str] = ()
+    requirement_files: Sequence[str] = ()
+    torch_source: str = ""
+    source_stamp: str = ""
+    """Changes with the content of `requirement_files` and of a folder of wheels."""
+    interpreter: str = ""
+    """A Python on the host that has all packages except isles. With it, nothing is downloaded."""
+
+
+@dataclass(frozen=True)
+class HostPlan:
+    """Everything that one host gets."""
+
+    folder: str
+    """The value of `--host-dir`."""
+    wheel: Upload
+    installation: Installation
+    patterns: list[str]
+    """Absolute glob patterns of the files to copy."""
+    directory: str
+    """The launcher's working directory, whose copy is the worker's."""
+    gpus: range
+    wants_gpus: bool
+    agent: str
+    """The module that runs the agent."""
+    worker_folder: str
+    signature: str
+    """A worker that is still running is adopted only if it has the same signature, files and installation."""
+    make_job: Callable[[str, int], Job]
+    """Builds the job from the host's folder and its number of GPUs."""
+
+
+class Provisioner:
+    """Sets up one host, as often as it is connected. Work that was done before is not repeated."""
+
+    def __init__(self, plan: HostPlan, on_progress: Progress) -> None:
+        self._plan, self._on_progress = plan, on_progress
+        self._signature = ""
+
+    def set_up(self, connection: SshConnection, facts: Facts) -> Job:
+        """Copy, install and start the agent, after which the connection carries a tunnel. Raises HostError."""
+        plan = self._plan
+        connection.request("open", folder=plan.folder)
+        root = connection.reply(Opened).root
+        try:
+            uploads = [plan.wheel, *find_uploads(plan.patterns)]
+            copy_files(connection, uploads, list(map(remote_name, plan.patterns)), self._on_progress)
+        except OSError as error:
+            raise SetupError(f"Cannot read {error.filename} here ({error.strerror}). Check the file.") from error
+        self._install(connection, facts)
+        connection.request("probe", gpus=",".join(map(str, plan.gpus)), wants_gpus=plan.wants_gpus)
+        num_gpus = connection.reply(Environment, self._on_progress).num_gpus
+        if not self._signature:  # a file that is edited during the run does not restart the worker
+            parts = [plan.signature, asdict(plan.installation), [one.stamp for one in uploads], list(plan.gpus)]
+            self._signature = digest_of(json.dumps(parts).encode())[:16]
+        self._on_progress("starting")
+        connection.request("attach", arguments=[plan.agent, f"{root}/{plan.worker_folder}", self._signature])
+        connection.reply(Done, self._on_progress)
+        return plan.make_job(root, num_gpus)
+
+    def _install(self, connection: SshConnection, facts: Facts) -> None:
+        def install(uv: str) -> bool:
+            directory = remote_name(self._plan.directory)
+            connection.request("install", plan=asdict(self._plan.installation), directory=directory, uv=uv)
+            return connection.reply(Done, self._on_progress).is_done
+
+        if install(""):
+            return
+        self._on_progress("fetching uv")
+        wheel = Upload.of_wheel(
+            f"uv-{self._plan.worker_folder.replace('/', '-')}.whl", download_uv(facts.system, facts.machine)
+        )
+        copy_files(connection, [wheel], [], self._on_progress)
+        if not install(wheel.name):
+            raise SetupError("uv does not run there. Choose a --host-dir on a disk that is not mounted with noexec.")
+
+
+def copy_files(
+    connection: SshConnection, uploads: Sequence[Upload], patterns: Sequence[str], on_progress: Progress
+) -> None:
+    """Send the files that the host lacks. It deletes earlier copies that match `patterns` but are not in `uploads`."""
+    files = [[one.name, one.size, one.stamp, one.mode] for one in uploads]
+    connection.request("copy", files=files, patterns=patterns)
+    limit = LINE_BYTES_MAX + REPLY_BYTES_PER_FILE * len(uploads)
+    missing = connection.reply(Missing, on_progress, limit).files
+    if len(missing) > len(uploads) or any(n >= len(uploads) or offset > uploads[n].size for n, offset in missing):
+        raise HostError("The host asked for a file that it was not offered.")
+    total, sent, began_at = sum(uploads[n].size - offset for n, offset in missing), 0, time.monotonic()
+    for index, offset in missing:
+        with uploads[index].open() as file:
+            file.seek(offset)
+            while left := uploads[index].size - file.tell():
+                if not (data := file.read(min(left, SEND_BYTES))):
+                    raise HostError(f"{uploads[index].content!s} became shorter while it was being copied.")
+                speed = bytes_text(sent / max(time.monotonic() - began_at, 1.0))
+                on_progress(f"copying {bytes_text(total)}: {100 * sent // total} %, {speed}/s")
+                connection.write(data)
+                sent += len(data)
+    connection.reply(Done)

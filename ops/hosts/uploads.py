@@ -1,0 +1,86 @@
+"""Choose the files to copy to a host. A file at PATH here is at `files/<this machine>/PATH` in the host's folder.
+
+Keeping the layout lets globs, relative paths and overlapping sources mean the same on both machines.
+"""
+
+from __future__ import annotations
+
+import glob
+import io
+import os
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from isles.proto.auth.key_files import BROKER_FILE
+from isles.proto.digests import digest_of
+from isles.workers.data.cache import fingerprint
+from isles.workers.identity import host_name
+
+SECRET_SUFFIXES: Final = (".key", ".invite")
+FOLDER_MARKS: Final = (BROKER_FILE, f"keys/{BROKER_FILE}", "pyvenv.cfg")
+"""Files that identify a key folder, a run folder and a virtual environment."""
+
+
+@dataclass(frozen=True)
+class Upload:
+    """One file. `name` is relative to the host's folder, and `stamp` changes whenever the content does."""
+
+    name: str
+    size: int
+    stamp: str
+    mode: int
+    content: Path | bytes
+
+    @classmethod
+    def of_file(cls, path: Path) -> Upload:
+        mode = 0o700 if os.access(path, os.X_OK) else 0o600
+        return cls(remote_name(str(path)), path.stat().st_size, fingerprint([path])[:16], mode, path)
+
+    @classmethod
+    def of_wheel(cls, name: str, content: bytes) -> Upload:
+        stamp = digest_of(content)[:16]
+        return cls(f"wheels/{stamp}/{name}", len(content), stamp, 0o600, content)
+
+    def open(self) -> BinaryIO:
+        return io.BytesIO(self.content) if isinstance(self.content, bytes) else self.content.open("rb")
+
+
+def remote_name(path: str) -> str:
+    """Return the place of a local path or glob, relative to the host's folder."""
+    return f"files/{host_name(socket.gethostname())}{os.path.abspath(path)}".rstrip("/")
+
+
+def find_uploads(patterns: list[str]) -> list[Upload]:
+    """List the files that match absolute glob patterns or lie in matching folders. Raises OSError.
+
+    Hidden files, keys, invites, run folders and virtual environments are left out unless a pattern names them exactly.
+    """
+    found: dict[Path, None] = {}
+    is_private = cache(_is_private)
+    for pattern in patterns:
+        for match in sorted(glob.glob(pattern, recursive=True)):
+            path = Path(match)
+            chosen = (one for one in (path, *path.parents) if not pattern.startswith(f"{glob.escape(str(one))}/"))
+            if glob.escape(match) == pattern or not any(map(is_private, chosen)):
+                found |= dict.fromkeys(_walk(path, ()))
+    return [Upload.of_file(path) for path in found]
+
+
+def _walk(path: Path, ancestors: tuple[Path, ...]) -> Iterator[Path]:
+    """Yield the files at or below `path`, following links as the data loaders do."""
+    if path.is_file():
+        yield path
+    elif path.is_dir() and path.resolve() not in ancestors:
+        for child in sorted(path.iterdir()):
+            if not child.name.startswith(".") and child.name != "__pycache__" and not _is_private(child):
+                yield from _walk(child, (*ancestors, path.resolve()))
+
+
+def _is_private(path: Path) -> bool:
+    if path.is_dir():
+        return any((path / mark).is_file() for mark in FOLDER_MARKS)
+    return path.suffix in SECRET_SUFFIXES

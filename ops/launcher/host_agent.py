@@ -1,0 +1,37 @@
+"""Entry point of the agent on a host. It starts a worker there as `isles up` starts a local one."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from isles.ops.hosts.agent import Worker, attach
+from isles.ops.hosts.messages import Job
+from isles.ops.launcher.child_process import ChildProcess, ScriptProcess, child_environment
+from isles.ops.launcher.rank_group import RankGroup
+from isles.ops.run_dir import RunFolder
+from isles.proto.config.loader import variable_name
+from isles.proto.transport.address import Address
+
+
+def start_worker(job: Job, folder: RunFolder, key: Path, broker: Address) -> Worker:
+    own = {"worker.broker": broker, "worker.key": key, "worker.checkpoint_dir": folder.workers}
+    shared = child_environment(job.num_ranks) | job.variables | {variable_name(k): str(v) for k, v in own.items()}
+
+    def start(output: Path, variables: Mapping[str, str]) -> ChildProcess:
+        environment, (program, *arguments) = {**shared, **variables}, job.command
+        if job.is_script:
+            program = sys.executable if re.fullmatch(r"python[\d.]*", Path(program).name) else program
+            return ScriptProcess([program, *arguments], output=output, environment=environment)
+        files = ["--config", str(folder.config), "--log-file", str(folder.log(job.name))]
+        return ChildProcess([*job.command, *files, "--exit-with-parent"], output=output, environment=environment)
+
+    if job.num_ranks > 1:
+        return RankGroup(job.name, job.num_ranks, start, folder)
+    return start(folder.errors(job.name), {})
+
+
+if __name__ == "__main__":
+    attach(Path(sys.argv[1]), sys.argv[2], start_worker)

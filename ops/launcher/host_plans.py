@@ -1,0 +1,262 @@
+"""Derive from a run's settings what each host gets: files, packages, and its worker's command and settings."""
+
+from __future__ import annotations
+
+import glob
+import importlib.util
+import json
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, Final
+
+from isles.ops.hosts.host_list import Host
+from isles.ops.hosts.messages import Job
+from isles.ops.hosts.provision import HostPlan, Installation
+from isles.ops.hosts.uploads import Upload, remote_name
+from isles.ops.hosts.wheel import build_wheel, installed_versions
+from isles.ops.launcher.host_settings import forwarded_variables, listed
+from isles.ops.launcher.run_config import worker_flags
+from isles.ops.launcher.script import Script
+from isles.ops.run_dir import RunFolder, State
+from isles.ops.settings import UpSettings
+from isles.proto.auth.key_files import client_file, read_broker_key
+from isles.proto.config.loader import Config, variable_name
+from isles.proto.digests import digest_of
+from isles.workers.comm.run_record import task_name
+from isles.workers.data.cache import fingerprint
+from isles.workers.data.sources import SPLIT_WORDS
+from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
+from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
+
+BROKER_TIMEOUT_SECONDS: Final = 1800.0
+"""Default of `worker.broker_timeout_seconds` on a host, where no supervisor would stop a worker without a launcher."""
+AGENT: Final = "isles.ops.launcher.host_agent"
+PATH_SETTINGS: Final = ("corpus", "model", "data", "eval_data", "chat_template")
+LOCAL_KEYS: Final = frozenset({"worker.broker", "worker.key", "worker.checkpoint_dir", "worker.relay", "log.file"})
+"""Settings whose values mean something only on this machine."""
+
+
+@dataclass(frozen=True)
+class HostPlanner:
+    """Plans each host of one start. The hosts' keys must exist."""
+
+    folder: RunFolder
+    state: State
+    config: Config
+    unset: set[str]
+    """Settings that a worker derives or takes from the run."""
+    script: Script | None
+    settings_epoch: int
+
+    @property
+    def up(self) -> UpSettings:
+        return self.config.section("up", UpSettings)
+
+    @property
+    def broker_timeout_seconds(self) -> float:
+        return self.config.section("worker", WorkerSettings).broker_timeout_seconds or BROKER_TIMEOUT_SECONDS
+
+    def plan(self, host: Host) -> HostPlan:
+        key = client_file(self.folder.keys, host.worker).read_text(encoding="utf-8")
+        run = digest_of(read_broker_key(self.folder.keys).public.encode())[:12]
+        sources = self._sources(host)
+        patterns = [pattern for name, source in sources.items() for pattern in self._patterns(name, source)]
+        fixed = self._settings(host, "", ("task", "worker", "log"))  # the other sections are written anew on a resume
+        signature = [fixed, self._command(host, "", 1), self.up.ranks, self.up.parallel, key, self.settings_epoch]
+        return HostPlan(
+            folder=self.up.host_dir,
+            wheel=self._wheel,
+            installation=self._installation,
+            patterns=[*patterns, *self._named_patterns, *self._installation_patterns],
+            directory=os.getcwd(),
+            gpus=host.gpus,
+            wants_gpus=self._device(host) != "cpu",
+            agent=AGENT,
+            worker_folder=f"runs/{run}/{host.worker}",
+            signature=json.dumps([*signature, self.up.forward_env]),
+            make_job=partial(self._job, host, key),
+        )
+
+    # ---------------------------------------------------------------------------------------------------------- the job
+
+    def _job(self, host: Host, key: str, root: str, num_gpus: int) -> Job:
+        device, num_ranks = self._device(host), self.up.ranks
+        if num_gpus and not self.script:  # only the user knows whether a script can run as several ranks
+            num_ranks = 1 if ":" in device else num_gpus
+        if self.script:
+            own = {"worker.id": host.worker, "worker.region": host.region, **self.script.settings}
+            own["worker.broker_timeout_seconds"] = self.broker_timeout_seconds
+            variables = {variable_name(name): str(one) for name, one in own.items() if one is not None}
+            variables["PYTHONUNBUFFERED"] = "1"
+        else:
+            variables = {WORKER_DEVICES_VARIABLE: ",".join([device] * num_ranks), EVALUATOR_DEVICE_VARIABLE: ""}
+        own_timeout = self.state.worker_settings.get(f"{host.worker}.broker_timeout_seconds")
+        return Job(
+            name=host.worker,
+            command=self._command(host, root, num_ranks),
+            is_script=self.script is not None,
+            config="" if self.script else self._settings(host, root, ("run", "sync", "task", "worker", "log")),
+            key=key,
+            variables=variables | self._forwarded,
+            directory=_on_host(root, os.getcwd()),
+            num_ranks=num_ranks,
+            orphan_seconds=float(own_timeout or self.broker_timeout_seconds),
+        )
+
+    @cached_property
+    def _forwarded(self) -> dict[str, str]:
+        return forwarded_variables(self.up)
+
+    def _device(self, host: Host) -> str:
+        shared = self.config.section("worker", WorkerSettings).device
+        return self.state.worker_settings.get(f"{host.worker}.device", shared).strip().lower()
+
+    def _command(self, host: Host, root: str, num_ranks: int) -> list[str]:
+        if self.script:
+            return [self._script_word(word, root) for word in self.script.command]
+        own = {key: value for key, value in self.state.worker_settings.items() if not key.endswith(".data")}
+        parallel = ["--parallel", self.up.parallel] if num_ranks > 1 else []
+        return ["worker", "--id", host.worker, "--region", host.region, *parallel, *worker_flags(own, host.worker)]
+
+    def _script_word(self, word: str, root: str) -> str:
+        """Point an absolute path of a copied file, also in `--flag=PATH`, to the copy."""
+        flag, equals, path = word.partition("=") if word.startswith("-") else ("", "", word)
+        copied = (match for pattern in self._named_patterns for match in glob.iglob(pattern, recursive=True))
+        if os.path.isabs(path) and any(Path(os.path.abspath(path)).is_relative_to(one) for one in copied):
+            return f"{flag}{equals}{_on_host(root, path)}"
+        return word
+
+    def _settings(self, host: Host, root: str, names: Sequence[str]) -> str:
+        """Write a settings file in which paths name the copies."""
+        sources = self._sources(host)
+        paths = {name: _on_host(root, one) if self._patterns(name, one) else one for name, one in sources.items()}
+        updates: dict[str, dict[str, Any]] = {"task": paths}
+        updates["worker"] = {"broker_timeout_seconds": self.broker_timeout_seconds}
+        sections = {name: self.config.sections[name].model_copy(update=updates.get(name)) for name in names}
+        unset = (self.unset | LOCAL_KEYS) - {f"task.{name}" for name in paths}
+        return Config(sections, {}).to_toml(unset)
+
+    # ------------------------------------------------------------------------------------------------------------ files
+
+    def _sources(self, host: Host) -> dict[str, str]:
+        """Return the task settings that name files or Hub repositories."""
+        if self.script:
+            return {}
+        task = self.config.sections["task"].model_dump(include=set(PATH_SETTINGS))
+        task["data"] = self.state.worker_settings.get(f"{host.worker}.data", task.get("data"))
+        if task_name(self.config) == BUILT_IN and not task["data"] and not task["corpus"]:
+            task["corpus"] = self._default_corpus[0]
+        return {name: value for name, value in task.items() if value and isinstance(value, str)}
+
+    @cached_property
+    def _default_corpus(self) -> tuple[str, list[str]]:
+        """The folder and files of this Python's standard library, since a host's own would have another digest."""
+        from isles.workers.data.corpus import library_paths, standard_library
+
+        root = standard_library()
+        files = (root / name for name in library_paths(root))
+        return str(root), [glob.escape(str(path)) for path in files if path.is_file() and path.stat().st_size]
+
+    def _patterns(self, setting: str, source: str) -> list[str]:
+        """Return glob patterns for the files of a source; none if it is not on this machine."""
+        is_built_in = task_name(self.config) in BUILT_IN_TASKS
+        if setting == "corpus" and is_built_in and not self.config.sections["task"].model_dump()["corpus"]:
+            return self._default_corpus[1]
+        if setting == "model" and is_built_in and os.path.isdir(source):
+            return [os.path.join(glob.escape(source), name) for name in self._model_files]
+        folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
+        patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
+        if os.path.isdir(source) and any(Path(source).name.lower() in words for words in SPLIT_WORDS.values()):
+            from isles.workers.data.label_tables import TABLE_NAMES
+
+            patterns += [glob.escape(str(Path(source).absolute().with_name(name))) for name in TABLE_NAMES]
+        return patterns
+
+    @property
+    def _model_files(self) -> list[str]:
+        """Only these are read from a model's folder, which may also hold other checkpoints and private notes."""
+        from isles.workers.models.pretrained import COMPANION_FILES, CONFIG_FILES, WEIGHT_FILES
+
+        task = self.config.sections["task"].model_dump()
+        optional = [*(() if task["from_scratch"] else WEIGHT_FILES), *(["*.py"] if task["trust_remote_code"] else ())]
+        return [*CONFIG_FILES, *COMPANION_FILES, *optional]
+
+    @cached_property
+    def _named_patterns(self) -> list[str]:
+        """Patterns for `--copy`, and for the script or the custom task's module."""
+        command, modules = self.script.command if self.script else (), []
+        paths = listed(self.up.copy_paths)
+        for before, word in zip(("", *command), command, strict=False):
+            is_program = not before and "/" in word and not Path(word).name.startswith("python")
+            if before == "-m":
+                modules.append(word)
+            elif word.endswith((".py", ".sh")) or (is_program and Path(word).absolute().is_relative_to(Path.cwd())):
+                paths.append(word)
+        if not self.script and task_name(self.config) not in BUILT_IN_TASKS:
+            modules.append(task_name(self.config).partition(":")[0])
+        patterns = [pattern for path in paths for pattern in _local_patterns(path)]
+        for module in modules:
+            top = glob.escape(os.path.abspath(module.partition(".")[0]))
+            patterns += [f"{top}.py", f"{top}/**/*.py"]
+        return patterns
+
+    # --------------------------------------------------------------------------------------------------------- packages
+
+    @cached_property
+    def _wheel(self) -> Upload:
+        return Upload.of_wheel(*build_wheel())
+
+    @cached_property
+    def _local_wheels(self) -> list[Path]:
+        source = self.up.torch_source
+        return sorted(Path(source).glob("*.whl")) if source and "://" not in source else []
+
+    @property
+    def _installation_patterns(self) -> list[str]:
+        return [glob.escape(str(path)) for path in (*self._local_wheels, self.up.requirements) if path]
+
+    @cached_property
+    def _installation(self) -> Installation:
+        up, python = self.up, f"{sys.version_info.major}.{sys.version_info.minor}"
+        if up.host_python:
+            return Installation(self._wheel.name, "", python, interpreter=up.host_python)
+        # A newer release in the index must not win over the build that the user has put into the folder.
+        builds = {path.name.split("-")[1] for path in self._local_wheels if path.name.startswith("torch-")}
+        files = [up.requirements] if up.requirements else []
+        return Installation(
+            wheel=self._wheel.name,
+            extras=self._extras,
+            python=python,
+            preferences=installed_versions(),
+            requirements=[f"torch=={builds.pop()}"] if len(builds) == 1 else [],
+            requirement_files=[remote_name(path) for path in files],
+            torch_source=remote_name(up.torch_source) if self._local_wheels else up.torch_source,
+            source_stamp=fingerprint([*self._local_wheels, *map(Path, files)]),
+        )
+
+    @property
+    def _extras(self) -> str:
+        name, task = task_name(self.config), self.config.sections["task"].model_dump()
+        extras = ["train"]
+        if name == PRETRAINED or (name == BUILT_IN and task["data"]):
+            extras.append("hf")
+        # A checkpoint that is stored in 4 bits needs the library without any flag.
+        needs_kernels = task.get("optimizer") == "adamw_8bit" or name == PRETRAINED
+        if needs_kernels and importlib.util.find_spec("bitsandbytes"):
+            extras.append("bitsandbytes")
+        return ",".join(extras)
+
+
+def _on_host(root: str, path: str) -> str:
+    return f"{root}/{remote_name(os.path.expanduser(path))}"
+
+
+def _local_patterns(source: str) -> list[str]:
+    path = os.path.abspath(os.path.expanduser(source))
+    if os.path.exists(path):
+        return [glob.escape(path)]
+    return [path] if next(glob.iglob(path, recursive=True), None) else []

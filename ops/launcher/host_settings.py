@@ -1,0 +1,128 @@
+"""Check the settings of `--hosts`, and derive those that depend on it."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shutil
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import click
+
+from isles.ops.hosts.errors import HostError
+from isles.ops.hosts.host_list import Host, read_hosts
+from isles.ops.hosts.logins import Logins
+from isles.ops.launcher.gpus import count_gpus
+from isles.ops.launcher.prepare import absolute
+from isles.ops.settings import HOST_SETTINGS, UpSettings
+from isles.proto.config.loader import VARIABLE_PREFIX, Config, Override, resolve
+from isles.proto.errors import ConfigError, UnreachableError
+from isles.workers.settings import WorkerSettings
+
+TOKEN_VARIABLE: Final = "HF_TOKEN"
+PATH_SETTINGS: Final = {"requirements", "ssh_config", "torch_source"}
+
+
+def listed(text: str) -> list[str]:
+    """Split a comma-separated setting."""
+    return [part.strip() for part in text.split(",") if part.strip()]
+
+
+def hosts_of(up: UpSettings) -> dict[str, Host]:
+    """Return the hosts by learner ID. Raises ConfigError."""
+    hosts = read_hosts(up.hosts)
+    if taken := hosts.keys() & {*up.regions, *up.outer_names}:
+        raise ConfigError(f"--hosts: {min(taken)} is also the name of a local process. Give the host another region.")
+    return hosts
+
+
+def with_hosts(config: Config, requested: Config) -> Config:
+    """Count the hosts as learners, keep the evaluator off a GPU that only they have, and make paths absolute."""
+    up = config.section("up", UpSettings)
+    if not up.hosts:
+        for name in HOST_SETTINGS:
+            if requested.stated_in("up").get(name):
+                source = requested.stated[f"up.{name}"].source
+                raise ConfigError(f"{source}: up.{name} has no effect without --hosts. Leave it out.")
+        return config
+    derived = {f"up.{name}": absolute(one) for name, one in up.model_dump(include=PATH_SETTINGS).items() if one}
+    derived["up.copy_paths"] = ",".join(map(absolute, listed(up.copy_paths)))
+    if up.hosts.startswith("@"):
+        derived["up.hosts"] = f"@{absolute(up.hosts[1:])}"
+    if "run.learners" not in requested.stated:
+        derived["run.learners"] = str(max(1, len(up.worker_ids) + len(hosts_of(up))))
+    wants_cuda = config.section("worker", WorkerSettings).device.startswith("cuda")
+    if wants_cuda and "evaluator.device" not in requested.stated and not count_gpus():
+        derived["evaluator.device"] = "auto"
+    flags = [*config.stated.values(), *(Override(key, value, "--hosts") for key, value in derived.items())]
+    models = {name: type(section) for name, section in config.sections.items()}
+    return replace(resolve(models, flags=flags), automatic=config.automatic)
+
+
+def check_hosts(config: Config, logins: Logins) -> None:
+    """Check what the hosts will be sent, and log in to them. Repeating the call tries no host again.
+
+    Raises:
+        ConfigError: If a file or a variable is missing.
+        UnreachableError: If there are no local workers and no host can be reached.
+    """
+    up = config.section("up", UpSettings)
+    if not up.hosts or logins.outcomes:
+        return
+    _check_files(up)
+    forwarded_variables(up)
+    hosts = hosts_of(up)
+    if not hosts and not up.worker_ids and not up.hosts.startswith("@"):
+        raise ConfigError(f"--hosts {up.hosts!r} names no host. Write it as in --hosts us=gpu1,eu=me@gpu2.example.com.")
+    logins.try_all(hosts, up.ssh_config)
+    errors = [f"{host.worker}: {one}" for host, one in logins.outcomes.items() if isinstance(one, HostError)]
+    if hosts and len(errors) == len(hosts) and not up.worker_ids:
+        for text in errors if len(errors) > 1 else ():
+            click.echo(f"host {text}", err=True)
+        raise UnreachableError("No host can be used." if len(errors) > 1 else f"Cannot use the host {errors[0]}")
+
+
+def _check_files(up: UpSettings) -> None:
+    if shutil.which("ssh") is None:
+        raise ConfigError("--hosts needs the program ssh, which was not found. Install the OpenSSH client.")
+    for flag, path in (("--requirements", up.requirements), ("--ssh-config", up.ssh_config)):
+        if path and not os.path.isfile(path):
+            raise ConfigError(f"{flag} {path} is not a file. Check the path.")
+    if up.torch_source and "://" not in up.torch_source and not any(Path(up.torch_source).glob("*.whl")):
+        raise ConfigError(
+            f"--torch-source {up.torch_source} is not a folder with wheels. Give a folder on this machine, or the URL "
+            "of a package index."
+        )
+    if up.host_python and (up.requirements or up.torch_source):
+        raise ConfigError("--host-python installs no packages, so leave out --requirements and --torch-source.")
+    for path in listed(up.copy_paths):
+        if not os.path.exists(path) and not glob.glob(path, recursive=True):
+            raise ConfigError(f"--copy {path} does not exist: no file or folder matches it. Check the path.")
+
+
+def forwarded_variables(up: UpSettings, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the variables of `--forward-env`. Raises ConfigError for one that is not set."""
+    variables = {}
+    for name in listed(up.forward_env):
+        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or name.startswith(VARIABLE_PREFIX):
+            raise ConfigError(
+                f"--forward-env takes names of variables, such as {TOKEN_VARIABLE}, without values and without those "
+                f"of isles. Export the variable first, and pass settings with --set."
+            )
+        variables[name] = environment.get(name) or (_stored_token() if name == TOKEN_VARIABLE else "")
+        if not variables[name]:
+            raise ConfigError(f"--forward-env names {name}, which is not set here. Export it, or leave it out.")
+    return variables
+
+
+def _stored_token() -> str:
+    """Return the token of `hf auth login`, or an empty string."""
+    try:
+        from huggingface_hub import get_token
+    except ImportError:
+        return ""
+    return get_token() or ""

@@ -1,0 +1,179 @@
+"""The host's side of the set-up, driven by the launcher's side. uv and nvidia-smi are stand-ins."""
+
+import ast
+import json
+import shlex
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+from isles.ops.hosts import bootstrap
+from isles.ops.hosts.errors import HostError, SetupError
+from isles.ops.hosts.messages import Done, Environment, Missing
+from isles.ops.hosts.provision import Installation, copy_files
+from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
+
+UV = """
+case "$*" in --version) echo uv 0.9.0; exit;; esac
+echo "$* index $UV_DEFAULT_INDEX" >>"$HOME/calls"
+case "$*" in {failing}) echo "error: {error}"; exit 2;; venv*) mkdir "$5/bin"; ln -s {python} "$5/bin/python";; esac
+"""
+
+
+def install(host, failing="never", error="no luck", **changes):
+    host.add_program("uv", UV.format(failing=failing, error=error, python=sys.executable))
+    connection, plan = host.open(), Installation("wheels/isles.whl", "hf", "3.12", ["peft==1.0"], **changes)
+    connection.request("install", plan=asdict(plan), directory="files", uv="")
+    assert connection.reply(Done).is_done
+    return connection
+
+
+def calls(host):
+    return (host.home / "calls").read_text().splitlines()
+
+
+def test_the_program_needs_only_python_3_6_and_its_standard_library():
+    tree = ast.parse(Path(bootstrap.__file__).read_text(), feature_version=(3, 6))
+    imported = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+    imported |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
+    assert imported <= sys.stdlib_module_names - {"__future__", "dataclasses", "ensurepip", "venv", "tomllib"}
+
+
+def test_ssh_forwards_nothing_and_takes_the_host_as_no_option(fake_host, tmp_path):
+    fake_host.log_in()
+    options, _, rest = (tmp_path / "arguments").read_text().partition(" -- ")
+    assert {"ForwardAgent=no", "ForwardX11=no", "ClearAllForwardings=yes", "BatchMode=yes"} <= set(options.split())
+    assert rest.startswith("gpu1 python3 -Ic ")
+
+
+def test_files_are_copied_once_and_follow_changes_and_deletions(fake_host, tmp_path):
+    data = tmp_path / "data"
+    data.mkdir()
+    for name in ("same", "changed", "deleted", "now-a-folder"):
+        (data / name).write_text(name)
+    (data / "empty").touch(mode=0o755)
+    connection, copy = fake_host.open(), fake_host.root / remote_name(str(data))
+    copy_files(connection, find_uploads([str(data)]), [remote_name(str(data))], lambda _: None)
+    before = (copy / "same").stat()
+    (copy / "result").write_text("written by a script")
+    (data / "changed").write_text("CHANGED!")
+    for name in ("deleted", "now-a-folder"):
+        (data / name).unlink()
+    (data / "now-a-folder").mkdir()
+    (data / "now-a-folder/inner").write_text("inner")
+    copy_files(connection, find_uploads([str(data)]), [remote_name(str(data))], lambda _: None)
+    found = {path.name: path.read_text() for path in copy.rglob("*") if path.is_file()}
+    assert found == {
+        "same": "same",
+        "changed": "CHANGED!",
+        "empty": "",
+        "inner": "inner",
+        "result": "written by a script",
+    }
+    assert (copy / "same").stat().st_ino == before.st_ino
+    assert ((copy / "empty").stat().st_mode & 0o777, fake_host.root.stat().st_mode & 0o777) == (0o700, 0o700)
+
+
+def test_an_interrupted_copy_resumes_in_the_next_session(fake_host):
+    content = b"a" * bootstrap.SYNC_BYTES + b"b" * 3_000_000
+    upload, first = Upload.of_wheel("big", content), fake_host.open()
+    first.request("copy", files=[[upload.name, upload.size, upload.stamp, upload.mode]], patterns=[])
+    assert first.reply(Missing).files == [(0, 0)]
+    first.write(content[: bootstrap.SYNC_BYTES] + b"x" * 2_000_000)  # the tail stands for unsynced garbage
+    first.close()
+    progress = []
+    copy_files(fake_host.open(), [upload], [], progress.append)
+    assert progress[-1].startswith("copying 3 MB: ")
+    assert (fake_host.root / upload.name).read_bytes() == content
+
+
+def test_a_full_disk_is_reported_before_copying(fake_host):
+    with pytest.raises(SetupError, match=r"but the files need 1e\+06 GB. Free space there, or .* --host-dir"):
+        copy_files(fake_host.open(), [Upload("huge", 10**15, "1", 0o600, b"")], [], lambda _: None)
+
+
+def test_a_folder_that_cannot_be_made_is_reported(fake_host):
+    (fake_host.home / "file").touch()
+    with pytest.raises(SetupError, match=r"Cannot use .*/home/file/isles \(Not a directory\).*--host-dir"):
+        fake_host.open("~/file")
+
+
+def test_isles_is_installed_from_its_wheel_once_with_the_index_of_pip(fake_host, monkeypatch):
+    for name in ("PIP_INDEX_URL", "UV_INDEX_URL", "UV_DEFAULT_INDEX"):
+        monkeypatch.delenv(name, raising=False)
+    (fake_host.home / ".config/pip").mkdir(parents=True)
+    (fake_host.home / ".config/pip/pip.conf").write_text("[global]\nindex-url: file:///mirror\n")
+    install(fake_host)
+    install(fake_host)
+    [wanted] = fake_host.root.glob("envs/*/requirements.in")
+    assert wanted.read_text() == f"isles[hf] @ file://{fake_host.root}/wheels/isles.whl"
+    assert wanted.with_suffix(".txt").read_text() == "peft==1.0"
+    assert len(calls(fake_host)) == 3
+    assert calls(fake_host)[-1].endswith("--torch-backend=auto index file:///mirror")
+
+
+def test_python_is_fetched_only_if_the_host_has_none_and_torch_falls_back_to_the_index(fake_host):
+    install(fake_host, failing="*no-python-downloads*|*torch-backend*")
+    pythons = [call.partition(" --python ")[2].partition(" index")[0] for call in calls(fake_host)[:3]]
+    assert pythons == ["3.12 --no-python-downloads", ">=3.11 --no-python-downloads", "3.12"]
+    assert ["torch-backend" in call for call in calls(fake_host)[3:]] == [True, False, False]
+
+
+def test_a_torch_index_replaces_the_automatic_choice(fake_host):
+    install(fake_host, torch_source="file:///torch")
+    assert "--index file:///torch" in calls(fake_host)[-1]
+    assert not any("torch-backend" in call for call in calls(fake_host))
+
+
+@pytest.mark.parametrize(
+    ("error", "shown"),
+    [
+        ("No space left on device", "became full while installing.*--host-dir"),
+        ("dns", "error: dns. Check that the host"),
+    ],
+)
+def test_a_failed_installation_is_explained_and_tried_again(fake_host, error, shown):
+    with pytest.raises(SetupError, match=shown):
+        install(fake_host, failing="pip?install*", error=error)
+    install(fake_host)
+    assert len(calls(fake_host)) == 6
+
+
+@pytest.mark.parametrize("usable", [0, 2])
+def test_gpus_count_only_if_torch_can_use_them(fake_host, usable):
+    fake_host.add_program("nvidia-smi", "echo 'Tesla T4, 470.1'; echo 'Tesla T4, 470.1'")
+    assert fake_host.log_in().description.endswith(", 2 x Tesla T4")
+    connection = install(fake_host)
+    [python] = fake_host.root.glob("envs/*/bin/python")
+    fake_host.add_program("torch", f'echo "driver too old for $CUDA_VISIBLE_DEVICES"; echo gpus: {usable}')
+    (fake_host.programs / "torch").replace(python)
+    connection.request("probe", gpus="0,1", wants_gpus=True)
+    if usable:
+        assert connection.reply(Environment).num_gpus == 2
+    else:
+        with pytest.raises(SetupError, match=r"\(Tesla T4, 470.1\): driver too old for 0,1.*--torch-source"):
+            connection.reply(Environment)
+
+
+@pytest.mark.parametrize(
+    ("script", "shown"),
+    [
+        ("head -c 3000000 /dev/zero", "a line of over"),
+        (f"echo {bootstrap.GREETING}; echo '{json.dumps({'result': {'python': 1}})}'", "invalid reply"),
+        (r"printf 'bye \033[2J' >&2; exit 3", r"exit code 3: bye \\x1b\[2J"),
+    ],
+)
+def test_a_host_that_misbehaves_at_login_is_dropped(fake_host, script, shown):
+    fake_host.add_program("ssh", f"read -r program; {script}")
+    with pytest.raises(HostError, match=shown):
+        fake_host.log_in()
+
+
+def test_a_host_gets_no_file_that_it_was_not_offered(fake_host):
+    facts = {"python": "3", "system": "", "machine": "", "gpus": []}
+    lines = [bootstrap.GREETING, json.dumps({"result": facts}), json.dumps({"result": {"files": [[1, 0]]}})]
+    fake_host.add_program("ssh", f"read -r program; printf '%s\\n' {shlex.join(lines)}; cat >/dev/null")
+    with pytest.raises(HostError, match="not offered"):
+        copy_files(fake_host.log_in().connection, [Upload.of_wheel("a", b"a")], [], lambda _: None)

@@ -1,0 +1,132 @@
+"""A link with the real bootstrap program and agent, whose worker is a small script."""
+
+import os
+import shutil
+import socket
+import sys
+import threading
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from isles.ops.hosts.link import Connected, Failed, HostLink
+from isles.ops.hosts.logs import LogSink
+from isles.ops.hosts.messages import Job
+from isles.ops.hosts.provision import HostPlan, Installation
+from isles.ops.hosts.uploads import Upload
+from isles.ops.hosts.wheel import build_wheel
+from isles.ops.run_dir import RunFolder
+from isles.proto.transport.address import Address
+
+pytestmark = pytest.mark.long
+
+WORKER = """
+import os, signal, socket, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("drained") or 7))
+port = int(os.environ["ISLES_WORKER__BROKER"].rpartition(",")[2])
+connection = socket.create_connection(("127.0.0.1", port))
+connection.sendall(f"{os.getpid()} {os.environ.get('RANK')}".encode())
+signal.pause()
+"""
+
+
+def until(condition):
+    for _ in range(2000):
+        if found := condition():
+            return found
+        threading.Event().wait(0.05)
+    pytest.fail("timed out")
+
+
+class Launcher:
+    def __init__(self, host, folder, stack):
+        self._host, self._stack, self._wheel = host, stack, Upload.of_wheel(*build_wheel())
+        self.folder = RunFolder(folder)
+        self.folder.logs.mkdir(parents=True)
+        self._broker = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self._broker.settimeout(100)
+
+    def connect(self, signature="a", num_ranks=1):
+        def make_job(root, _num_gpus):
+            fixed = {
+                "name": "us-gpu1",
+                "is_script": True,
+                "config": "",
+                "key": "k",
+                "variables": {},
+                "orphan_seconds": 1,
+            }
+            return Job(**fixed, command=["python", "-c", WORKER], directory=root, num_ranks=num_ranks)
+
+        installation = Installation(self._wheel.name, "", "", interpreter=sys.executable)
+        agent = "isles.ops.launcher.host_agent"
+        plan = HostPlan("", self._wheel, installation, [], "/", range(0), False, agent, "runs/r", signature, make_job)
+        address = Address("127.0.0.1", *[self._broker.getsockname()[1]] * 3)
+        link = HostLink(self._host.host, plan, "", address, LogSink(self.folder, self._host.host), None)
+        self._stack.callback(link.join, 100)
+        self._stack.callback(link.quit)
+        return link, self.next_change(link)
+
+    def next_change(self, link):
+        return until(lambda: link.changes).popleft()
+
+    def greeting(self):
+        """Return the process ID and rank of the next worker that reaches the broker."""
+        with self._broker.accept()[0] as connection:
+            return connection.recv(100).decode().split()
+
+
+@pytest.fixture
+def launcher(fake_host, tmp_path):
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, fake_host.home, ignore_errors=True)  # ends an agent that a failed test has left
+        yield Launcher(fake_host, tmp_path / "run", stack)
+
+
+def is_gone(pid):
+    return not Path(f"/proc/{pid}").exists()
+
+
+def abandon(link):
+    link.abort()
+    assert link.join(100)
+
+
+def test_the_ranks_of_a_worker_outlive_a_launcher_and_are_adopted_and_drained_by_the_next(launcher):
+    first, change = launcher.connect(num_ranks=2)
+    assert change == Connected(num_ranks=2, has_worker=False)
+    first.start_worker()
+    assert sorted(launcher.greeting()[1] for _ in range(2)) == ["0", "1"]
+    abandon(first)
+
+    second, change = launcher.connect(num_ranks=2)
+    assert change.has_worker
+    second.start_worker()
+    second.signal_worker("terminate")
+    until(lambda: second.worker_exit()[0])
+    assert second.worker_exit() == (True, 7)
+    assert launcher.folder.errors("us-gpu1").read_text().startswith("drained\n")
+
+
+def test_a_worker_with_other_settings_is_stopped_instead_of_adopted(launcher):
+    first, _ = launcher.connect()
+    first.start_worker()
+    pid, _ = launcher.greeting()
+    abandon(first)
+    _, change = launcher.connect(signature="b")
+    assert (change.has_worker, is_gone(pid)) == (False, True)
+    assert launcher.folder.errors("us-gpu1").read_text() == "drained\n"
+
+
+def test_deleting_the_folder_on_a_host_ends_its_worker_and_sets_the_host_up_again(launcher, fake_host):
+    link, _ = launcher.connect()
+    link.start_worker()
+    pid, _ = launcher.greeting()
+    os.rename(fake_host.root, fake_host.home / "deleted")
+    shutil.rmtree(fake_host.home / "deleted")
+    assert isinstance(launcher.next_change(link), Failed)
+    assert launcher.next_change(link) == Connected(num_ranks=1, has_worker=False)
+    assert (link.worker_exit(), is_gone(pid)) == ((True, None), True)
+    link.start_worker()
+    assert launcher.greeting()[0] != pid

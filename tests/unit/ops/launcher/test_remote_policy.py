@@ -1,0 +1,140 @@
+"""The restart policy for workers on SSH hosts."""
+
+from isles.ops.launcher.restart_policy import (
+    ChildExited,
+    Finalize,
+    HostChanged,
+    Interrupted,
+    Kill,
+    Observed,
+    RestartPolicy,
+    Start,
+    Terminate,
+    Tick,
+)
+
+
+class Run:
+    """A policy with a broker and the named hosts, and a clock."""
+
+    def __init__(self, *hosts, **options):
+        self.policy = RestartPolicy.of([("broker", "broker")], drain_seconds=60, stall_seconds=900, **options)
+        self.policy.unreachable_seconds, self.now = 1800, 0
+        self.policy.start(0)
+        for name in hosts:
+            assert self.host(name, "added") == []
+
+    def handle(self, event):
+        return self.policy.handle(event, self.now)
+
+    def host(self, name, state, error=""):
+        return self.handle(HostChanged(name, state, error))
+
+    def observe(self, progress=0.5, rounds=1):
+        return self.handle(Observed(progress, rounds, self.now))
+
+    def wait(self, seconds, event=None):
+        instructions = []
+        for _ in range(seconds):
+            self.now += 1
+            instructions += self.handle(event or Tick())
+        return instructions
+
+
+def training(*hosts, **options):
+    run = Run(*hosts, **options)
+    for name in hosts:
+        assert run.host(name, "connected") == [Start(name)]
+    run.observe()
+    return run
+
+
+def test_the_others_begin_and_finish_without_an_unreachable_host():
+    run = Run("a", "b")
+    assert run.host("a", "unreachable", "refused") == []
+    assert run.host("b", "connected") == [Start("b")]
+    run.observe(progress=1)
+    assert run.policy.awaited == "b to submit remaining work"
+    assert run.handle(ChildExited("b", 0)) == [Finalize()]
+    assert (run.policy.status, run.policy.num_restarts) == ("finished", 0)
+
+
+def test_a_long_installation_is_no_stall():
+    run = Run("a")
+    run.wait(2000, HostChanged("a", "preparing"))
+    assert run.policy.status is None
+    run.host("a", "unreachable", "no route")
+    run.wait(300)
+    assert run.policy.text == "no worker started the run in 300 s; a: no route"
+
+
+def test_the_run_fails_at_once_if_no_host_is_usable():
+    run = Run("a", "b", "c")
+    run.host("a", "unreachable", "refused")
+    run.host("b", "unusable", "The disk is full.")
+    assert run.policy.status is None
+    run.host("c", "unusable", "No uv.")
+    assert run.policy.text == "no worker is left: cannot use the host b: The disk is full."
+
+
+def test_the_run_waits_for_a_cut_off_worker_as_long_as_it_trains_on():
+    run = training("a")
+    run.host("a", "unreachable", "timeout")
+    assert run.wait(1700) + run.host("a", "connected") + run.wait(800) == []
+    run.host("a", "unreachable", "timeout")
+    run.wait(1000)
+    assert run.policy.text.startswith("no round was committed for 1800 s")
+
+
+def test_a_worker_restarts_only_once_its_host_is_connected():
+    run = training("a", "b")
+    run.host("a", "unreachable", "timeout")
+    assert run.handle(ChildExited("a", 12)) + run.wait(100) == []
+    assert run.host("a", "connected") == [Start("a")]
+    assert run.policy.num_restarts == 1
+
+
+def test_failures_to_reach_something_count_only_while_the_link_was_up():
+    run = training("a", "b")
+    for _ in range(5):
+        run.host("a", "unreachable", "timeout")
+        run.host("a", "connected")
+        for name in "ab"[: 1 if run.policy.children["b"].failure else 2]:
+            run.handle(ChildExited(name, 5, "Cannot download"))
+        run.wait(20)
+    assert run.policy.children["a"].is_running
+    assert run.policy.children["b"].failure == "b failed 3 times with the same error and no progress (exit code 5)"
+
+
+def test_a_shutdown_waits_neither_for_a_cut_off_host_nor_for_one_that_ignores_the_kill():
+    run = training("a", "b")
+    run.host("a", "unreachable", "timeout")
+    assert run.handle(Interrupted()) == [Terminate("a"), Terminate("b")]
+    assert run.wait(61) == [Kill("a"), Kill("b"), Finalize()]
+    assert run.policy.children["a"].is_running  # for the summary's warning
+
+    run = training("a")
+    run.handle(Interrupted())
+    assert run.host("a", "unreachable", "timeout") == [Finalize()]
+
+
+def test_a_removed_host_drains_stays_stopped_and_may_return():
+    run = training("a", "b")
+    assert run.host("a", "removed") == [Terminate("a")]
+    assert run.handle(ChildExited("a", 0)) + run.wait(5) + run.observe(rounds=2) + run.wait(60) == []
+    run.host("a", "added")
+    assert run.host("a", "connected") == [Start("a")]
+    assert run.policy.num_restarts == 1  # `isles check` compares this with the logged starts
+
+
+def test_a_cut_off_host_is_removed_at_once():
+    run = training("a", "b")
+    run.host("a", "unreachable", "timeout")
+    assert run.host("a", "removed") == []
+    assert not run.policy.children["a"].is_running
+
+
+def test_a_script_ends_the_run_without_hosts_that_never_started():
+    run = Run("a", "b", has_script=True)
+    run.host("a", "connected")
+    assert run.handle(ChildExited("a", 0)) == [Finalize()]
