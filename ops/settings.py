@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
-from isles.proto.config.loader import CustomTaskSettings
+from isles.proto.config.settings import CustomTaskSettings
 from isles.proto.ids import is_name
 from isles.proto.run_record import NotNegative
 
@@ -21,7 +21,7 @@ OUTERS_MAX: Final = 16
 """Most outers on one machine. Each uses all cores, so a few are enough."""
 
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
-    "run": ("isles.proto.config.loader", "RunSettings"),
+    "run": ("isles.proto.config.settings", "RunSettings"),
     "sync": ("isles.proto.run_record", "SyncSettings"),
     "task": ("isles.workers.tasks.settings", "TaskSettings"),
     "worker": ("isles.workers.settings", "WorkerSettings"),

@@ -21,7 +21,8 @@ from isles.ops.launcher.run_config import (
 from isles.ops.launcher.script import check_script, default_run_dir
 from isles.ops.launcher.start import start_run
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
-from isles.proto.config.loader import Config, Override, RunSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings

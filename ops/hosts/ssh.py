@@ -91,7 +91,10 @@ class SshConnection:
         self.write(_line(files(__package__).joinpath("bootstrap.py").read_text(encoding="utf-8")), seconds)
         while not self._read_line(deadline, LINE_BYTES_MAX).endswith(GREETING.encode()):
             pass  # output of the shell's start-up files
-        return self.reply(Facts)
+        facts = self.reply(Facts)
+        self.read_errors()
+        self._errors = b""  # the banner and the start-up files explain no later failure
+        return facts
 
     def request(self, action: str, **arguments: Any) -> None:
         """Ask the bootstrap program to perform an action."""

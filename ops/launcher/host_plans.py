@@ -26,11 +26,11 @@ from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file, read_broker_key
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.digests import digest_of
-from isles.workers.comm.run_record import task_name
 from isles.workers.data.cache import fingerprint
 from isles.workers.data.sources import SPLIT_WORDS
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
+from isles.workers.training.run_task import task_name
 
 BROKER_TIMEOUT_SECONDS: Final = 1800.0
 """Default of `worker.broker_timeout_seconds` on a host, where no supervisor would stop a worker without a launcher."""

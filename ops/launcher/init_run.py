@@ -13,7 +13,8 @@ from isles.ops.launcher.temporary_broker import temporary_broker
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Config, Override, RunSettings, resolve
+from isles.proto.config.loader import Config, Override, resolve
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
 from isles.workers.tasks.base import BUILT_IN
 from isles.workers.tasks.sharing import ALWAYS_RECORDED

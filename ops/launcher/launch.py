@@ -35,7 +35,8 @@ from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
@@ -126,8 +127,11 @@ class Launch:
 
     def _announce_address(self) -> None:
         broker = self.config.section("broker", BrokerSettings)
+        invite = f"{typed_command()} invite {quote(str(self.folder.path))} --region REGION"
+        if broker.websocket_port is not None:
+            address = f"{broker.websocket_host}:{broker.websocket_port}"
+            click.echo(f"Listening for WebSockets on {address}. To add a machine: {invite}", err=self.is_json)
         if not is_loopback(broker.host):
-            invite = f"{typed_command()} invite {quote(str(self.folder.path))} --region REGION"
             ports = f"ports {broker.ports[0]} to {broker.ports[-1]}"
             click.echo(f"Listening on {broker.host}, {ports}. To add a machine: {invite}", err=self.is_json)
 

@@ -10,7 +10,8 @@ from dataclasses import replace
 import click
 
 from isles.proto.automatic import FIXED_BY, automatic_keys
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.settings import TaskSettings

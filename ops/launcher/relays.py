@@ -52,7 +52,7 @@ def write_relay_settings(folder: RunFolder, state: State, config: Config) -> Non
             "port": Address.parse(state.relays[name]).control_port,
             "store": folder.relay_store(name).resolve(),
             "keys": None,
-            "health_port": None,
+            **dict.fromkeys(("health_port", "websocket_port", "websocket_bind", "websocket_url")),
             "upstream": state.address,
             "upstream_key": client_file(folder.keys.resolve(), name),
         }

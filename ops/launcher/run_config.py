@@ -22,12 +22,14 @@ from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.config.loader import Config, Override, RunSettings, flag_name, resolve
+from isles.proto.config.loader import Config, Override, flag_name, resolve
+from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import times_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS
+from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_WORKER
 from isles.workers.training.run_task import task_name
 
@@ -127,6 +129,16 @@ def with_default_workers(config: Config) -> Config:
     derived = [Override(key, workers, "the number of GPUs") for key in ("up.workers", "run.learners")]
     models = {name: type(section) for name, section in config.sections.items()}
     return resolve(models, earlier=derived, flags=config.stated.values())
+
+
+def with_shared_batch_size(config: Config, per_worker: Mapping[str, str]) -> Config:
+    """State a new run's default batch size if a worker has its own, which would otherwise become everyone's default."""
+    task = config.sections["task"]
+    has_own = any(key.endswith(".batch_size") for key in per_worker)
+    if not has_own or "task.batch_size" in config.stated or not isinstance(task, TaskSettings):
+        return config
+    default = Override("task.batch_size", task.batch_size, "the default", is_text=False)
+    return replace(config, stated={**config.stated, default.key: default})
 
 
 def with_token_budget(config: Config, budget: Budget) -> Config:

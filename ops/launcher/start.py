@@ -37,12 +37,14 @@ from isles.ops.launcher.run_config import (
     parse_worker_overrides,
     with_default_workers,
     with_derived,
+    with_shared_batch_size,
     with_token_budget,
 )
 from isles.ops.launcher.script import check_resume, plan_script
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
-from isles.proto.config.loader import Config, RunSettings
+from isles.proto.config.loader import Config
+from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
@@ -85,6 +87,7 @@ def start_run(
         check_relays(config.section("up", UpSettings))
         plan = _read_faults(read_faults, config.section("up", UpSettings))
         per_worker = {**state.worker_settings, **check_worker_overrides(config, parse_worker_overrides(assignments))}
+        config = with_shared_batch_size(config, per_worker) if record is None else config
         check_saving(config)
         summary = folder.read_summary()
         is_finished = _is_finished(summary, record, has_script=bool(script))

@@ -388,7 +388,7 @@ class Supervisor:
         """Describe a learner that is no longer live, which may simply have finished."""
         child = self._policy.children.get(learner)
         is_over = self._poller.status is not None and self._poller.status.progress >= 1
-        if is_over or (child is not None and child.is_done):
+        if is_over or (child is not None and child.is_done and child.host != "removed"):
             return "has finished"
         run = self._poller.view
         state = next((one.state for one in run.learners if one.learner == learner), "gone") if run else "gone"

@@ -79,6 +79,7 @@ def test_a_fine_tune_finishes_through_a_cut_link_a_wiped_host_and_a_killed_launc
     run.wait_for(first, lambda: len(host_events(run, "host.connected", "us-gpu1")) > 1, "a new connection")
     for learner in learners:
         wait_for_work(run, first, learner)
+    assert "tty" not in host_events(run, "host.failed", "eu-gpu2")[0]["text"].partition("Check")[0]
     assert [len(host_events(run, "child.started", learner)) for learner in learners] == [1, 2]
 
     survivors = worker_pids(one) | worker_pids(two)
@@ -137,7 +138,7 @@ def test_a_script_follows_the_list_of_hosts_and_exits_without_its_launcher(site,
     process.wait()
     two.wait_until_idle()
     [errors] = two.home.rglob("eu-gpu2.err")
-    assert "20 s" in errors.read_text().splitlines()[-1]
+    assert "has not answered for broker_timeout_seconds = 20" in errors.read_text()
     assert len(list(two.home.rglob("checkpoint.json"))) == 1
     assert_nothing_is_left(site, one, two)
     files = [path for folder in (tmp_path, site.folder) for path in folder.rglob("*") if path.is_file()]
