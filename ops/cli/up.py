@@ -28,7 +28,7 @@ from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.training.run_task import task_name
 
-TEXT: Final = """Train on this machine or on SSH hosts, with a broker, an outer optimizer, workers and an evaluator.
+TEXT: Final = """Train here or on SSH hosts, with a broker, an outer optimizer, workers and an evaluator.
 
 Crashed processes are restarted. Ctrl-C submits pending work and stops; a second Ctrl-C stops at once. Reuse the run
 folder RUN to resume, optionally with other workers, devices, sync settings or a larger budget. With --model, the

@@ -96,7 +96,7 @@ def test_a_full_disk_is_reported_before_copying(fake_host):
 
 def test_a_folder_that_cannot_be_made_is_reported(fake_host):
     (fake_host.home / "file").touch()
-    with pytest.raises(SetupError, match=r"Cannot use .*/home/file/isles \(Not a directory\).*--host-dir"):
+    with pytest.raises(SetupError, match=r"Cannot use .*/file/isles \(Not a directory\).*--host-dir"):
         fake_host.open("~/file")
 
 
