@@ -242,23 +242,6 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
 }
 """Rule name -> function that disables the rule."""
 
-FULL_SIMULATOR_MUTATIONS: Final = frozenset(
-    {
-        "fsync",
-        "folder-fsync",
-        "digests",
-        "lost-payloads",
-        "upload-credit",
-        "download-credit",
-        "relay-receipt",
-        "relay-answers",
-        "way-to-head",
-        "late-work",
-        "stored-budget",
-    }
-)
-"""Mutations that are detectable only with simulated disks, chunked transfers, relays or a budget."""
-
 
 def _patch_targets(target: object, name: str) -> list[object]:
     """Return the attribute's owner and every isles module that imported the attribute by name."""

@@ -71,11 +71,6 @@ class BrokerActor:
         self.outbox.clear()
         self.notifications.clear()
 
-    def crash(self) -> None:
-        """Kill the process and restart it on the same store."""
-        self.die()
-        self.start()
-
     def deliver(self, event: broker.Event, now: float, crash: Crash | None = None) -> bool:
         """Handle an event as the production driver does: in one transaction, replying only once it is durable.
 
