@@ -58,6 +58,7 @@ ARRAY_VALUES_MAX: Final = 4096
 MAP_ENTRIES_MAX: Final = 4096
 """Maximum map size in a header: one entry per shard or fragment."""
 
+SHARD_GROUPS_MAX: Final = 64
 SHARDS_MAX: Final = 4096
 LEARNERS_MAX: Final = 4096
 RELAYS_MAX: Final = 256
@@ -1035,6 +1036,17 @@ class Checkpoint(Message):
 # ------------------------------------------------------------------------------------------- data shards and reporting
 
 
+class ShardGroup(Part):
+    """The shards from `first` to before `end`, such as those of one data source, and how many of them to hold."""
+
+    first: Annotated[int, Field(ge=0, lt=SHARDS_MAX)]
+    end: Annotated[int, Field(ge=1, le=SHARDS_MAX)]
+    num_wanted: Annotated[int, Field(ge=0, le=SHARDS_MAX)]
+    pass_length: Count = 0
+    """Cursor distance of one pass. No shard is leased for a pass until the group has finished the one before; 0 = no
+    such limit."""
+
+
 class Shards(Message):
     """Worker -> broker: request a total of `num_wanted` data shards, and release `returned` with their cursors."""
 
@@ -1043,6 +1055,8 @@ class Shards(Message):
     returned: Cursor = {}
     num_shards: Annotated[int, Field(ge=0, le=SHARDS_MAX)] = 0
     """Number of shards that the data set has; 0 = the broker's `num_shards` setting."""
+    groups: Annotated[tuple[ShardGroup, ...], Field(max_length=SHARD_GROUPS_MAX, fail_fast=True)] = ()
+    """Divides `num_wanted` among ranges of shards. Only in a run with the feature `data-sources`."""
 
 
 class ShardsLeased(Message):

@@ -100,7 +100,16 @@ SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
 """Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
 BOUNDED_INFLUENCE: Final = "bounded-influence"
 """Feature: the run has or had `sync.bounded_influence`. Without it, a process cannot read those settings."""
-FEATURES: Final = (FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS, SIMULTANEOUS_FRAGMENTS, BOUNDED_INFLUENCE, *AUTOMATIC)
+DATA_SOURCES: Final = "data-sources"
+"""Feature: the built-in trainer streams its data or has several sources, and may lease shards in groups."""
+FEATURES: Final = (
+    FIXED_ORDER_SUMS,
+    ABSOLUTE_BUFFERS,
+    SIMULTANEOUS_FRAGMENTS,
+    BOUNDED_INFLUENCE,
+    DATA_SOURCES,
+    *AUTOMATIC,
+)
 """The features that this release implements. Protocol 3.0 has none."""
 
 Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.proto.messages import Hello, Workload
+from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -330,7 +330,14 @@ class Learner:
             self._abandon_run()
         return is_merged
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int] | None = None, *, total: int = 0) -> None:
+    def request_shards(
+        self,
+        num_wanted: int,
+        returned: Mapping[int, int] | None = None,
+        *,
+        total: int = 0,
+        groups: Sequence[ShardGroup] = (),
+    ) -> None:
         """Ask the broker for data shards. Returns at once; `shards` changes when the answer arrives.
 
         With several ranks, call it on all of them. The leader's arguments count.
@@ -339,8 +346,9 @@ class Learner:
             num_wanted: Number of shards to hold afterwards.
             returned: Shards to give back, with their cursors.
             total: Number of shards that the data set has; 0 means the broker's `num_shards` setting.
+            groups: Divides `num_wanted` among ranges of shards. The built-in trainer has one for each data source.
         """
-        self._session.request_shards(num_wanted, returned or {}, total)
+        self._session.request_shards(num_wanted, returned or {}, total, groups)
 
     def wait_for_snapshot(self) -> None:
         """Wait until the background copy of the parameters is complete.

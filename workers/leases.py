@@ -13,10 +13,10 @@ properties, the reader's cursors and the times that the caller passes, which mus
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from isles.proto.messages import COUNT_MAX
+from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.run_record import Budget
 from isles.workers.learner import Learner
 
@@ -134,12 +134,13 @@ class ShardLeases:
             self._reader.replace(usable)
         return True
 
-    def request(self, num_wanted: int, now: float | None = None) -> None:
+    def request(self, num_wanted: int, now: float | None = None, groups: Sequence[ShardGroup] = ()) -> None:
         """Return the finished shards and ask to hold `num_wanted`, if either is due.
 
         Args:
             num_wanted: Number of unfinished shards that the reader needs.
             now: As for `adopt`.
+            groups: Divides `num_wanted` among ranges of shards. None may ask for fewer than the reader holds.
         """
         finished = self._reader.finished_shards()
         is_short = self.num_adopted - len(finished) < num_wanted
@@ -149,7 +150,7 @@ class ShardLeases:
             return
         if not self._rereads:
             self._drop(finished)  # at once: the broker may lease the same shard back for its next pass
-        self._learner.request_shards(num_wanted, self._spent | finished, total=self._total)
+        self._learner.request_shards(num_wanted, self._spent | finished, total=self._total, groups=groups)
         self._returned, self._spent = finished, {}
         self.is_asking, self._has_waited = True, False
 

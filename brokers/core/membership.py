@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
-from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, SyncCosts, Workload
+from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, ShardGroup, SyncCosts, Workload
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of throughput: a few heartbeats or rounds."""
@@ -459,11 +459,17 @@ class Membership:
         return self._index.shards_of(learner)
 
     def lease_shards(
-        self, learner: str, num_wanted: int, returned: dict[int, int], num_shards: int = 0
+        self,
+        learner: str,
+        num_wanted: int,
+        returned: dict[int, int],
+        num_shards: int = 0,
+        groups: Collection[ShardGroup] = (),
     ) -> dict[int, int]:
         """Take back `returned`, then lease free shards, lowest cursor first, until the learner holds `num_wanted`.
 
-        `num_shards` is the shard count of the learner's data set; 0 means the broker's setting.
+        `num_shards` is the shard count of the learner's data set; 0 means the broker's setting. With `groups`, each
+        states its own number.
         """
         num_shards = num_shards or self._num_shards
         if num_shards > self._num_shards_created:
@@ -474,6 +480,10 @@ class Membership:
         given_back = {shard: cursor for shard, cursor in returned.items() if shard in held}
         self._index.advance_shards(learner, given_back)
         self._index.put_shard_holder(given_back, "")
+        if groups:
+            for group in groups:
+                self._lease_group(learner, group, held.keys() - given_back.keys())
+            return self._index.shards_of(learner)
         num_missing = num_wanted - (len(held) - len(given_back))
         if num_missing > 0:
             # A learner that asks while idle has found only shards whose epochs are all read.
@@ -481,6 +491,18 @@ class Membership:
                 self._free_shards(self.stalled.keys() - {learner})
             self._index.put_shard_holder(self._index.free_shards(num_missing, num_shards), learner)
         return self._index.shards_of(learner)
+
+    def _lease_group(self, learner: str, group: ShardGroup, held: Collection[int]) -> None:
+        num_held = sum(group.first <= shard < group.end for shard in held)
+        if group.num_wanted <= num_held:
+            return
+        cursor_max = COUNT_MAX
+        if length := group.pass_length:
+            cursor_max = (self._index.cursor_min(group.end, group.first) // length + 1) * length - 1
+        if not num_held and not self._index.free_shards(1, group.end, group.first, cursor_max):
+            self._free_shards(self.stalled.keys() - {learner})
+        free = self._index.free_shards(group.num_wanted - num_held, group.end, group.first, cursor_max)
+        self._index.put_shard_holder(free, learner)
 
     def _free_shards(self, learners: Collection[str]) -> None:
         for name in sorted(learners):

@@ -248,7 +248,7 @@ def handle_shards(state: State, session: Session, arrival: MessageArrived, messa
     # A returned shard may have been leased straight back. A retransmitted request must not take it away again.
     returned = {} if message == session.last_shards else message.returned
     session.last_shards = message if message.num_shards else None
-    held = state.membership.lease_shards(session.id, message.num_wanted, returned, message.num_shards)
+    held = state.membership.lease_shards(session.id, message.num_wanted, returned, message.num_shards, message.groups)
     # Shards of examples may be exchanged at every step.
     logged = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
     return [*reply(arrival, ShardsLeased(shards=held)), logged]

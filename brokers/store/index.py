@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from isles.proto.errors import StoreError
 from isles.proto.ids import ContributionId
-from isles.proto.messages import BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
+from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
 from isles.proto.run_record import Features
 
 ALLOW_LIST: Final = "allow_list"
@@ -270,11 +270,11 @@ class Index(Protocol):
 
     def create_shards(self, num_shards: int) -> None: ...
     def shards_of(self, learner: str) -> dict[int, int]: ...
-    def free_shards(self, num_max: int, num_shards: int) -> list[int]:
-        """Return up to `num_max` free shards below `num_shards`, lowest cursor first."""
+    def free_shards(self, num_max: int, num_shards: int, first: int = 0, cursor_max: int = COUNT_MAX) -> list[int]:
+        """Return up to `num_max` free shards in `range(first, num_shards)`, lowest cursor first, up to `cursor_max`."""
 
-    def cursor_min(self, num_shards: int) -> int:
-        """Return the lowest cursor of the shards below `num_shards`, held or free."""
+    def cursor_min(self, num_shards: int, first: int = 0) -> int:
+        """Return the lowest cursor of the shards in `range(first, num_shards)`, held or free."""
 
     def put_shard_holder(self, shards: Iterable[int], learner: str) -> None: ...
     def free_shards_of(self, learner: str) -> None: ...

@@ -53,6 +53,7 @@ from isles.proto.messages import (
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
+    DATA_SOURCES,
     FIXED_ORDER_SUMS,
     SIMULTANEOUS_FRAGMENTS,
     Budget,
@@ -68,6 +69,7 @@ from isles.workers.comm.join_progress import JoinProgress
 from isles.workers.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
+from isles.workers.tasks.base import BUILT_IN_TASKS
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 
@@ -79,6 +81,8 @@ FIRST_VERSION_TRIES_MAX: Final = 3
 
 BOUNDED_PROTOCOL: Final = (3, 2)
 """The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
+GROUPS_PROTOCOL: Final = (3, 2)
+"""The first protocol whose brokers lease shards in groups. Older ones ignore the groups."""
 
 Flatten = Callable[[ModelTensors, Manifest], FlatModel]
 
@@ -112,6 +116,14 @@ class NewRun:
             raise ConfigError(
                 f"The broker speaks protocol {major}.{minor}, which lacks sync.bounded_influence. Upgrade isles there."
             )
+        is_mixed = self.task_settings.get("streaming") or "\n" in str(self.task_settings.get("data"))
+        has_sources = self.task in BUILT_IN_TASKS and bool(is_mixed)
+        if has_sources and self.broker_protocol < GROUPS_PROTOCOL:
+            major, minor = self.broker_protocol
+            raise ConfigError(
+                f"The broker speaks protocol {major}.{minor}, which lacks --streaming and repeated --data. Upgrade "
+                "isles there."
+            )
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments
         is_used = {
@@ -123,6 +135,7 @@ class NewRun:
             AUTO_GRACE: True,
             AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
             ADAPTIVE_WHITENING: True,
+            DATA_SOURCES: has_sources,
         }
         used = (feature for feature in is_used if is_used[feature])
         return RunRecord(

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
+from isles.proto.messages import ShardGroup
 from isles.workers.comm.delta_encoding import Encode
 from isles.workers.sync.events import Event, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.tensors.fork_safety import abandon_after_fork
@@ -129,6 +130,7 @@ class RequestShards:
     returned: dict[int, int]
     num_shards: int = 0
     """Shard count of the data set; 0 = the broker's setting."""
+    groups: tuple[ShardGroup, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -396,8 +396,9 @@ class CommThread:
                 }
                 self._set_shards(reply.shards)
                 self._unanswered_since, self.is_connected = None, True
-                if not self._returning and ask.num_wanted == self._shard_request.num_wanted:
-                    self.answered_request = self._shard_request
+                request = self._shard_request
+                if not self._returning and (ask.num_wanted, ask.groups) == (request.num_wanted, request.groups):
+                    self.answered_request = request
             case Progress(), Alive():
                 self._handle_alive(ask, reply)
             case Leave(), Done():
@@ -456,7 +457,12 @@ class CommThread:
         self._connection.client.forget(lambda ask: isinstance(ask, Shards))
         request = self._shard_request
         self._connection.ask(
-            Shards(num_wanted=request.num_wanted, returned=dict(self._returning), num_shards=request.num_shards)
+            Shards(
+                num_wanted=request.num_wanted,
+                returned=dict(self._returning),
+                num_shards=request.num_shards,
+                groups=request.groups,
+            )
         )
 
     def _set_shards(self, shards: Mapping[int, int]) -> None:

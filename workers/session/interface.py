@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol, SupportsInt
 
 from isles.proto.errors import UsageError
+from isles.proto.messages import ShardGroup
 from isles.proto.run_record import RunRecord
 from isles.workers.session.startup import WantedBudget
 from isles.workers.session.view import View
@@ -50,7 +51,9 @@ class Session(Protocol):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         """Call `pack` on the leader, and return its result on all ranks."""
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None: ...
+    def request_shards(
+        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
+    ) -> None: ...
 
     def wait_for_snapshot(self) -> None: ...
 

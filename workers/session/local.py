@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, SupportsInt
 
 from isles.proto.errors import UsageError
+from isles.proto.messages import ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.workers.comm.join_progress import drain_timer
@@ -186,10 +187,12 @@ class LocalSession(Session):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         return pack()
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None:
+    def request_shards(
+        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
+    ) -> None:
         parts = self._active_parts
         parts.machine.release_shards(returned)
-        parts.shard_request = RequestShards(num_wanted, dict(returned), total)
+        parts.shard_request = RequestShards(num_wanted, dict(returned), total, tuple(groups))
         parts.comm_thread.submit(parts.shard_request)
 
     def wait_for_snapshot(self) -> None:

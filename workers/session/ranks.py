@@ -7,9 +7,10 @@ reads that copy too, so all ranks take the same branches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, SupportsInt
 
+from isles.proto.messages import ShardGroup
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.distributed.group import RankGroup
 from isles.workers.distributed.topology import Topology
@@ -108,11 +109,13 @@ class RankSession(Session):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         return bytes(self._call("broadcast", lambda _: pack()))
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int], total: int) -> None:
+    def request_shards(
+        self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
+    ) -> None:
         self._check_active()
         vars(self.view)["is_awaiting_shards"] = True  # until the next call brings the leader's value
         if self._group.calls.channel.is_leader:
-            self._local.request_shards(num_wanted, returned, total)
+            self._local.request_shards(num_wanted, returned, total, groups)
 
     def wait_for_snapshot(self) -> None:
         if not self.is_started:

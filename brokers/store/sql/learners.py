@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.brokers.store.index import QuarantineState, StoredLearner
 from isles.brokers.store.sql.tables import Tables
+from isles.proto.messages import COUNT_MAX
 
 LEARNER_COLUMNS: Final = (
     "learner",
@@ -122,12 +123,16 @@ class LearnerTables(Tables):
     def shards_of(self, learner: str) -> dict[int, int]:
         return dict(self._all("SELECT shard, cursor FROM shards WHERE holder = ? ORDER BY shard", learner))
 
-    def free_shards(self, num_max: int, num_shards: int) -> list[int]:
-        sql = "SELECT shard FROM shards WHERE holder = '' AND shard < ? ORDER BY cursor, shard LIMIT ?"
-        return [int(found[0]) for found in self._all(sql, num_shards, num_max)]
+    def free_shards(self, num_max: int, num_shards: int, first: int = 0, cursor_max: int = COUNT_MAX) -> list[int]:
+        sql = (
+            "SELECT shard FROM shards WHERE holder = '' AND shard >= ? AND shard < ? AND cursor <= ? "
+            "ORDER BY cursor, shard LIMIT ?"
+        )
+        return [int(found[0]) for found in self._all(sql, first, num_shards, cursor_max, num_max)]
 
-    def cursor_min(self, num_shards: int) -> int:
-        return int(self._one("SELECT COALESCE(MIN(cursor), 0) FROM shards WHERE shard < ?", num_shards)[0])
+    def cursor_min(self, num_shards: int, first: int = 0) -> int:
+        sql = "SELECT COALESCE(MIN(cursor), 0) FROM shards WHERE shard >= ? AND shard < ?"
+        return int(self._one(sql, first, num_shards)[0])
 
     def put_shard_holder(self, shards: Iterable[int], learner: str) -> None:
         self._do_for_each("UPDATE shards SET holder = ? WHERE shard = ?", [(learner, shard) for shard in shards])

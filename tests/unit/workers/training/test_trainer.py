@@ -99,7 +99,7 @@ class FakeLearner:
     def ignore_peers(self):
         self.num_unmerged = 0
 
-    def request_shards(self, num_wanted: int, returned: Mapping[int, int], *, total: int = 0) -> None:
+    def request_shards(self, num_wanted: int, returned: Mapping[int, int], *, total: int = 0, groups=()) -> None:
         self.requests.append((num_wanted, dict(returned)))
         if self.has_shards:
             held = {shard: cursor for shard, cursor in self._answer[1].items() if shard not in returned}
