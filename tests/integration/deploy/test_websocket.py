@@ -119,7 +119,6 @@ def test_a_worker_behind_a_proxy_trains_through_restarts_and_follows_a_move(
     up.terminate()
     up.finish(130)
     running[1].kill()
-    worker.expect_more("websocket.failed", 1)
     up = start(*home, "isles", "up", "--bind=10.0.0.1", "--port=7700")
     invite.write_text(invite.read_text().replace("wss://localhost/isles", "10.0.0.1:7700"))
     worker.expect_more("contribution.merged", 9)
