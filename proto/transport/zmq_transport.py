@@ -31,7 +31,7 @@ from isles.proto.transport.curve_auth import (
     configure_curve_client,
     run_auth_self_test,
 )
-from isles.proto.transport.handshake import HandshakeState, Outcome
+from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.sockets import Sockets
 
@@ -52,7 +52,7 @@ REOPEN_POLL_SECONDS: Final = 0.01
 KEY_CHECK_SECONDS: Final = 2.0
 """Interval between checks of the client's key file for a rotated key."""
 EARLY_SECONDS: Final = 5.0
-"""Time for which bulk messages wait for their connection once control is open. The two can open seconds apart, and a
+"""Time for which bulk messages wait for their WebSocket once control is open. The two can open seconds apart, and a
 dropped chunk is sent again only after the protocol's stall timeout.
 """
 EARLY_MAX: Final = 256
@@ -104,7 +104,6 @@ class ZmqClient(Sockets):
         self._probe: Probe | None = None
         self._early: deque[tuple[float, list[Bytes]]] = deque()
         """Bulk messages that wait for their connection, each with its deadline."""
-        self._is_bulk_open = False
         for channel in Channel:
             self._dial(channel)
 
@@ -119,7 +118,7 @@ class ZmqClient(Sockets):
         if socket is None:
             return False
         frames: list[Bytes] = [header] if payload is None else [header, payload]
-        if channel is not Channel.BULK or (self._is_bulk_open and not self._early):
+        if channel is not Channel.BULK or self._bridge is None:
             return self._send_frames(socket, frames)
         if not self._early and self._send_frames(socket, frames):
             return True
@@ -172,7 +171,6 @@ class ZmqClient(Sockets):
         self._poller.unregister(monitor.socket)
         monitor.close()
         self._close_channel(channel)
-        self._is_bulk_open &= channel is not Channel.BULK
 
     def _wait(self, timeout_seconds: float) -> float:
         wait = REOPEN_POLL_SECONDS if self._early else self._handshake.wait(time.monotonic())
@@ -184,8 +182,6 @@ class ZmqClient(Sockets):
             if monitor.socket in ready:
                 for outcome in monitor.outcomes():
                     self._handshake.handle(channel, outcome, now)
-                    if channel is Channel.BULK:
-                        self._is_bulk_open = outcome is Outcome.OPENED
         self._send_early(now)
         if self.denial is not None:
             self._end_probe()
