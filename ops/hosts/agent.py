@@ -63,11 +63,15 @@ def attach(path: Path, signature: str, start_worker: StartWorker) -> None:
     try:
         RunFolder(path).logs.mkdir(parents=True, exist_ok=True)
         os.chdir(path)
-        deadline = time.monotonic() + 2 * STOP_SECONDS
+        deadline, has_forked = time.monotonic() + 2 * STOP_SECONDS, False
         while not _hand_over(signature):
             with (path / "agent.lock").open("a", encoding="utf-8") as lock:
                 if _take_lock(lock) and not _is_listening():
+                    if has_forked:
+                        say(error=f"The agent ended as soon as it had started. See {path / 'agent.err'} there.")
+                        return
                     _fork_agent(path, signature, start_worker)
+                    has_forked = True
                     continue
             if time.monotonic() > deadline:
                 say(error=f"Another agent uses {path}, perhaps on a machine with the same home folder. Stop it.")
@@ -118,13 +122,14 @@ def _fork_agent(path: Path, signature: str, start_worker: StartWorker) -> None:
     with socket.socket(socket.AF_UNIX) as sessions, (path / "agent.err").open("ab") as errors:
         sessions.bind(SOCKET_NAME)
         sessions.listen()
+        spool = LogSpool(RunFolder(path))  # before the fork, so that the session can report a full disk
         if os.fork():
             return
         os.setsid()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(errors.fileno(), 1)
         os.dup2(errors.fileno(), 2)
-        Agent(RunFolder(path), signature, sessions, start_worker).run()
+        Agent(RunFolder(path), signature, sessions, spool, start_worker).run()
     raise SystemExit(0)
 
 
@@ -158,11 +163,13 @@ class LogSpool:
 class Agent:
     """The agent's loop. It never restarts a worker: that is the launcher's decision."""
 
-    def __init__(self, folder: RunFolder, signature: str, sessions: socket.socket, start_worker: StartWorker) -> None:
+    def __init__(
+        self, folder: RunFolder, signature: str, sessions: socket.socket, spool: LogSpool, start_worker: StartWorker
+    ) -> None:
         self._folder, self._signature, self._sessions, self._start_worker = folder, signature, sessions, start_worker
         self._listeners = [socket.create_server((LOOPBACK, 0)) for _ in range(3)]
         self._key = folder.path / "worker.key"
-        self._spool, self._activity = LogSpool(folder), ActivityMonitor()
+        self._spool, self._activity = spool, ActivityMonitor()
         self._socket_inode = (folder.path / SOCKET_NAME).stat().st_ino
         self._session = ExitStack()
         self._tunnel: Tunnel | None = None

@@ -41,7 +41,7 @@ def explain_exit(code: int | None, output: str, arguments: Sequence[str]) -> Hos
     lines = [line for line in map(one_line, output.splitlines()) if line]
     last, target = lines[-1].rstrip(".") if lines else "", shlex.join(arguments)
     if code not in (EXIT_SSH, None) and code >= 0:
-        if code == EXIT_NOT_FOUND or re.search(r"python3.*not found|unknown command.*python3", output, re.IGNORECASE):
+        if (code == EXIT_NOT_FOUND and "python3" in output) or "python3: Command not found" in output:  # sh, csh
             return SetupError(
                 "No python3 was found. Install Python 3 there (on Debian and Ubuntu: apt install python3), on the "
                 "PATH of non-interactive shells."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import termios
 import threading
 from collections import Counter
 from collections.abc import Mapping
@@ -66,7 +67,11 @@ class Logins:
                 raise
         for host in untried:
             if isinstance(self.outcomes[host], LoginError) and _is_in_foreground():
-                attempt(host, may_prompt=True)
+                modes = termios.tcgetattr(0)
+                try:
+                    attempt(host, may_prompt=True)
+                finally:
+                    termios.tcsetattr(0, termios.TCSANOW, modes)  # ssh leaves the echo off if it is killed at a prompt
             if isinstance(login := self.outcomes[host], Login):
                 click.echo(f"host {host.worker}: {login.description}", err=True)
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from importlib.resources import files
 from typing import Any, Final, TypeVar
 
+import click
 from pydantic import BaseModel, ValidationError
 
 from isles.ops.hosts.bootstrap import GREETING
@@ -61,7 +62,7 @@ class SshConnection:
         self.received = bytearray()
         """Bytes that were read but not yet consumed."""
         self._arguments = [*(["-F", config] if config else []), *host.ssh_arguments]
-        self._may_prompt = may_prompt
+        self._may_prompt = self._is_prompting = may_prompt
         self._errors = b""
         options = [word for one in (*OPTIONS, *([] if may_prompt else ["BatchMode=yes"])) for word in ("-o", one)]
         # ssh inherits the mask. It must survive a Ctrl-C or a job-wide SIGTERM, because the worker drains through it.
@@ -91,7 +92,7 @@ class SshConnection:
         self.write(_line(files(__package__).joinpath("bootstrap.py").read_text(encoding="utf-8")), seconds)
         while not self._read_line(deadline, LINE_BYTES_MAX).endswith(GREETING.encode()):
             pass  # output of the shell's start-up files
-        facts = self.reply(Facts)
+        facts, self._is_prompting = self.reply(Facts), False
         self.read_errors()
         self._errors = b""  # the banner and the start-up files explain no later failure
         return facts
@@ -133,6 +134,8 @@ class SshConnection:
             data = os.read(self._stderr, READ_BYTES)
             self._has_stderr = bool(data)
             self._errors = (self._errors + data)[-ERROR_BYTES_KEPT:]
+            for line in data.decode(errors="replace").splitlines() if self._is_prompting else ():
+                click.echo(one_line(line), err=True)  # such as the instructions for a second factor
 
     def explain_end(self) -> HostError:
         """Build the error for a connection that was closed from the other side."""

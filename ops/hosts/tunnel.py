@@ -8,14 +8,13 @@ neither side can make the other buffer without bound.
 from __future__ import annotations
 
 import os
-import selectors
+import select
 import socket
 import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from functools import partial
 from typing import Final
 
 from isles.ops.hosts.errors import HostError
@@ -23,7 +22,7 @@ from isles.ops.hosts.errors import HostError
 HEADER: Final = struct.Struct("!BII")
 """Kind, stream number and payload length."""
 COUNT: Final = struct.Struct("!I")
-CHUNK_BYTES: Final = 1 << 16
+CHUNK_BYTES: Final = 1 << 18
 """Data per frame, and so how much a heartbeat may wait behind in this process."""
 FRAME_BYTES_MAX: Final = 2 << 20
 """Fits a report whose logs consist of characters that JSON escapes."""
@@ -104,12 +103,7 @@ class Tunnel:
         """
         deadline = time.monotonic() + seconds
         while True:
-            with selectors.PollSelector() as selector:
-                self._register(selector)
-                for key, events in selector.select(max(0.0, deadline - time.monotonic())):
-                    key.data(events)
-            if self._unsent:
-                self._write(selectors.EVENT_WRITE)
+            self._poll(max(0.0, deadline - time.monotonic()))
             if self._messages or time.monotonic() >= deadline:
                 break
         if time.monotonic() - self._heard_at > SILENCE_SECONDS:
@@ -122,14 +116,22 @@ class Tunnel:
         while self._streams:
             self._streams.popitem()[1].socket.close()
 
-    def _register(self, selector: selectors.BaseSelector) -> None:
-        selector.register(self._reader, selectors.EVENT_READ, self._read)
+    def _poll(self, seconds: float) -> None:
+        poller = select.poll()
+        poller.register(self._reader, select.POLLIN)
         if self._unsent:
-            selector.register(self._writer, selectors.EVENT_WRITE, self._write)
-        for number, stream in self._streams.items():
+            poller.register(self._writer, select.POLLOUT)
+        for stream in self._streams.values():
             may_send = stream.credit > 0 and len(self._unsent) < CHUNK_BYTES and not stream.is_closing
-            if events := selectors.EVENT_READ * may_send | selectors.EVENT_WRITE * bool(stream.pending):
-                selector.register(stream.socket, events, partial(self._serve, number))
+            if events := select.POLLIN * may_send | select.POLLOUT * bool(stream.pending):
+                poller.register(stream.socket, events)
+        ready = dict(poller.poll(1000 * seconds))
+        if self._reader in ready:
+            self._read()
+        for number, stream in list(self._streams.items()):
+            self._serve(number, stream, is_readable=bool(ready.get(stream.socket.fileno(), 0) & ~select.POLLOUT))
+        if self._unsent:
+            self._write()
 
     def _queue(self, kind: Kind, number: int, payload: bytes = b"") -> None:
         if len(self._unsent) > UNSENT_BYTES_MAX:
@@ -137,7 +139,7 @@ class Tunnel:
         self._unsent += HEADER.pack(kind, number, len(payload))
         self._unsent += payload
 
-    def _write(self, _events: int) -> None:
+    def _write(self) -> None:
         try:
             del self._unsent[: os.write(self._writer, self._unsent)]
         except BlockingIOError:
@@ -145,9 +147,9 @@ class Tunnel:
         except OSError as error:
             raise TunnelClosedError(f"The connection was closed ({error.strerror}).") from error
 
-    def _read(self, _events: int) -> None:
+    def _read(self) -> None:
         try:
-            data = os.read(self._reader, 4 * CHUNK_BYTES)
+            data = os.read(self._reader, CHUNK_BYTES)
         except BlockingIOError:
             return
         except OSError as error:
@@ -178,7 +180,6 @@ class Tunnel:
             stream.credit += COUNT.unpack(payload)[0]
         elif kind == Kind.CLOSE:
             stream.is_closing = True
-            self._serve(number, selectors.EVENT_WRITE)
         elif len(stream.pending) + len(payload) > WINDOW_BYTES:
             raise HostError("The other side of the connection sent more than its window.")
         else:
@@ -197,17 +198,13 @@ class Tunnel:
         connection.setblocking(False)
         self._streams[number] = _Stream(connection)
 
-    def _serve(self, number: int, events: int) -> None:
-        if (stream := self._streams.get(number)) is None:
-            return
+    def _serve(self, number: int, stream: _Stream, *, is_readable: bool) -> None:
         try:
-            if events & selectors.EVENT_WRITE and stream.pending:
+            if stream.pending:
                 self._deliver(number, stream)
             is_open = not stream.is_closing or bool(stream.pending)
-            if events & selectors.EVENT_READ and not stream.is_closing and stream.credit > 0:
+            if is_readable and not stream.is_closing and stream.credit > 0:
                 is_open = self._forward(number, stream)
-        except BlockingIOError:
-            return
         except OSError:
             is_open = False
         if not is_open:
@@ -216,7 +213,10 @@ class Tunnel:
                 self._queue(Kind.CLOSE, number)
 
     def _deliver(self, number: int, stream: _Stream) -> None:
-        count = stream.socket.send(stream.pending)
+        try:
+            count = stream.socket.send(stream.pending)
+        except BlockingIOError:
+            return
         del stream.pending[:count]
         stream.delivered += count
         if stream.delivered >= CHUNK_BYTES:
@@ -225,7 +225,11 @@ class Tunnel:
 
     def _forward(self, number: int, stream: _Stream) -> bool:
         """Pass on what the socket has, and return whether it is still open."""
-        if data := stream.socket.recv(min(CHUNK_BYTES, stream.credit)):
+        try:
+            data = stream.socket.recv(min(CHUNK_BYTES, stream.credit))
+        except BlockingIOError:
+            return True
+        if data:
             stream.credit -= len(data)
             self._queue(Kind.DATA, number, data)
         return bool(data)

@@ -193,7 +193,7 @@ def parse_worker_overrides(assignments: Sequence[str]) -> dict[str, str]:
 def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dict[str, str]:
     """Validate per-worker settings and make their data paths absolute. Raises ConfigError."""
     up = config.section("up", UpSettings)
-    workers = [*up.worker_ids, *read_hosts(up.hosts)]
+    workers = [*up.worker_ids, *(read_hosts(up.hosts) if per_worker else ())]
     models = {name: section_models()[name] for name in ("worker", "task")}
     for key, value in per_worker.items():
         worker, _, name = key.rpartition(".")
