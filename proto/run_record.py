@@ -102,12 +102,15 @@ BOUNDED_INFLUENCE: Final = "bounded-influence"
 """Feature: the run has or had `sync.bounded_influence`. Without it, a process cannot read those settings."""
 DATA_SOURCES: Final = "data-sources"
 """Feature: the built-in trainer streams its data or has several sources, and may lease shards in groups."""
+LR_SCHEDULER: Final = "lr-scheduler"
+"""Feature: the task has an `lr_scheduler_type` other than cosine, which an older worker could ignore."""
 FEATURES: Final = (
     FIXED_ORDER_SUMS,
     ABSOLUTE_BUFFERS,
     SIMULTANEOUS_FRAGMENTS,
     BOUNDED_INFLUENCE,
     DATA_SOURCES,
+    LR_SCHEDULER,
     *AUTOMATIC,
 )
 """The features that this release implements. Protocol 3.0 has none."""

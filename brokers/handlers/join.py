@@ -34,7 +34,7 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
-from isles.proto.run_record import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS, RunRecord
+from isles.proto.run_record import ABSOLUTE_BUFFERS, DATA_SOURCES, FIXED_ORDER_SUMS, LR_SCHEDULER, RunRecord
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
@@ -46,6 +46,8 @@ FEATURE_ROLES: Final = {
     AUTO_GRACE: ("outer",),
     AUTO_CODEC: ("outer",),  # older workers keep sending the coarsest codec, and decode any
     ADAPTIVE_WHITENING: ("outer",),
+    LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
+    DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"

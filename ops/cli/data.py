@@ -26,7 +26,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 def build(name: str) -> click.Command:
 
     @click.command(name)
-    @click.argument("data", metavar="PATH")
+    @click.argument("data", metavar="PATH...", nargs=-1, required=True)
     @click.option("--model", metavar="NAME", help="Hub name or folder of the model. Without it, tokens are bytes.")
     @click.option("--revision", default="", help="Branch, tag or commit of the model.")
     @click.option("--trust-remote-code", is_flag=True, help="Allow Python code that comes with the model to run.")
@@ -44,24 +44,26 @@ def build(name: str) -> click.Command:
     ) -> None:
         """Show the layout, counts, warnings and first records of a dataset, with the trained parts marked.
 
-        PATH is a file, folder, quoted glob or Hub dataset name, as for --data. A run with the same model and context
-        reuses the prepared data.
+        PATH is a file, folder, quoted glob or Hub dataset name, as for --data; several are a mixture. A run with the
+        same model and context reuses the prepared data. With --streaming, only the listing and a sample are read.
         """
         try:
-            settings = DataSettings(**values)
+            settings = DataSettings(**values | {name: "\n".join(values[name]) for name in ("data", "data_revision")})
         except ValidationError as error:
             first = error.errors()[0]
             raise UsageError(f"Invalid value for {first['loc'][0]}: {first['msg']}.") from error
         data = _load(settings, model, revision, trust_remote_code, context)
-        click.echo(_as_json(data, examples) if as_json else _as_text(data, examples))
+        click.echo(_as_json(data, examples, is_sample=settings.streaming) if as_json else _as_text(data, examples))
 
     for setting, field in DataSettings.model_fields.items():
         if setting != "data":
             choices, description = get_args(field.annotation), str(field.description)
             option = click.Option(
                 [f"--{setting.replace('_', '-')}"],
-                type=click.Choice(choices, case_sensitive=False) if choices else str,
-                default=field.default,
+                type=click.Choice(choices, case_sensitive=False) if choices else type(field.default),
+                default=() if setting == "data_revision" else field.default,
+                multiple=setting == "data_revision",
+                is_flag=field.annotation is bool,
                 show_default=bool(choices),
                 help=f"{description[0].upper()}{description[1:]}.",
             )
@@ -87,13 +89,13 @@ def _load(
     return load_text(settings, source.tokenizer, source.context(context), vocab_size=source.vocab_size)
 
 
-def _as_json(data: PreparedData, examples: int) -> str:
+def _as_json(data: PreparedData, examples: int, *, is_sample: bool) -> str:
     report = {
         "layout": data.layout,
         **data.counts,
-        "num_train": len(data.train),
+        "num_train": None if is_sample else len(data.train),
         "num_validation": len(data.validation),
-        "num_tokens": data.num_tokens,
+        "num_tokens": None if is_sample else data.num_tokens,
         "labels": data.labels,
         "digest": data.digest,
         "pinned": data.pinned,

@@ -26,7 +26,8 @@ SHORT_HELP: Final = {
     ),
     "data": ShortHelp(
         "isles data train.jsonl --model ./base-model",
-        "--model --context --examples --eval-data --layout --text-column --prompt-column --completion-column --json",
+        "--model --context --examples --streaming --eval-data --layout --text-column "
+        "--prompt-column --completion-column --json",
     ),
     "init": ShortHelp(
         "isles init runs/continued --from runs/demo/model.safetensors --tokens 2M",

@@ -113,6 +113,7 @@ class SettingOption(click.Option):
         super().__init__(
             [declaration, *FLAG_ALIASES.get(key, ()), f"{section}__{name}"],
             default=None,
+            multiple=schema.get("separator") == "\n",
             type=None if is_switch else str,
             metavar=None if is_switch else _metavar(schema),
             help=_help_text(model, name),
@@ -222,8 +223,12 @@ def flag_overrides(parameters: Iterable[click.Parameter], values: Mapping[str, A
     """Collect the settings that were given as flags."""
     stated = []
     for parameter in parameters:
-        if isinstance(parameter, SettingOption) and (value := values.get(str(parameter.name))) is not None:
-            text = str(value).lower() if isinstance(value, bool) else value
+        if (
+            isinstance(parameter, SettingOption)
+            and (value := values.get(str(parameter.name))) is not None
+            and value != ()
+        ):
+            text = "\n".join(value) if parameter.multiple else str(value).lower() if isinstance(value, bool) else value
             stated.append(Override(public_key(parameter.key), text, f"the flag {parameter.flag}"))
     return stated
 

@@ -33,6 +33,7 @@ from isles.proto.config.loader import Config, Override, RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.transport.hop_failures import HOP_FAILURES
+from isles.workers.data.streaming.retry import PATIENCE, Patience
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
@@ -179,6 +180,7 @@ def _run(process: _Process, config: Config) -> int:
     identify(logger, region=getattr(settings, "region", ""))
     HOP_FAILURES.log_with(logger.warning)
     should_stop = _stop_on_signals()
+    PATIENCE.set(Patience(should_stop))  # a signal also ends the wait for a data source
     logger.info("process.started", version=__version__, settings=settings.model_dump(mode="json"))
     try:
         code = process.serve(config, logger, should_stop)

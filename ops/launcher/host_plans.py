@@ -27,6 +27,7 @@ from isles.proto.auth.key_files import client_file, read_broker_key
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.digests import digest_of
 from isles.workers.data.cache import fingerprint
+from isles.workers.data.settings import split_sources
 from isles.workers.data.sources import SPLIT_WORDS
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
@@ -94,6 +95,7 @@ class HostPlanner:
             variables["PYTHONUNBUFFERED"] = "1"
         else:
             variables = {WORKER_DEVICES_VARIABLE: ",".join([device] * num_ranks), EVALUATOR_DEVICE_VARIABLE: ""}
+            variables |= self._config_on(host, root, ("task",)).secret_variables()
         own_timeout = self.state.worker_settings.get(f"{host.worker}.broker_timeout_seconds")
         return Job(
             name=host.worker,
@@ -132,13 +134,18 @@ class HostPlanner:
 
     def _settings(self, host: Host, root: str, names: Sequence[str]) -> str:
         """Write a settings file in which paths name the copies."""
-        sources = self._sources(host)
-        paths = {name: _on_host(root, one) if self._patterns(name, one) else one for name, one in sources.items()}
+        unset = (self.unset | LOCAL_KEYS) - {f"task.{name}" for name in self._sources(host)}
+        return self._config_on(host, root, names).to_toml(unset)
+
+    def _config_on(self, host: Host, root: str, names: Sequence[str]) -> Config:
+        paths = {
+            name: "\n".join(_on_host(root, one) if self._patterns(name, one) else one for one in split_sources(value))
+            for name, value in self._sources(host).items()
+        }
         updates: dict[str, dict[str, Any]] = {"task": paths}
         updates["worker"] = {"broker_timeout_seconds": self.broker_timeout_seconds}
         sections = {name: self.config.sections[name].model_copy(update=updates.get(name)) for name in names}
-        unset = (self.unset | LOCAL_KEYS) - {f"task.{name}" for name in paths}
-        return Config(sections, {}).to_toml(unset)
+        return Config(sections, {})
 
     # ------------------------------------------------------------------------------------------------------------ files
 
@@ -162,8 +169,12 @@ class HostPlanner:
         return str(root), [glob.escape(str(path)) for path in files if path.is_file() and path.stat().st_size]
 
     def _patterns(self, setting: str, source: str) -> list[str]:
-        """Return glob patterns for the files of a source; none if it is not on this machine."""
+        """Return glob patterns for the files of a source; none if it is not on this machine or is streamed."""
         is_built_in = task_name(self.config) in BUILT_IN_TASKS
+        if len(sources := split_sources(source)) > 1:
+            return [pattern for one in sources for pattern in self._patterns(setting, one)]
+        if setting == "data" and is_built_in and self.config.sections["task"].model_dump()["streaming"]:
+            return []
         if setting == "corpus" and is_built_in and not self.config.sections["task"].model_dump()["corpus"]:
             return self._default_corpus[1]
         if setting == "model" and is_built_in and os.path.isdir(source):

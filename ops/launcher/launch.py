@@ -167,7 +167,9 @@ class Launch:
         supervisor = Supervisor(
             policy,
             lines,
-            child_environment(len(settings.worker_ids) * settings.ranks) | device_variables(self.config, self.state),
+            child_environment(len(settings.worker_ids) * settings.ranks)
+            | device_variables(self.config, self.state)
+            | self.config.secret_variables(),
             folder=self.folder,
             state=self.state,
             poller=poller,

@@ -13,10 +13,11 @@ from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import Budget, RunRecord
+from isles.workers.data.settings import split_sources
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
-from isles.workers.training.run_plan import plan_budget
+from isles.workers.training.run_plan import check_streaming_budget, plan_budget
 from isles.workers.training.run_task import data_messages, make_task, own_task_settings, shared_task_settings, task_name
 
 
@@ -30,6 +31,8 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
     """
     run, name, own = config.section("run", RunSettings), task_name(config), own_task_settings(config)
     has_files = name in BUILT_IN_TASKS and any(own.get(key) for key in ("corpus", *SOURCES))
+    if record is None:
+        check_streaming_budget(config)
     if name == BUILT_IN:
         config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
     if not has_files and name != PRETRAINED and run.epochs is None:
@@ -57,7 +60,9 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
 
 
 def absolute(source: str) -> str:
-    """Make a local path or glob absolute, so that the run resumes from any folder. Hub names stay as they are."""
+    """Make a local path or glob absolute, so that the run resumes from any folder. Hub names and URLs stay."""
+    if len(sources := split_sources(source)) > 1:
+        return "\n".join(map(absolute, sources))
     path = os.path.expanduser(source)
     is_local = source and (os.path.exists(path) or next(glob.iglob(path, recursive=True), None))
     return os.path.abspath(path) if is_local else source

@@ -22,6 +22,7 @@ from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings, section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
+from isles.proto.config.credentials import redact_sources
 from isles.proto.config.loader import Config, Override, flag_name, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import times_of
@@ -197,7 +198,9 @@ def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dic
     models = {name: section_models()[name] for name in ("worker", "task")}
     for key, value in per_worker.items():
         worker, _, name = key.rpartition(".")
-        source = f"--set worker.{key}={value}"
+        source = f"--set worker.{key}={redact_sources(value)}"
+        if name == "data" and redact_sources(value) != value:
+            raise ConfigError(f"{source}: the run folder would store this signed URL. Pass it as --data instead.")
         if worker not in workers:
             raise ConfigError(
                 f"{source}: there is no worker {worker}; this run has {', '.join(workers)}. See --workers."

@@ -12,6 +12,7 @@ from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.validation import LossTrend
 
 START_SECONDS: Final = 60.0
@@ -25,6 +26,9 @@ FIRST_ROUND_SECONDS: Final = 900.0
 """The same limit while no cycle has been measured."""
 REJECTION_SECONDS: Final = 600.0
 """How long a rejection is listed."""
+DATA_WAIT_MAX: Final = 0.1
+DATA_WAIT_STEPS_MIN: Final = 100
+"""A learner's share of time spent waiting for data is reported above `DATA_WAIT_MAX`, after this many steps."""
 LEVELS: Final = ("critical", "warning", "info")
 BLOCKING_ALERTS: Final = frozenset({"store.unavailable"})
 """Broker alerts during which no round can be committed."""
@@ -46,7 +50,12 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
         text = f"The broker at {view.place} has no run yet: the first worker starts one."
         return Health("critical" if outages else "waiting", outages[0].text if outages else text, tuple(alerts))
     blockers = list(_missing_processes(view, status))
-    problems = [*validation, *_learner_problems(view), *(one for one in alerts if one not in outages)]
+    problems = [
+        *validation,
+        *_learner_problems(view),
+        *_data_problems(view),
+        *(one for one in alerts if one not in outages),
+    ]
     if trends.cycle_seconds is None and trends.roundless_seconds > FIRST_ROUND_SECONDS:
         text = f"Nothing was merged for {seconds_text(trends.roundless_seconds)}."
         remedy = "Unless a cycle takes that long, check the outer's log and run `isles doctor` on a worker's machine."
@@ -129,6 +138,20 @@ def _overdue_rounds(status: Status, trends: Trends) -> Iterator[Finding]:
         text = f"Nothing was merged for {seconds_text(waited)}; a cycle usually takes {seconds_text(cycle)}."
         remedy = "Check the outer's log, and run `isles doctor` on a worker's machine to test its uploads."
         yield Finding("rounds.overdue", "critical", text, remedy)
+
+
+def _data_problems(view: RunView) -> Iterator[Finding]:
+    for source in (one for one in view.sources if one.passes > 1):
+        text = f"The data source {source.name} repeats: this is pass {source.passes:,}."
+        yield Finding(
+            "data.repeated", "info", text, "If that is not intended, start a run with more data or a lower weight."
+        )
+    training = [one for one in view.learners if one.state == "training" and one.steps >= DATA_WAIT_STEPS_MIN]
+    if waits := {one.learner: wait for one in training if (wait := one.metrics.get(WAIT_METRIC, 0.0)) > DATA_WAIT_MAX}:
+        most = percent(min(1.0, max(waits.values())))
+        text = f"Waiting for data takes up to {most} of the time of {_few(tuple(waits))}."
+        remedy = "Check the link to the data and the free cores there, and that the sources have enough shards."
+        yield Finding("data.slow", "info", text, remedy, tuple(waits))
 
 
 def _learner_problems(view: RunView) -> Iterator[Finding]:

@@ -28,6 +28,7 @@ def view_as_json(view: RunView) -> dict[str, Any]:
         "validation_loss": view.validation_loss,
         "participation": view.participation,
         "goodput": view.goodput,
+        "sources": [asdict(source) for source in view.sources],
         "health": asdict(view.health),
         "events": [asdict(event) for event in view.events[-EVENTS_IN_JSON:]],
     }

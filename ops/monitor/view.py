@@ -87,6 +87,17 @@ class RegionView:
         return sum(one.tokens_per_second for one in self.learners)
 
 
+@dataclass(frozen=True)
+class SourceView:
+    """One source of a run that streams or mixes its data."""
+
+    name: str
+    share: float
+    """Of the tokens that the learners have trained on since their processes started."""
+    passes: int = 1
+    """Above 1, the source repeats."""
+
+
 class Point(NamedTuple):
     unix: float
     tokens: float
@@ -176,6 +187,7 @@ class RunView:
     """Age of the newest merged version."""
     sync: SyncInfo | None = None
     """The sync values in effect. For a run that has ended, the last ones."""
+    sources: tuple[SourceView, ...] = ()
     regions: tuple[RegionView, ...] = ()
     history: History = field(default_factory=History)
     events: tuple[TimelineEvent, ...] = ()

@@ -9,6 +9,7 @@ from typing import Final
 from isles.brokers.monitoring.history import add_sample
 from isles.brokers.monitoring.status import REPORTS_MAX
 from isles.brokers.monitoring.timeline import add_entries
+from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.health import assess
 from isles.ops.monitor.loss_curve import LossCurve
@@ -123,6 +124,7 @@ class ViewBuilder:
             bytes_down_per_second=(is_active and _last(history.bytes_down_per_second)) or 0.0,
             last_round_seconds=_age(status, merged_unix),
             sync=status.sync,
+            sources=data_sources((one for region in regions for one in region.learners), history.metrics),
             regions=regions,
             history=history,
             events=self._events,

@@ -27,6 +27,7 @@ from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.terminal.alerts import finding_label
 from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.observability.data_metrics import SOURCE_METRIC
 from isles.proto.observability.validation import NOT_FINITE_NAME
 
 METRICS_SHOWN: Final = 5
@@ -174,8 +175,11 @@ def _metric_lines(view: RunView) -> list[Text]:
     ):
         if last is not None:
             lines.append(f"{name:<16}{_number(last):<9}{sparkline([point.value for point in series], 40)}")
-    if history.metrics:
-        lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in history.metrics.items()))
+    if view.sources:
+        shares = (f"{one.name} {one.share:.1%}" + f" (pass {one.passes:,})" * (one.passes > 1) for one in view.sources)
+        lines.append(f"{'data':<16}{', '.join(shares)}")
+    if others := {name: series for name, series in history.metrics.items() if not SOURCE_METRIC.fullmatch(name)}:
+        lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in others.items()))
     return [_plain(line) for line in lines]
 
 

@@ -1,14 +1,33 @@
-"""Remove passwords from text that may quote a database or bucket URL."""
+"""Remove passwords and signatures from text that may quote a URL."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
+REDACTED: Final = "***"
 _IN_URL: Final = re.compile(r"((?:postgres[\w+]*|s3):/+[^:\s/]*:)\S+@", re.IGNORECASE)
 _IN_PARAMETER: Final = re.compile(r"((?:password|secret\w*)=)[^\s&]+", re.IGNORECASE)
+_DATA_USER: Final = re.compile(r"((?:https?|gs|s3)://)(?:[^\s/?]*:(?!\d+/)[^\s?]*|[^\s/?]*)@", re.IGNORECASE)
+_DATA_QUERY: Final = re.compile(r"((?:https?|gs|s3)://[^\n?]*)\?[^\n]*", re.IGNORECASE)
+_WEB_SECRET: Final = re.compile(r"(?<=://)[^\s/?@]+(?=@)|(?<=\?)[^\s'\"]*=[^\s'\"]*")
+_WEB_URL: Final = re.compile(r"(?:https?|gs)://\S+", re.IGNORECASE)
+
+
+def redact_sources(sources: str) -> str:
+    """Replace the user information and the query of each URL among data sources, one per line."""
+    return _DATA_QUERY.sub(rf"\1?{REDACTED}", _DATA_USER.sub(rf"\1{REDACTED}@", sources))
+
+
+def without_secrets(sources: str) -> str:
+    """Remove what `redact_sources` replaces."""
+    return _DATA_QUERY.sub(r"\1", _DATA_USER.sub(r"\1", sources))
 
 
 def redact(text: str) -> str:
-    """Replace the secret in `postgresql://user:secret@host`, `s3://id:secret@bucket` and `password=secret`."""
+    """Replace the secret in `postgresql://user:secret@host`, `s3://id:secret@bucket` and `password=secret`.
+
+    Of a web address, replace the user information and the query, which may be a signature.
+    """
+    text = _WEB_URL.sub(lambda url: _WEB_SECRET.sub(REDACTED, url[0]), text)
     return _IN_PARAMETER.sub(r"\1***", _IN_URL.sub(r"\1***@", text))

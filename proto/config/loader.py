@@ -25,6 +25,7 @@ from typing import Any, Final, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from isles.proto.automatic import AUTO, AUTO_SETTINGS, is_auto
+from isles.proto.config.credentials import redact_sources
 from isles.proto.config.renamed import RENAMED_SETTINGS as RENAMED_SETTINGS  # noqa: PLC0414 - part of this module's API
 from isles.proto.config.settings import DEFAULT_RUN as DEFAULT_RUN  # noqa: PLC0414
 from isles.proto.config.settings import DEFAULT_TOKENS as DEFAULT_TOKENS  # noqa: PLC0414
@@ -43,6 +44,8 @@ SERVICE_LINK: Final = re.compile(
 """Start of a `NAME=value` that Kubernetes sets for a Service. A typo such as `ISLES_BROKER_PORT=7700` is not one."""
 URL_SETTINGS: Final = frozenset({"broker.index", "broker.blobs"})
 """Settings whose value may contain a password, which messages must not quote."""
+SOURCE_SETTINGS: Final = ("task.data", "task.eval_data")
+"""Settings that may hold signed URLs. Files get them redacted, and child processes from `secret_variables`."""
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
 """Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
 CONFIG_BYTES_MAX: Final = 1 << 20
@@ -95,6 +98,12 @@ class Config:
         """Return the parsed overrides of one section, by field name."""
         dumped = self.sections[name].model_dump(mode="json")
         return {key: value for key, value in dumped.items() if f"{name}.{key}" in self.stated}
+
+    def secret_variables(self) -> dict[str, str]:
+        """Return the environment variables for the settings that `to_toml` redacts."""
+        values = {key: getattr(self.sections.get("task"), key.partition(".")[2], "") for key in SOURCE_SETTINGS}
+        texts = {variable_name(key): value for key, value in values.items() if isinstance(value, str)}
+        return {name: text for name, text in texts.items() if redact_sources(text) != text}
 
     def to_toml(self, unset: Container[str] = ()) -> str:
         """Render a commented settings file with the same configuration, leaving out the dotted keys in `unset`."""
@@ -149,7 +158,9 @@ def from_assignment(text: str) -> Override:
     key = key.strip()
     if not equals or "." not in key:
         raise ConfigError(f"--set {text}: write it as section.key=value, for example sync.interval_steps=24")
-    return Override(key.replace("-", "_"), value.strip(), f"--set {key if key in URL_SETTINGS else text}")
+    return Override(
+        key.replace("-", "_"), value.strip(), f"--set {key if key in URL_SETTINGS else redact_sources(text)}"
+    )
 
 
 def parse_count(text: str) -> int | None:
@@ -354,9 +365,11 @@ def _build(name: str, model: type[BaseModel], stated: Mapping[str, Override]) ->
 
 def _normalise(value: Any, model: type[BaseModel], field: str) -> Any:
     """Convert other spellings of a value to the one that the model takes. Invalid values are left to validation."""
+    schema = property_schema(model, field)
+    if isinstance(value, list) and "separator" in schema:
+        return schema["separator"].join(map(str, value))
     if not isinstance(value, str):
         return value
-    schema = property_schema(model, field)
     if schema.get("type") == "integer":
         is_ambiguous = "bytes" in field and value.strip().lower().endswith("b")  # 512B: bytes or billions?
         count = None if is_ambiguous else parse_count(value)
@@ -385,8 +398,10 @@ def _check_type(one: Override, model: type[BaseModel], field: str) -> None:
     """Reject TOML values of the wrong type, such as `steps = true` or `steps = "8"`, instead of coercing them."""
     if one.is_text:
         return
-    kind = property_schema(model, field).get("type")
-    value = one.value
+    schema, value = property_schema(model, field), one.value
+    kind = schema.get("type")
+    if isinstance(value, list) and "separator" in schema and all(type(item) in (str, int, float) for item in value):
+        return
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     is_right = {
         "integer": is_number or (isinstance(value, str) and not value.isdecimal()),  # "10M" needs its quotes
@@ -433,6 +448,8 @@ def _section_lines(name: str, settings: BaseModel, unset: Container[str]) -> str
             lines.append(f"# {key} is not set" + (f": {text}" if text else ""))
             continue
         lines += [f"# {text}"] if text else []
+        if f"{name}.{key}" in SOURCE_SETTINGS and isinstance(value, str):
+            value = redact_sources(value)  # noqa: PLW2901
         lines.append(f"{key} = {toml_value(value)}")
     return "\n".join(lines) + "\n"
 

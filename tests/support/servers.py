@@ -195,7 +195,10 @@ class S3(Server):
 
 
 class FaultyS3(ThreadingHTTPServer):
-    """A proxy to an S3 server. It delays requests by `delay_seconds`, and answers `failure` while `is_failing`."""
+    """A proxy to an S3 server. It delays requests by `delay_seconds`, and answers `failure` while `is_failing`.
+
+    `sizes` has the size of each reply's body.
+    """
 
     request_queue_size = 128
 
@@ -203,6 +206,7 @@ class FaultyS3(ThreadingHTTPServer):
         super().__init__((HOST, 0), _Forwarder)
         self.s3, self.endpoint = s3, f"http://{HOST}:{self.server_port}"
         self.delay_seconds, self.is_failing, self.num_failed = 0.0, False, 0
+        self.sizes = []
         self.failure = 503, b"<Error><Code>SlowDown</Code></Error>"
         self.is_closed = threading.Event()
 
@@ -229,6 +233,7 @@ class _Forwarder(BaseHTTPRequestHandler):
                 upstream.request(self.command, self.path, body, dict(self.headers))
                 reply = upstream.getresponse()
                 status, body, headers = reply.status, reply.read(), reply.getheaders()
+                proxy.sizes.append(len(body))
             self.send_response_only(status)
             for name, value in headers:
                 if name.lower() not in ("connection", "transfer-encoding"):

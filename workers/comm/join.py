@@ -55,6 +55,7 @@ from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
     FIXED_ORDER_SUMS,
+    LR_SCHEDULER,
     SIMULTANEOUS_FRAGMENTS,
     Budget,
     RunRecord,
@@ -136,6 +137,7 @@ class NewRun:
             AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
             ADAPTIVE_WHITENING: True,
             DATA_SOURCES: has_sources,
+            LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
         }
         used = (feature for feature in is_used if is_used[feature])
         return RunRecord(

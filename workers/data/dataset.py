@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,52 +22,14 @@ from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats import format_of
 from isles.workers.data.layouts import Layouts
+from isles.workers.data.mixture import combine
 from isles.workers.data.notes import Notes, counted
 from isles.workers.data.preparation import Builder, write_splits
+from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.sources import NoFilesError, Sources, find_sources
+from isles.workers.data.sources import NoFilesError, Sources, find_sources, suggest_streaming_files
 from isles.workers.data.store import Examples, validation_rows
-
-
-@dataclass(frozen=True)
-class PreparedData:
-    """Training and validation examples, and a description of how they were made.
-
-    Attributes:
-        train: At least one example. A text item is `(input_ids, labels)`: int64 arrays of equal length, with labels
-            unshifted and -100 where not trained. An image item is `(RGB image, class index)`.
-        validation: At least one example of the same kind.
-        num_tokens: Total length of the training examples, or the number of training images.
-        digest: Content digest of both splits. It does not depend on paths, encodings or modification times.
-        layout: Layout of the records; the most frequent one if they differ.
-        labels: Class names by index. Empty for text.
-        warnings: What was skipped, truncated or changed. Show these to the user.
-        summary: One line that describes the data.
-        pinned: Settings that reproduce the sources on the Hub. Empty for local data.
-        counts: Numbers of records that were used, skipped and truncated, and of skipped files.
-        previews: The first records, each with its `text` and its trained and untrained `parts`.
-        stop_token_ids: The tokens that end the trained replies, tool calls and completions. Generation must stop at
-            them. Empty for documents, bytes and images.
-        special_token_ids: The tokenizer's added and special tokens that occur in the examples, as input or target.
-        chat_template: The template to save with the result, so that inference renders what was trained. Empty if the
-            data has no chats and the settings name no template file.
-    """
-
-    train: Examples
-    validation: Examples
-    num_tokens: int
-    digest: str
-    layout: str
-    labels: tuple[str, ...]
-    warnings: tuple[str, ...]
-    summary: str
-    pinned: dict[str, str]
-    counts: dict[str, int]
-    previews: list[dict[str, Any]]
-    stop_token_ids: tuple[int, ...] = ()
-    special_token_ids: tuple[int, ...] = ()
-    chat_template: str = ""
 
 
 def load_text(
@@ -98,7 +59,15 @@ def load_text(
     template = read_chat_template(settings.chat_template) if settings.chat_template else ""
     key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate, template]
     builder = partial(text.TextBuilder, settings, tokenizer, template, context, vocab_size, truncate)
-    return _load(settings, key, builder, lambda _: text.decode_example, images=False)
+    if settings.streaming:
+        from isles.workers.data.streaming.dataset import open_streams
+
+        return open_streams(settings, builder, context)
+    weights, each = settings.weights(), settings.per_source()
+    parts = [_load(one, key, builder, lambda _: text.decode_example, images=False) for one in each]
+    if len(parts) == 1:
+        return parts[0]
+    return combine([one.data for one in each], parts, weights, has_eval=bool(settings.eval_data))
 
 
 def load_images(settings: DataSettings) -> PreparedData:
@@ -109,6 +78,9 @@ def load_images(settings: DataSettings) -> PreparedData:
     """
     from isles.workers.data.images import ImageBuilder, decode_example
 
+    if settings.streaming or settings.data_weights:
+        raise UsageError("--streaming and --data-weights apply only to text. Leave them out for images.")
+
     def decoder(labels: list[str]) -> Callable[[bytes], Any]:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
 
@@ -117,6 +89,8 @@ def load_images(settings: DataSettings) -> PreparedData:
 
 def holds_images(settings: DataSettings) -> bool:
     """Guess whether the data is for an image classifier, when there is no model to decide it."""
+    if settings.streaming or settings.data_weights:
+        return False
     files: set[Path] = set()
     for images in (True, False):
         with suppress(NoFilesError):
@@ -145,6 +119,8 @@ def _load(
         "eval_data",
         "eval_data_revision",
         "chat_template",
+        "streaming",
+        "data_weights",
     }
     folder, metadata = cached(
         [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
@@ -196,6 +172,8 @@ def _build(
 ) -> dict[str, Any]:
     notes, digests = Notes(), []
     builder = make_builder(notes)
+    if isinstance(builder, text.TextBuilder) and not sources.pinned:  # Hub datasets get the hint before their download
+        suggest_streaming_files(settings.data, sources.train)
     splits = {"train": sources.train} | ({"validation": sources.validation} if sources.validation else {})
     with closing(write_splits(folder, splits, builder)) as results:
         for split, (count, digest) in zip(splits, results, strict=True):

@@ -66,8 +66,13 @@ def why_unsupported(path: Path, default: str) -> str:
     return UNSUPPORTED.get(_suffix(path), default)
 
 
+def is_compressed(path: Path) -> bool:
+    """Return whether a file's name says that it is compressed."""
+    return path.suffix.lower() in COMPRESSION_SUFFIXES
+
+
 def _suffix(path: Path) -> str:
-    return (path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path).suffix.lower()
+    return (path.with_suffix("") if is_compressed(path) else path).suffix.lower()
 
 
 @contextmanager

@@ -35,7 +35,7 @@ class HubDataset:
         if match is None:
             raise UsageError(f"Invalid Hub dataset name {name!r}. Use {HUB_PREFIX}OWNER/NAME or OWNER/NAME:CONFIG.")
         self.name = HUB_PREFIX + match[0]
-        self._repo, self._config = match[1], match[2] or ""
+        self.repo, self._config = match[1], match[2] or ""
         self.commit = revision
         if not re.fullmatch("[0-9a-f]{40}", revision):
             local = "" if name.startswith(HUB_PREFIX) else "does not exist as a local path and "
@@ -51,9 +51,9 @@ class HubDataset:
         from huggingface_hub import HfApi
         from huggingface_hub.errors import RevisionResolutionError
 
-        resolve = partial(HfApi().resolve_revision, self._repo, repo_type="dataset", revision=revision)
+        resolve = partial(HfApi().resolve_revision, self.repo, repo_type="dataset", revision=revision)
         try:
-            HfApi().dataset_info(self._repo, revision=revision, timeout=LOOKUP_SECONDS)  # `resolve` has no timeout
+            HfApi().dataset_info(self.repo, revision=revision, timeout=LOOKUP_SECONDS)  # `resolve` has no timeout
             return resolve().resolved
         except Exception as error:
             if is_offline(error) or temporary_error(error):
@@ -65,17 +65,39 @@ class HubDataset:
 
     def splits(self) -> dict[str, list[str]]:
         """Return the files of each split, relative to the repository."""
-        name = HUB_PREFIX + self._repo
+        name = HUB_PREFIX + self.repo
         return cached(
             [self.name, self.commit], lambda _: _splits(name, self._config, self.commit, f"{name}@{self.commit}/")
         )[1]
+
+    def files(self) -> dict[str, tuple[int, str]]:
+        """Return the size and content hash of every file in the repository."""
+        from huggingface_hub import HfApi, RepoFile
+
+        def fetch() -> dict[str, tuple[int, str]]:
+            tree = HfApi().list_repo_tree(self.repo, recursive=True, revision=self.commit, repo_type="dataset")
+            return {one.path: (one.size, one.blob_id) for one in tree if isinstance(one, RepoFile)}
+
+        failure, remedy = f"Cannot list the files of {self.name}", "Check the connection and HF_TOKEN."
+        return cached(["files", self.repo, self.commit], lambda _: _ask(fetch, failure, remedy))[1]
+
+    def missing_bytes(self, files: list[str]) -> int:
+        """Return the size of the files that are not in the Hub cache yet, or 0 if the Hub does not tell."""
+        from huggingface_hub import try_to_load_from_cache
+
+        find = partial(try_to_load_from_cache, self.repo, repo_type="dataset", revision=self.commit)
+        missing = [file for file in files if not isinstance(find(file), str)]
+        with suppress(UsageError):
+            sizes = self.files() if missing else {}
+            return sum(sizes[file][0] for file in missing if file in sizes)
+        return 0
 
     def download(self, files: list[str]) -> list[Path]:
         """Download the files that are not in the Hub cache yet, and return all local paths."""
         from huggingface_hub import hf_hub_download
 
         def fetch(file: str) -> Path:
-            call = partial(hf_hub_download, self._repo, file, repo_type="dataset", revision=self.commit)
+            call = partial(hf_hub_download, self.repo, file, repo_type="dataset", revision=self.commit)
             return Path(str(_ask(call, f"Cannot download {file} of {self.name}", "Check the connection and HF_TOKEN.")))
 
         with ThreadPoolExecutor(DOWNLOAD_THREADS) as pool:

@@ -43,9 +43,9 @@ def with_retries(call: Callable[[], _Result], failure: str) -> _Result:
         except Exception as error:
             if (found := temporary_error(error)) is None:
                 raise
-            problem, asked_seconds = found
-            if not delays or waited + (seconds := max(delays.pop(0), asked_seconds)) > WAIT_SECONDS_MAX:
-                when = f"in {asked_seconds:.0f} s" if asked_seconds else "later"
+            problem, asked = found
+            if not delays or waited + (seconds := max(delays.pop(0), asked)) > WAIT_SECONDS_MAX:
+                when = f"in {asked:.0f} s" if asked else "later"
                 raise UnreachableError(f"{failure}: the Hub {problem}. Try again {when}.") from error
             logging.getLogger(__name__).warning("%s: the Hub %s. Retrying in %.0f s.", failure, problem, seconds)
         sleep(seconds)
@@ -61,7 +61,7 @@ def temporary_error(error: BaseException) -> tuple[str, float] | None:
         if isinstance(cause, HfHubHTTPError | httpx.HTTPStatusError):
             status = cause.response.status_code
             is_temporary = status == 429 or status >= 500
-            return (f"answered with status {status}", _asked_seconds(cause.response.headers)) if is_temporary else None
+            return (f"answered with status {status}", asked_seconds(cause.response.headers)) if is_temporary else None
         if isinstance(cause, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError):
             return "dropped the connection", 0.0
     return None
@@ -83,7 +83,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
             error = error.__cause__ or error.__context__
 
 
-def _asked_seconds(headers: Mapping[str, str]) -> float:
+def asked_seconds(headers: Mapping[str, str]) -> float:
     """Read `Retry-After`, which is seconds or a date, or else the Hub's own `RateLimit` header."""
     from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
 

@@ -16,7 +16,7 @@ import shutil
 import tempfile
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
@@ -72,20 +72,21 @@ def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> 
 
     def again() -> Iterator[Any]:
         with path.open("rb") as other:
-            yield from (record for _, record in _records(path, other, layouts, Notes()))
+            yield from (record for _, record in file_records(path, other, layouts, Notes()))
 
     layouts.start_file(again)
-    return _records(path, file, layouts, notes)
+    return file_records(path, file, layouts, notes)
 
 
-def _records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+def file_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    """Yield what `read_records` does. For JSON, text and token files, `path` is only a name and need not exist."""
     version = layouts.settings.data_version
     kind = format_of(path, version)
     if version > 1 and file.read(len(LFS_POINTER)) == LFS_POINTER:
         raise UsageError(f"{path} is a Git LFS pointer, not the data. Run `git lfs pull` in its repository.")
     file.seek(0)
     if kind in ("parquet", "arrow"):
-        yield from _table_records(path, file)
+        yield from batch_records(path, table_batches(path, file))
         return
     if kind == "xlsx":
         with _seekable(file) as content:
@@ -166,9 +167,9 @@ def image_columns(schema: Any) -> list[str]:
     return [name for name in columns if column_key(name) in ("image", "img")] or columns
 
 
-def _table_records(path: Path, file: BinaryIO) -> Records:
-    number = 0
-    for batch in table_batches(path, file):
+def batch_records(path: Path, batches: Iterable[Any], number: int = 0) -> Records:
+    """Yield the rows of Arrow record batches, which follow `number` earlier rows of the file."""
+    for batch in batches:
         is_large = batch.nbytes > RECORD_CHARS_MAX
         for index, row in enumerate(batch.to_pylist()):
             number += 1
@@ -211,7 +212,8 @@ def _text_blocks(path: Path, text: TextIO) -> Iterator[str]:
         yield block
 
 
-def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
+def token_header(path: Path, stream: Any, token_dtype: str) -> tuple[np.dtype[Any], int | None]:
+    """Read up to a file's first token. Return the type of its tokens, and their number if a header states it."""
     dtype, head, expected = np.dtype(token_dtype).newbyteorder("<"), stream.peek(HEAD_BYTES), None
     if format_of(path) == "npy":
         npy = np.lib.format
@@ -224,7 +226,11 @@ def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
         dtype, expected = np.dtype(LLMC_TYPES[magic]), int.from_bytes(stream.read(1024)[8:12], "little")
     elif dtype.itemsize == 2 and len(head) >= 64 and not any(head[3::4]) and max(head[2::4]) < 4 < max(head[::4]):
         raise UsageError(f"{path} looks like 32-bit token IDs. Pass --token-dtype uint32, or save it as .npy.")
-    count = 0
+    return dtype, expected
+
+
+def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
+    (dtype, expected), count = token_header(path, stream, token_dtype), 0
     while block := stream.read(BLOCK_SIZE):
         count += len(block) // dtype.itemsize
         yield np.frombuffer(block, dtype)

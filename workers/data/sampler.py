@@ -140,6 +140,10 @@ class ExampleSampler:
                 break
         return indices
 
+    def metrics(self) -> dict[str, float]:
+        """Return metrics about the examples drawn so far. Only a sampler over several sources has any."""
+        return {}
+
     def rest_of_pass(self, shard: int, cursor: int) -> range:
         """Return the cursors of a shard's examples from `cursor` to the end of a pass. Never empty."""
         first = self._skip_empty_slot(shard, cursor)

@@ -2,14 +2,42 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field
+
+from isles.proto.errors import ConfigError
 
 HUB_PREFIX: Final = "hf://"
 """Marks the name of a repository on the Hugging Face Hub, so that it is never read as a local path."""
 
+SOURCES_MAX: Final = 30
+"""A learner reports each source's share as a metric, and has room for about this many."""
+
 Text = Annotated[str, Field(max_length=4096)]
+Lines = Annotated[str, Field(max_length=65_536, json_schema_extra={"separator": "\n"})]
+"""One value per line. The flag may repeat, and a settings file may give an array."""
+
+
+def split_sources(value: object) -> list[str]:
+    """Return the sources of a `data` setting. In a run record, an empty one is a source that each machine names."""
+    return str(value).split("\n")
+
+
+def is_url(source: str) -> bool:
+    """Return whether a source is a URL, other than the name of a Hub repository."""
+    return re.match(r"[A-Za-z][\w+.-]+://", source) is not None and not source.startswith(HUB_PREFIX)
+
+
+def joined_pins(pins: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """Combine the settings that pin each source to a Hub commit, which are empty for any other source."""
+    joined = {name: value for pin in pins for name, value in pin.items()}
+    if len(pins) > 1:
+        joined |= {name: "\n".join(pin.get(name, "") for pin in pins) for name in ("data", "data_revision")}
+    return joined
 
 
 class DataSettings(BaseModel):
@@ -17,11 +45,19 @@ class DataSettings(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    data: Text = Field(default="", description="training data: a file, folder, glob or Hub dataset name")
+    data: Lines = Field(default="", description="training data: a file, folder, glob or Hub dataset; repeatable")
+    data_weights: Annotated[Text, Field(json_schema_extra={"separator": ","})] = Field(
+        default="", description="each --data source's share of the tokens, such as 0.8,0.2; by default, by size"
+    )
+    streaming: bool = Field(
+        default=False, description="read --data while training, also from s3://, gs:// or https://; needs --tokens"
+    )
     eval_data: Text = Field(
         default="", description="validation data; without it the data's validation split is used, or one is held out"
     )
-    data_revision: Text = Field(default="", description="branch, tag or commit of a Hub dataset")
+    data_revision: Lines = Field(
+        default="", description="branch, tag or commit of a Hub dataset; one, or one for each --data"
+    )
     eval_data_revision: Text = Field(default="", description="the same for validation data on the Hub")
     layout: Literal["auto", "text", "prompt_completion", "instruction", "messages", "sharegpt", "tokens"] = Field(
         default="auto", description="how records become examples; auto decides by the column names"
@@ -41,3 +77,35 @@ class DataSettings(BaseModel):
     data_version: Annotated[int, Field(ge=1, le=2)] = Field(
         default=2, description="version of the rules that turn records into examples; a stored run keeps its own"
     )
+
+    def per_source(self) -> list[Self]:
+        """Return a copy of the settings for each source of `data`. Raises ConfigError if they are inconsistent."""
+        names, revisions = split_sources(self.data), split_sources(self.data_revision)
+        if len(names) > SOURCES_MAX:
+            raise ConfigError(f"--data names {len(names)} sources. Pass at most {SOURCES_MAX}; a glob counts as one.")
+        for number, name in enumerate(names, 1):
+            if len(names) > 1 and (not name or name in names[: number - 1]):
+                raise ConfigError(f"Source {number} of --data is empty or repeats an earlier one. Name each one once.")
+        if len(revisions) not in (1, len(names)):
+            raise ConfigError(
+                f"There are {len(revisions)} values of --data-revision for {len(names)} of --data. Pass one for all, "
+                "or one for each, with '' for a source that needs none."
+            )
+        pairs = zip(names, revisions * len(names), strict=False)
+        return [self.model_copy(update={"data": name, "data_revision": revision}) for name, revision in pairs]
+
+    def weights(self) -> list[float]:
+        """Return `data_weights` scaled to a sum of 1, or no weights. Raises ConfigError if they are invalid."""
+        if not self.data_weights:
+            return []
+        try:
+            weights = [float(text) for text in self.data_weights.split(",")]
+        except ValueError:
+            weights = []
+        count, total = len(split_sources(self.data)), sum(weights)
+        if len(weights) != count or not math.isfinite(total) or not all(one > 0 and one / total for one in weights):
+            raise ConfigError(
+                f"--data-weights {self.data_weights} does not fit --data, which names {count}. Pass one number above "
+                "0 for each source, separated by commas."
+            )
+        return [weight / total for weight in weights]

@@ -6,18 +6,20 @@ import glob
 import json
 import os
 import re
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
+from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import UsageError
 from isles.workers.data.formats import RECORD_FORMATS, format_of, why_unsupported
 from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
 from isles.workers.data.label_tables import TABLE_NAMES, label_tables, tables_above
 from isles.workers.data.notes import Notes
-from isles.workers.data.settings import DataSettings
+from isles.workers.data.settings import DataSettings, is_url, joined_pins
 
 SPLIT_WORDS: Final = {
     "train": {"train", "training"},
@@ -29,6 +31,9 @@ METADATA_NAME: Final = re.compile(
     r"|~\$.*\.xlsx",  # Excel's lock file for an open workbook
     re.IGNORECASE,
 )
+
+LARGE_BYTES: Final = 20 * 10**9
+"""Size of a source from which streaming is suggested. Preparing it takes hours of CPU time and as much disk again."""
 
 File = TypeVar("File", str, Path)
 
@@ -62,20 +67,28 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
     """Find the data's files, downloading those on the Hub. Files that are left out are added to `notes`."""
     if not settings.data:
         raise UsageError("No training data was given. Pass --data with a file, folder, glob or Hub dataset name.")
+    if len(each := settings.per_source()) > 1:
+        found = [find_sources(one, notes, images=images) for one in each]
+        train, validation = (
+            [path for one in found for path in getattr(one, split)] for split in ("train", "validation")
+        )
+        return Sources(
+            [*dict.fromkeys(train)], [*dict.fromkeys(validation)], joined_pins([one.pinned for one in found])
+        )
     sources, values, kind = Sources(), settings.model_dump(), _Kind(images, settings.data_version)
     tables: set[Path] = set()
     for setting in ("data", "eval_data") if settings.eval_data else ("data",):
         name, flag = values[setting], "--" + setting.replace("_", "-")
-        try:
-            splits = None if name.startswith("hf://") else _local_splits(name, flag, notes, kind)
-        except OSError as error:
-            raise UsageError(f"Cannot read {flag} {name}: {error}. Check the path and its permissions.") from error
-        if splits is None:
+        if is_url(name):
+            raise UsageError(f"{flag} {without_secrets(name)} is a URL. Add --streaming and --tokens, or download it.")
+        if (splits := _splits_if_local(name, flag, notes, kind)) is None:
             hub = HubDataset(name, values[f"{setting}_revision"])
             sources.pinned |= {setting: hub.name, f"{setting}_revision": hub.commit}
-            train, validation = map(hub.download, _choose(hub.splits(), setting, settings, notes))
+            names = choose_splits(hub.splits(), setting, settings, notes)
+            _suggest_streaming(hub.name, 0 if images else hub.missing_bytes(names[0]), "download and tokenise")
+            train, validation = map(hub.download, names)
         else:
-            train, validation = _choose(splits, setting, settings, notes)
+            train, validation = choose_splits(splits, setting, settings, notes)
         if kind.has_label_tables:
             source = Path(os.path.expanduser(name))  # one split of a dataset may have its table one level up
             tables |= label_tables(source.parent if _is_split_folder(source) else source, train + validation)
@@ -92,6 +105,47 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
     return sources
 
 
+def suggest_streaming_files(name: str, files: list[Path]) -> None:
+    """Print a hint before very large local files are tokenised."""
+    _suggest_streaming(name, sum(path.stat().st_size for path in files), "tokenise")
+
+
+def _suggest_streaming(name: str, num_bytes: int, work: str) -> None:
+    if num_bytes >= LARGE_BYTES:
+        sys.stderr.write(
+            f"hint: {name} has {num_bytes / 1e9:,.0f} GB, which every site must {work} before its first step. With "
+            "--streaming and --tokens, training starts at once and needs no disk space for it.\n"
+        )
+
+
+def local_text_splits(name: str, flag: str, notes: Notes) -> dict[str, list[Path]] | None:
+    """Return the files of each split of a local source of text, or None if `name` is a Hub dataset."""
+    return _splits_if_local(name, flag, notes, _Kind(images=False, version=2))
+
+
+def text_splits_by_name(names: list[str], notes: Notes) -> dict[str, list[str]]:
+    """Select and group the relative names of remote files, as for a local folder."""
+    paths, kind = {}, _Kind(images=False, version=2)
+    for name in sorted(names):
+        if any(map(_is_hidden, name.split("/"))):
+            notes.skip("file", "hidden", name)
+        else:
+            paths[Path(name)] = name
+    splits = _splits_by_name(Path(), _usable(list(paths), notes, kind), kind)
+    return {split: [paths[path] for path in files] for split, files in splits.items()}
+
+
+def _is_hidden(name: str) -> bool:
+    return name.startswith(".") or name in ("__MACOSX", "__pycache__")
+
+
+def _splits_if_local(name: str, flag: str, notes: Notes, kind: _Kind) -> dict[str, list[Path]] | None:
+    try:
+        return None if name.startswith("hf://") else _local_splits(name, flag, notes, kind)
+    except OSError as error:
+        raise UsageError(f"Cannot read {flag} {name}: {error}. Check the path and its permissions.") from error
+
+
 def _remove_overlap(sources: Sources, notes: Notes) -> None:
     """Do not train on validation files that lie in the training folder, unless they are all there is."""
     validation = {path.resolve() for path in sources.validation}
@@ -101,7 +155,7 @@ def _remove_overlap(sources: Sources, notes: Notes) -> None:
     sources.train = rest or sources.train
 
 
-def _choose(
+def choose_splits(
     splits: dict[str, list[File]], setting: str, settings: DataSettings, notes: Notes
 ) -> tuple[list[File], list[File]]:
     """Return the training and validation files that one source contributes."""
@@ -194,7 +248,7 @@ def _walk(path: Path, notes: Notes, ancestors: tuple[Path, ...] = ()) -> Iterato
         yield from (file for files in saved.values() for file in files)
     else:
         for child in sorted(path.iterdir()):
-            if child.name.startswith(".") or child.name in ("__MACOSX", "__pycache__"):
+            if _is_hidden(child.name):
                 notes.skip("file", "hidden", child)
             else:
                 yield from _walk(child, notes, (*ancestors, path.resolve()))

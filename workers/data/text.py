@@ -149,6 +149,11 @@ class TextBuilder:
         self._is_seen[state["seen"]] = True
         self._notes.restore(state["notes"])
 
+    def take_previews(self) -> list[dict[str, Any]]:
+        """Return the previews so far, and collect new ones from the next record on."""
+        previews, self._previews = self._previews, []
+        return previews
+
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""
         (layout, _), *others = self._counts.most_common()

@@ -165,6 +165,8 @@ class DataTask(MicroBatchTask):
                 "No training data was given. Pass --data with a file, folder, glob or Hub dataset; local paths are "
                 "never taken from a run."
             )
+        if self.private_data:
+            self._settings.refuse(frozenset({"streaming", "data_weights"}), "needs shard leases. Drop --private-data.")
         return self._load_data()
 
     @property
@@ -194,6 +196,9 @@ class DataTask(MicroBatchTask):
         return max(1, round(self._settings.batch_size * self.tokens_per_epoch / len(self.data.train)))
 
     def batches(self, shards: Mapping[int, int], seed: int) -> Batches:
+        if self.data.mixture is not None:
+            stream: Batches = self.data.mixture.batches(self._settings.batch_size, self._collate, seed, shards)
+            return stream
         examples = self.data.train
 
         def collate(indices: list[int]) -> Batch:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from itertools import chain, repeat
 from typing import Final
 
 from isles.proto.run_record import RunRecord, Scalar
+from isles.workers.data.settings import split_sources
 from isles.workers.tasks.sharing import HUB_PREFIXES, implied
 
 CARD_FILE: Final = "README.md"
@@ -16,26 +17,37 @@ LOADING: Final = (
     " Load it with transformers' `AutoModelForCausalLM`, or `AutoModelForMultimodalLM` for a multimodal base."
 )
 SHOWN: Final = ("context", "batch_size", "optimizer", "learning_rate", "warmup_fraction", "weight_decay")
-SHOWN_IF_SET: Final = ("lora_rank", "lora_alpha", "lora_dropout", "dtype", "load_in_4bit", "private_data")
+SHOWN_IF_SET: Final = (
+    "lora_rank",
+    "lora_alpha",
+    "lora_dropout",
+    "dtype",
+    "load_in_4bit",
+    "private_data",
+    "data_weights",
+)
 
 
 def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapter: bool) -> str:
     """Return the card for weights that were trained on `tokens` and have the validation loss `loss`, if known."""
     settings = record.task_settings
-    model, data = _hub_name(settings, "model"), _hub_name(settings, "data")
+    model = _hub_name(settings.get("model"), "model")
+    datasets = [_hub_name(source, "data") for source in split_sources(settings.get("data"))]
+    other = "streamed files" if settings.get("streaming") else "local files"
+    sources = zip(datasets, chain(split_sources(settings.get("data_revision")), repeat("")), strict=False)
     is_text, is_new = "meta_is_chat" in settings, bool(settings.get("from_scratch"))
     header = {
         "library_name": "peft" if is_adapter else "transformers",
         "pipeline_tag": None if is_text else "image-classification",
         "base_model": None if is_new else model,
-        "datasets": [data] if data else None,
+        "datasets": list(filter(None, datasets)),
         "tags": ["isles"],
     }
     base = f"`{model}`, revision `{settings.get('revision')!s:.12}`" if model else "a local model"
     unit = "token" if is_text else "image"
     rows = {
         "Architecture of" if is_new else "Base model": base,
-        "Data": f"`{data}`, revision `{settings.get('data_revision')!s:.12}`" if data else "local files",
+        "Data": "; ".join(f"`{name}`, revision `{revision:.12}`" if name else other for name, revision in sources),
         f"Trained {unit}s": f"{round(tokens):,}",
         **({} if loss is None else {"Validation loss": f"{loss:.4f} nats per {unit}"}),
     }
@@ -48,8 +60,8 @@ def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapt
     return "\n".join([*lines, *(f"| {name} | {value} |" for name, value in rows.items()), ""])
 
 
-def _hub_name(settings: Mapping[str, Scalar], source: str) -> str:
+def _hub_name(setting: Scalar, source: str) -> str:
     """Return the repository that the run pins, without a data set's config; empty for local files."""
-    value, prefix = str(settings.get(source, "")), HUB_PREFIXES[source]
+    value, prefix = str(setting), HUB_PREFIXES[source]
     name = value.removeprefix(prefix).partition(":")[0]
     return name if value.startswith(prefix) and HUB_NAME.fullmatch(name) else ""

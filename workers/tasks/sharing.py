@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from itertools import chain, repeat, zip_longest
 from pathlib import Path
 from typing import Final
 
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run_record import Scalar
-from isles.workers.data.settings import HUB_PREFIX
+from isles.workers.data.settings import HUB_PREFIX, split_sources
 from isles.workers.tasks.settings import TaskSettings
 
 SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}
@@ -80,7 +81,9 @@ def adopt(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, 
                 "start another run."
             )
     for source, revision in SOURCES.items():
-        if _uses_pinned(source, record, own):
+        if source == "data" and len(split_sources(record.get(source))) > 1:
+            merged |= _adopt_sources(record, own)
+        elif _uses_pinned(source, record, own):
             merged |= {source: record[source], revision: record[revision]}
     return merged
 
@@ -94,6 +97,30 @@ def adopt_custom(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dic
             raise RefusedError(f"task.{name} is {shared[name]!r} in this run and {local[name]!r} here. Leave it out.")
     default = {"batch_size": shared.pop(DEFAULT_BATCH_SIZE)} if DEFAULT_BATCH_SIZE in shared else {}
     return default | shared | local
+
+
+def _adopt_sources(record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Complete the sources of a mixture. This process names either all of them, or those that are not on the Hub."""
+    pins = [
+        {"data": name, "data_revision": revision}
+        for name, revision in zip_longest(*(split_sources(record.get(key, "")) for key in ("data", "data_revision")))
+    ]
+    given = split_sources(own["data"]) if own.get("data") else []
+    places = [index for index, pin in enumerate(pins) if len(given) == len(pins) or not _uses_pinned("data", pin, {})]
+    if not given and places:
+        return {}  # export and sampling need no data
+    if len(given) != len(places):
+        others = sum(not _uses_pinned("data", pin, {}) for pin in pins)
+        raise ConfigError(
+            f"This run mixes {len(pins)} data sources, but --data names {len(given)}. Pass all of them in the run's "
+            f"order, or only the {others} that are not on the Hub."
+        )
+    revisions = split_sources(own.get("data_revision", ""))
+    revisions *= len(given) if len(revisions) == 1 else 1
+    for index, name, revision in zip(places, given, chain(revisions, repeat("")), strict=False):
+        if not _uses_pinned("data", pins[index], mine := {"data": name, "data_revision": revision}):
+            pins[index] = mine
+    return {key: "\n".join(pin[key] for pin in pins) for key in ("data", "data_revision")}
 
 
 def _uses_pinned(source: str, record: Mapping[str, Scalar], own: Mapping[str, Scalar]) -> bool:

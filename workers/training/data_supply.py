@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections.abc import Iterable
+from typing import Final
 
 from isles.proto.errors import UnreachableError
+from isles.proto.messages import ShardGroup
+from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
+from isles.workers.data.blocks import BlockLoader
+from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
 from isles.workers.leases import STEPS_AHEAD, ShardLeases
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches
+from isles.workers.training.parallel.ranks import Ranks
+
+LOADING_SECONDS: Final = 3.0
+"""Wait for a source after which a learner submits its work and counts as idle, so that it is not taken for hung."""
 
 
 class SamplerSupply:
@@ -68,6 +78,104 @@ class SamplerSupply:
             leases.note_wait()
             return False
         return num_unread > 0
+
+
+class MixtureSupply:
+    """Supplies a `MixedStream`, whose shards are leased per source and loaded in the background."""
+
+    def __init__(
+        self,
+        learner: Learner,
+        stream: MixedStream,
+        settings: WorkerSettings,
+        *,
+        name: str,
+        logger: Logger,
+        is_deterministic: bool,
+        ranks: Ranks,
+    ) -> None:
+        self.leases = ShardLeases(learner, stream, total=stream.num_shards)
+        self._learner = learner
+        self._stream = stream
+        self._name = name
+        self._logger = logger
+        self._is_deterministic = is_deterministic
+        self._step_examples = stream.batch_size * settings.gradient_accumulation * ranks.size
+        self._asked: list[ShardGroup] = []
+        self._starved: set[int] = set()
+        """The sources of which the broker had too few free shards. Training does not wait for more of them."""
+        self._first_step_at = self._waiting_since = math.inf
+        self._now = self._waited_seconds = 0.0
+        if (calls := ranks.calls) is not None:
+            stream.loader = BlockLoader(
+                lambda action: calls.call("blocks", lambda: None, lambda _: action()), is_leader=ranks.rank == 0
+            )
+
+    @property
+    def expects_blocks(self) -> bool:
+        """Whether blocks are loading, and have not taken so long that the learner should submit its work."""
+        return self._stream.is_loading and self._now - self._waiting_since < LOADING_SECONDS
+
+    @property
+    def wait_share(self) -> float:
+        """The share of the time since the first step that was spent waiting for data."""
+        return self._waited_seconds / elapsed if (elapsed := self._now - self._first_step_at) > 0 else 0.0
+
+    def prepare_step(self, now: float) -> bool:
+        """Exchange shards, load blocks, and return whether the stream has data for the next step."""
+        self._now, is_ready = now, self._advance(now)
+        for text in self._stream.warnings:
+            self._logger.warning("data.warning", text=text)
+        self._stream.warnings.clear()
+        self._waiting_since = min(self._waiting_since, now)
+        if is_ready:
+            self._waited_seconds += now - self._waiting_since if self._first_step_at < now else 0.0
+            self._first_step_at, self._waiting_since = min(self._first_step_at, now), math.inf
+        if is_ready or self._stream.is_loading:
+            self.leases.is_repeating = False  # set after a long wait for shards that hung peers hold
+        return is_ready
+
+    def _advance(self, now: float) -> bool:
+        stream, leases, is_connected = self._stream, self.leases, self._learner.is_connected
+        stream.collect()
+        if self._is_deterministic and stream.is_loading:
+            return False  # no decision may depend on which block arrives first
+        if leases.adopt(now):
+            self._exchange(now)
+        if self._is_deterministic and leases.is_asking and is_connected:
+            return False
+        if is_connected:
+            stream.drop_unleased()
+        else:
+            stream.read_unleased(f"{self._name} {self._learner.num_steps}", self._step_examples)
+        stream.prefetch(STEPS_AHEAD * self._step_examples)
+        if self._is_deterministic and stream.is_loading:
+            return False
+        for index, has_more in stream.shortages(self._step_examples).items():
+            if has_more or not is_connected or (leases.is_asking and index not in self._starved):
+                return False
+        return not stream.is_exhausted
+
+    def _exchange(self, now: float) -> None:
+        stream = self._stream
+        held, finished = stream.cursors, stream.finished_shards()
+        self._starved = {
+            index
+            for index, group in enumerate(self._asked)
+            if _count_in(group, held) < group.num_wanted and not _count_in(group, finished)
+        }
+        groups = stream.wanted(STEPS_AHEAD * self._step_examples, keeps_passes=not self.leases.is_repeating)
+        is_urgent = any(
+            index not in self._starved and _count_in(group, held) < group.num_wanted
+            for index, group in enumerate(groups)
+        )
+        self.leases.request(sum(group.num_wanted for group in groups), None if is_urgent else now, groups)
+        if self.leases.is_asking:
+            self._asked = groups
+
+
+def _count_in(group: ShardGroup, shards: Iterable[int]) -> int:
+    return sum(group.first <= shard < group.end for shard in shards)
 
 
 class StreamSupply:

@@ -10,12 +10,20 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.data.settings import DataSettings
 from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import PRETRAINED, Task
+from isles.workers.tasks.base import BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.training.run_task import task_name
 
 FINE_TUNING_SYNC: Final = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge_rule": "mean"}
 """Plain averaging. Outer momentum pays off only over many rounds, and overshoots in a short fine-tuning run."""
+
+
+def check_streaming_budget(config: Config) -> None:
+    """Raise ConfigError if a new run streams its data without a budget. Call it before listing the sources."""
+    run, task = config.section("run", RunSettings), config.sections.get("task")
+    if isinstance(task, DataSettings) and task.streaming and run.tokens is None and run.rounds is None:
+        raise ConfigError("--streaming does not know the size of an epoch. Pass the budget as --tokens, such as 2B.")
 
 
 def plan_budget(config: Config, task: Task) -> Budget:
@@ -25,6 +33,8 @@ def plan_budget(config: Config, task: Task) -> Budget:
     epochs = run.epochs or (1.0 if is_default and task_name(config) == PRETRAINED else None)
     if epochs is None:
         return run.budget
+    if task.settings.get("streaming") and task_name(config) in BUILT_IN_TASKS:
+        raise ConfigError("A run that streams its data does not know the size of an epoch. Use --tokens.")
     tokens_per_epoch = getattr(task, "tokens_per_epoch", None)
     if not tokens_per_epoch:
         raise ConfigError(

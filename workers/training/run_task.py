@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
+from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import RunRecord, Scalar
+from isles.workers.data.settings import split_sources
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.settings import TaskSettings
@@ -114,15 +116,27 @@ def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> Task:
     settings = adopt(record.task_settings, own)
     if "data" in record.task_settings and not settings.get("data"):
         which = "this site's data" if settings.get("private_data") else "a copy of it"
+        if settings.get("streaming") or len(split_sources(record.task_settings["data"])) > 1:
+            raise ConfigError(
+                f"Run {record.run} trains on paths or URLs, which are never taken from a run. Pass --data for each of "
+                "its sources that is not on the Hub, in the run's order."
+            )
         raise ConfigError(f"Run {record.run} trains on local data. Pass --data with the path of {which}.")
     return load_task(record.task, settings)
 
 
 def _check_data(record: RunRecord, task: Task) -> Task:
     if record.corpus_digest and task.corpus_digest != record.corpus_digest:
+        named = " --data ".join(split_sources(without_secrets(str(task.settings.get("data")))))
+        if record.task in BUILT_IN_TASKS and task.settings.get("streaming"):
+            raise ConfigError(
+                f"The listing of --data {named} has digest {task.corpus_digest[:12]}, but run {record.run} pins "
+                f"{record.corpus_digest[:12]}. Files were added, removed or changed, or these are other sources. Pass "
+                "the run's --data and --eval-data in its order, restore the files, or start a new run."
+            )
         if record.task in BUILT_IN_TASKS and task.settings.get("data"):
             raise ConfigError(
-                f"--data {task.settings['data']} has content digest {task.corpus_digest[:12]}, but the data of run "
+                f"--data {named} has content digest {task.corpus_digest[:12]}, but the data of run "
                 f"{record.run} has {record.corpus_digest[:12]}. Pass copies of the run's --data and --eval-data, or "
                 "start a new run; with --private-data each site may have its own."
             )

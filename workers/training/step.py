@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
@@ -104,13 +105,17 @@ class InnerStep:
         Every rank advances its stream over the batches of all ranks, which keeps the cursors equal. All must run the
         same number of backward passes, so a rank that is one batch short repeats another rank's, with weight 0.
         """
-        draw = stream.next_indices if isinstance(stream, ExampleSampler) else stream.next_batch
+        draw: Callable[[], Any] = stream.next_batch
+        if isinstance(stream, ExampleSampler | MixedStream):
+            draw = stream.next_indices if isinstance(stream, ExampleSampler) else stream.next_examples
         drawn = [draw()]
         while len(drawn) < self._num_batches and not getattr(stream, "is_exhausted", False):
             drawn.append(draw())
         own = drawn[self._ranks.rank :: self._ranks.size]
         padded = [*own, drawn[-1]] if len(own) * self._ranks.size < len(drawn) else own
-        return list(map(stream.collate, padded)) if isinstance(stream, ExampleSampler) else padded, len(own)
+        return list(map(stream.collate, padded)) if isinstance(stream, ExampleSampler | MixedStream) else padded, len(
+            own
+        )
 
     def _weigh(self, batches: list[Any], num_own: int) -> list[float]:
         """Return the loss factors that give the mean over all targets of all ranks, as one large batch would."""

@@ -20,16 +20,18 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import NonFiniteError
+from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
+from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS, ShardReader
 from isles.workers.learner import Learner
 from isles.workers.leases import StallTimer
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
-from isles.workers.training.data_supply import SamplerSupply, StreamSupply
+from isles.workers.training.data_supply import MixtureSupply, SamplerSupply, StreamSupply
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.step import InnerStep, StepResult
 
@@ -104,7 +106,7 @@ class Trainer:
         self._clock = clock
         self._sleep = sleep
         self._rate_fractions = rate_fractions
-        self._supply: SamplerSupply | StreamSupply | None
+        self._supply: SamplerSupply | MixtureSupply | StreamSupply | None
         if is_private:
             self._supply = None
         elif isinstance(batches, ExampleSampler):
@@ -117,6 +119,16 @@ class Trainer:
                 budget=budget,
                 is_deterministic=is_deterministic,
                 num_ranks=self._ranks.size,
+            )
+        elif isinstance(batches, MixedStream):
+            self._supply = MixtureSupply(
+                learner,
+                batches,
+                settings,
+                name=name,
+                logger=logger,
+                is_deterministic=is_deterministic,
+                ranks=self._ranks,
             )
         else:
             self._supply = StreamSupply(learner, batches, settings, name=name, is_deterministic=is_deterministic)
@@ -153,7 +165,8 @@ class Trainer:
             self._learner.step(
                 tokens=result.tokens if result.is_applied else 0,
                 cursor={} if self._is_private else self._batches.cursors,
-                metrics={"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm},
+                metrics={"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm}
+                | self._data_metrics(),
             )
             self._log_progress(rate)
             self._pace(started)
@@ -172,7 +185,8 @@ class Trainer:
                 learner.ignore_peers()
                 if supply is not None:
                     supply.leases.is_repeating = True
-            if not budget_reached and supply is not None and supply.leases.is_asking:
+            is_loading = isinstance(supply, MixtureSupply) and supply.expects_blocks
+            if not budget_reached and supply is not None and (supply.leases.is_asking or is_loading):
                 self._pause()
                 continue
             is_merged = learner.flush(SLICE_SECONDS)
@@ -227,6 +241,10 @@ class Trainer:
             )
 
     # -------------------------------------------------------------------------------------------------------- the data
+
+    def _data_metrics(self) -> dict[str, float]:
+        waits = {WAIT_METRIC: self._supply.wait_share} if isinstance(self._supply, MixtureSupply) else {}
+        return waits | (self._batches.metrics() if isinstance(self._batches, MixedStream | ExampleSampler) else {})
 
     def _open_private_data(self) -> None:
         """Hold all data. The built-in streams resume at the step count of the learner's checkpoint."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from threading import Event
@@ -22,6 +23,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import read_run_record
+from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
@@ -36,7 +38,7 @@ from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
-from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.run_plan import check_streaming_budget, plan_budget, plan_sync
 from isles.workers.training.run_task import (
     data_messages,
     explicit_settings,
@@ -161,6 +163,8 @@ class _Worker:
         seed = run.seed if record is None else record.seed
         if sync.is_deterministic:
             make_deterministic()
+        if record is None:
+            check_streaming_budget(self.config)
         gc.collect()  # an earlier attempt's model is in reference cycles
         fit = MemoryFit(self.settings, self.device, self.ranks, self.identity.folder, self.logger)
         task = self._prepare_task(record, fit)
@@ -178,7 +182,7 @@ class _Worker:
         inner_step = InnerStep(task, model, optimizer, self.settings, fit.plan, fit.on_exceeded)
         for text in inner_step.notes:
             self.logger.info("model.prepared", text=text)
-        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner:
+        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner, _loading(batches):
             found = learner.record
             # The record keeps the bandwidth cap elsewhere, and the join may have chosen the fragments.
             chosen = {"bandwidth_mbit": None, "num_fragments": found.sync.num_fragments}
@@ -291,6 +295,16 @@ class _Worker:
             should_stop=self.should_stop.is_set,
             log=self.logger,
         )
+
+
+@contextmanager
+def _loading(batches: Batches) -> Iterator[None]:
+    """Stop a stream's background threads afterwards."""
+    try:
+        yield
+    finally:
+        if isinstance(batches, MixedStream):
+            batches.loader.close()
 
 
 def _epochs(task: Task, batches: Batches, budget: Budget) -> float | None:

@@ -1,0 +1,198 @@
+"""Streamed mixtures from a real S3 server and a mock of the Hub, through the command line."""
+
+import io
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import transformers
+
+from isles.proto.errors import UsageError
+from isles.workers.data.dataset import load_text
+from isles.workers.data.settings import DataSettings
+from support.architectures import byte_tokenizer
+from support.data_server import COMMIT, DATASET, DataServer
+from support.servers import FaultyS3, free_ports, s3, s3_server  # noqa: F401
+
+pytestmark = pytest.mark.timeout(900)
+
+WAIT_SECONDS = 300
+WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
+TOKENS = 12
+"""Tokens of a document, with its end."""
+COUNTING_WORKER = """
+import sys
+from isles.ops.cli.main import main
+from isles.workers.training.step import InnerStep
+
+record, train_on = open(sys.argv.pop(1), "a", buffering=1), InnerStep.train_on
+
+def counting(self, batches, num_own):
+    record.write("".join(bytes(row[:8].tolist()).decode() + "\\n" for one in batches for row in one["input_ids"]))
+    return train_on(self, batches, num_own)
+
+InnerStep.train_on = counting
+sys.exit(main())
+"""
+
+
+def rows(source, number, count):
+    return [{"prompt": f"{source}{number * count + row:07}", "completion": "abc"} for row in range(count)]
+
+
+@pytest.fixture
+def web(s3):  # noqa: F811
+    """The URL of JSONL files in S3."""
+    url = s3.url().partition("?")[0]
+    for number in range(WEB_FILES):
+        text = "".join(json.dumps(row) + "\n" for row in rows("w", number, WEB_ROWS))
+        s3.client(url).put(f"part {number}.jsonl", text.encode())
+    return url
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    (tmp_path / "served/data").mkdir(parents=True)
+    for number in range(CODE_FILES):
+        pq.write_table(pa.Table.from_pylist(rows("c", number, CODE_ROWS)), file := io.BytesIO(), row_group_size=5)
+        (tmp_path / f"served/data/train-{number:05}-of-{CODE_FILES:05}.parquet").write_bytes(file.getvalue())
+    with DataServer(tmp_path / "served", page_size=2) as server:
+        for name, value in server.hub_variables(tmp_path / "hf").items():
+            monkeypatch.setenv(name, value)
+        yield server
+
+
+@pytest.mark.long
+def test_s3_sources_are_folders_globs_or_objects_and_must_not_change(s3, web, monkeypatch):  # noqa: F811
+    def stream(url):
+        return load_text(DataSettings(data=url, streaming=True), None, 64)
+
+    s3.client(f"{web}-other").put("a.jsonl", b'{"text": "not in the folder"}')
+    urls = (web, f"{web}/", f"{web}/part [01].*", f"{web}/part 3.jsonl")
+    assert [stream(url).counts["num_files"] for url in urls] == [WEB_FILES, WEB_FILES, 2, 1]
+    data = stream(urls[-1])
+    s3.client(web).put("part 3.jsonl", bytes(s3.client(web).get("part 4.jsonl").bytes()))
+    with pytest.raises(UsageError, match="was changed or removed"):
+        next(data.mixture.sources[0].blocks(0, 0, 1))
+    assert stream(urls[-1]).digest != data.digest
+    with pytest.raises(UsageError, match="does not exist"):
+        stream(f"{web}/nothing")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    with pytest.raises(UsageError, match=r"403.*AWS_SECRET_ACCESS_KEY") as caught:
+        stream(web)
+    assert s3.key not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "outage_seconds", [pytest.param(2, marks=pytest.mark.long), pytest.param(60, marks=pytest.mark.soak)]
+)
+def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_errors(
+    s3,  # noqa: F811
+    web,
+    hub,
+    small_run,
+    tmp_path,
+    record_property,
+    outage_seconds,
+):
+    port, started = free_ports(1)[0], {}
+    address = f"--broker=127.0.0.1:{port}"
+
+    def start(name, *arguments):
+        command = [sys.executable, "-c", COUNTING_WORKER, tmp_path / f"{name}.seen", *arguments]
+        with (tmp_path / f"{name}.log").open("w") as log:
+            variables = os.environ | {"AWS_ENDPOINT_URL": proxy.endpoint, "OMP_NUM_THREADS": "1"}
+            started[name] = subprocess.Popen(command, stdout=log, stderr=log, env=variables, cwd=tmp_path)
+        stack.callback(started[name].wait)
+        stack.callback(started[name].kill)
+
+    def start_worker(name, *arguments):
+        start(name, "worker", address, f"--id={name}", f"--data={web}", "--step-seconds=0.03", *arguments)
+
+    def seen(name):
+        path = tmp_path / f"{name}.seen"
+        return path.read_text().split() if path.exists() else []
+
+    def wait_until(condition):
+        deadline = time.monotonic() + WAIT_SECONDS
+        while not condition():
+            for name, process in started.items():
+                assert process.poll() is None, (tmp_path / f"{name}.log").read_text()[-3000:]
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+    with FaultyS3(s3) as proxy, ExitStack() as stack:
+        start("broker", "broker", f"--store={small_run.store}", f"--port={port}", "--learner-lease-seconds=8")
+        start("outer", "outer", address)
+        new_run = (
+            *small_run.task[:-1],
+            "--sync.interval-steps=8",
+            "--sync.num-fragments=2",
+            "--streaming",
+            "--tokens=1B",
+        )
+        for name in "abc":
+            start_worker(name, f"--data={DATASET}", "--data-weights=0.8,0.2", *new_run)
+        wait_until(lambda: all(len(seen(name)) > 100 for name in "abc"))
+        started.pop("c").kill()
+        proxy.is_failing, hub.fault, ends_at = True, lambda _: 503, time.monotonic() + outage_seconds
+        start_worker("d")  # takes the Hub dataset from the run
+        wait_until(lambda: time.monotonic() > ends_at and proxy.num_failed and hub.num_failed)
+        during = small_run.ask("status", address)
+        proxy.is_failing, hub.fault, before = False, lambda _: None, {name: len(seen(name)) for name in "abd"}
+        wait_until(lambda: all(len(seen(name)) > before[name] + 400 for name in "abd"))
+        wait_until(lambda: max(Counter(one for name in "abd" for one in seen(name)).values()) > 1)
+        for name in "abd":
+            started[name].send_signal(signal.SIGTERM)
+        assert [started[name].wait(WAIT_SECONDS) for name in "abd"] == [0, 0, 0]
+        status = small_run.ask("status", address)
+        num_bytes = sum(proxy.sizes)
+    assert not [one for one in during["events"] if one["event"] == "learner.stalled"]
+    survivors, killed = Counter(one for name in "abd" for one in seen(name)), set(seen("c"))
+    web_counts, code_counts = ({one: n for one, n in survivors.items() if one[0] == source} for source in "wc")
+    assert set(web_counts.values()) == {1}
+    assert len(killed & web_counts.keys()) <= len(killed) / 2  # what the killed worker had not submitted
+    assert len(code_counts.keys() | {one for one in killed if one[0] == "c"}) >= 0.95 * CODE_FILES * CODE_ROWS
+    spared = [n for one, n in code_counts.items() if one not in killed]
+    assert max(spared) - min(spared) <= 1
+    share = sum(code_counts.values()) / survivors.total()
+    assert 0.05 < share < 0.21
+    assert [one["name"] for one in status["sources"]] == [web.rpartition("/")[2], "code"]
+    assert status["sources"][1]["share"] == pytest.approx(share, abs=0.05)
+    corpus_bytes = WEB_FILES * WEB_ROWS * len(json.dumps(rows("w", 0, 1)[0]))
+    record_property("counts", (survivors.total(), share, len(killed & web_counts.keys()), num_bytes, corpus_bytes))
+    assert num_bytes < 0.4 * corpus_bytes  # by four workers together, each with its validation sample
+    assert s3.secret not in "".join(path.read_text() for path in tmp_path.glob("*.log"))
+
+
+@pytest.mark.long
+def test_up_pre_trains_on_a_mixture_with_two_ranks_and_keeps_signatures_secret(web, hub, small_run, tmp_path):
+    shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    transformers.LlamaConfig(vocab_size=272, max_position_embeddings=32, **shape).save_pretrained(tmp_path / "config")
+    byte_tokenizer().save_pretrained(tmp_path / "config")
+    (hub.folder / "notes.txt").write_text("some more text\n" * 5000)
+    hub.signature = "X-Amz-Signature=5ecre7"
+    signed = f"{hub.endpoint}/files/notes.txt?{hub.signature}"
+    flags = ("--data", web, "--data", DATASET, "--data", signed, "--data-weights=0.6,0.2,0.2", "--streaming")
+    summary = small_run.finish(
+        small_run.start("--model=config", "--from-scratch", "--tokens=20k", "--workers=1", "--ranks=2", *flags)
+    )
+    assert summary["status"] == "finished"
+    assert summary["val_loss_last"] < 5.6
+    shares = [one["share"] for one in small_run.ask("status", small_run.run_dir)["sources"]]
+    assert shares == pytest.approx([0.6, 0.2, 0.2], abs=0.03)
+    assert COMMIT[:12] in (small_run.run_dir / "model/README.md").read_text()
+    stored = [path.read_bytes() for path in small_run.run_dir.rglob("*") if path.is_file()]
+    assert not any(b"5ecre7" in content for content in stored)
+    assert not any(web.encode() in path.read_bytes() for path in small_run.store.rglob("*") if path.is_file())
+    again = small_run.isles("up", small_run.run_dir, "--tokens=30k")
+    assert again.returncode == 2
+    assert "Pass --data again" in again.stderr

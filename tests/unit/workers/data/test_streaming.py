@@ -1,0 +1,344 @@
+"""Streamed sources: every record is read once per pass, from any cursor, and only what is needed is fetched."""
+
+import gzip
+import io
+import json
+import os
+import re
+import shutil
+import threading
+from collections import Counter
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import zstandard
+
+from isles.proto.errors import UnreachableError, UsageError
+from isles.workers.data import sources
+from isles.workers.data.streaming import parts, records, retry
+from isles.workers.data.streaming import source as source_module
+from isles.workers.data.streaming.stores import File
+from isles.workers.data.text import decode_example
+from support.data_server import COMMIT, DATASET, DataServer
+
+COUNT = 1500
+SECRET = "X-Amz-Signature=5ecre7"
+
+
+def documents(count=COUNT, first=0):
+    return [f"<{number}> é{'x' * (number % 90)}" for number in range(first, first + count)]
+
+
+def jsonl(texts, end="\n"):
+    return "".join(json.dumps({"text": text}, ensure_ascii=False) + end for text in texts).encode()
+
+
+def parquet(texts, rows):
+    pq.write_table(pa.table({"text": texts}), file := io.BytesIO(), row_group_size=rows, compression="none")
+    return file.getvalue()
+
+
+def npy(values):
+    np.save(file := io.BytesIO(), values)
+    return file.getvalue()
+
+
+@pytest.fixture
+def stream(load):
+    """Open streamed data whose windows are larger than its blocks, so that no document is cut."""
+    return lambda data, context=1 << 20, **settings: load(data, context=context, streaming=True, **settings)
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    (tmp_path / "served").mkdir()
+    monkeypatch.setattr(retry, "FIRST_DELAY_SECONDS", 0.001)
+    with DataServer(tmp_path / "served", page_size=3) as server:
+        yield server
+
+
+def blocks_of(data, number=0, seed=1):
+    [source] = data.mixture.sources
+    shards = range(source.num_shards)
+    return [block for shard in shards for block in source.blocks(shard, number * source.pass_length, seed)]
+
+
+def trained(data, **options):
+    return [decode_example(example)[0] for block in blocks_of(data, **options) for example in block.examples]
+
+
+def numbers(examples):
+    return [int(found) for ids in examples for found in re.findall(rb"<(\d+)>", bytes(ids.tolist()))]
+
+
+def assert_read_once(data, count=COUNT):
+    train, validation = numbers(trained(data)), numbers(ids for ids, _ in data.validation)
+    assert validation
+    assert sorted(train + validation) == list(range(count))
+
+
+FILES = {
+    "a.jsonl": jsonl(documents()),
+    "windows.jsonl": b"\xef\xbb\xbf" + jsonl(documents(), "\r\n\r\n").rstrip(),
+    "wide.jsonl": jsonl(documents()).decode().encode("utf-16"),
+    "lines.json": jsonl(documents()),
+    "array.json": json.dumps([{"text": text} for text in documents()]).encode(),
+    "object.json": json.dumps({"data": [{"text": text} for text in documents()]}).encode(),
+    "pretty.jsonl": "\n".join(json.dumps({"text": text}, indent=1) for text in documents()).encode(),
+    "a.jsonl.gz": gzip.compress(jsonl(documents())),
+    "a.json.zst": zstandard.compress(jsonl(documents())),
+    "misnamed.jsonl": gzip.compress(jsonl(documents()), compresslevel=0),
+    "a.txt": "\r\n".join(documents()).encode(),
+    "a.txt.gz": gzip.compress("\n".join(documents()).encode()),
+    "groups.parquet": parquet(documents(), 100),
+    "one-group.parquet": parquet(documents(), COUNT),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_each_document_is_either_trained_once_or_held_out(stream, write, monkeypatch, name):
+    monkeypatch.setattr(source_module, "BLOCK_CHARS", 9000)
+    assert_read_once(stream(write(name, FILES[name])))
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.txt", "groups.parquet"])
+def test_one_large_file_has_many_shards(stream, write, name):
+    assert stream(write(name, FILES[name])).mixture.sources[0].num_shards >= 5
+
+
+def test_small_files_share_parts(stream, write):
+    for number, text in enumerate(documents(300)):
+        write(f"corpus/{number % 7}/{number}.txt", text)
+    data = stream("corpus")
+    assert data.mixture.sources[0].num_shards == 5
+    assert_read_once(data, 300)
+
+
+def test_the_parts_of_a_huge_listing_cover_it_without_being_stored():
+    files = [File(f"{number}.jsonl", 10**9 + number, "") for number in range(2000)]
+    found = parts.Parts(files)
+    assert len(found) == 2000 * 477
+    spans = [found[index][0] for index in range(477, 2 * 477)]
+    assert {span.file for span in spans} == {files[1]}
+    assert [span.start for span in spans] + [files[1].size] == [0] + [span.end for span in spans]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        ("a.npy", npy(np.arange(40_000, dtype=">i4").reshape(-1, 8))),
+        ("a.bin", np.arange(40_000, dtype="<u2").tobytes()),
+        ("a.bin.gz", gzip.compress(np.arange(40_000, dtype="<u2").tobytes())),
+        ("llmc.bin", np.array([20240801, 7, 40_000, *[0] * 253, *range(40_000)], "<u4").tobytes()),
+    ],
+    ids=lambda content: content[0],
+)
+def test_each_token_of_a_token_file_is_read_once(stream, write, content):
+    data = stream(write(*content), context=64, vocab_size=40_000)
+    assert sorted(np.concatenate([*trained(data), *(ids for ids, _ in data.validation)])) == list(range(40_000))
+
+
+def test_a_document_without_line_breaks_is_read_in_bounded_blocks(stream, write, monkeypatch):
+    monkeypatch.setattr(source_module, "BLOCK_CHARS", 5000)
+    data = stream(write("a.txt", "y" * 100_000), context=64)
+    assert max(len(block.examples) for block in blocks_of(data)) <= 5100 / 64
+    assert sum((ids == ord("y")).sum() for ids in chain(trained(data), (ids for ids, _ in data.validation))) == 100_000
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "one-group.parquet", "a.txt.gz"])
+def test_any_cursor_resumes_with_the_same_blocks(stream, write, monkeypatch, name):
+    monkeypatch.setattr(source_module, "BLOCK_CHARS", 16_000)
+    monkeypatch.setattr("isles.workers.data.streaming.dataset.SHARDS_MAX", 1)
+    [source] = stream(write(name, FILES[name]), context=64).mixture.sources
+    whole = [block[:3] for block in source.blocks(0, source.pass_length, 1)]
+    assert len(whole) > 4
+    assert whole[-1][1] == 2 * source.pass_length
+    for index, (first, _, examples) in list(enumerate(whole))[1::3]:
+        assert [block[:3] for block in source.blocks(0, first + len(examples) // 2, 1)] == whole[index:]
+
+
+def test_the_order_is_shuffled_by_seed_and_pass(stream, write):
+    data = stream(write("a.jsonl", FILES["a.jsonl"]))
+    orders = [numbers(trained(data, **options)) for options in ({}, {"seed": 2}, {"number": 1})]
+    assert len({tuple(order) for order in orders}) == 3
+    assert len({tuple(sorted(order)) for order in orders}) == 1
+    assert 0.4 < np.mean(np.diff(orders[0]) > 0) < 0.6
+
+
+def test_stored_cursors_keep_their_meaning(stream, write):
+    data = stream(write("a.jsonl", FILES["a.jsonl"]))
+    block = blocks_of(data, number=2)[3]
+    assert (block.first, block.end, numbers([decode_example(block.examples[0])[0]])[:4]) == (
+        2 << 36,
+        3 << 36,
+        [920, 803, 774, 989],
+    )
+    assert data.digest[:16] == "f34a19c062b41504"
+
+
+@pytest.mark.parametrize("settings", [{}, {"eval_data": "corpus/b.jsonl"}])
+def test_supplied_validation_data_is_not_trained_on(stream, write, settings):
+    write("corpus/train.jsonl", jsonl(documents()))
+    write("corpus/b.jsonl" if settings else "corpus/validation.jsonl", jsonl(documents(50, COUNT)))
+    data = stream("corpus/*.jsonl" if not settings else "corpus", **settings)
+    assert sorted(numbers(trained(data))) == list(range(COUNT))
+    assert sorted(numbers(ids for ids, _ in data.validation)) == list(range(COUNT, COUNT + 50))
+
+
+def test_malformed_records_stop_a_start_but_only_warn_during_training(stream, write):
+    lines = jsonl(documents()).splitlines(keepends=True)
+    with pytest.raises(UsageError, match=r"a\.jsonl, line 2: invalid JSON"):
+        stream(write("a.jsonl", b"".join([lines[0], b"{oops\n", *lines[1:]])))
+    data = stream(write("a.jsonl", b"".join([*lines[:-5], b'{oops\n{"other": 1}\n{"text": "\\ud800"}\n', *lines[-5:]])))
+    warnings = " ".join(text for block in blocks_of(data) for text in block.warnings)
+    assert all(part in warnings for part in ("invalid JSON", "cannot tell what to train on", "not a Unicode"))
+    assert_read_once(data)
+
+
+def test_a_truncated_file_is_read_up_to_the_damage_and_reported(stream, write):
+    data = stream(write("a.jsonl.gz", FILES["a.jsonl.gz"][:-500]))
+    assert "Cannot read a.jsonl.gz" in blocks_of(data)[-1].warnings[0]
+    assert len(numbers(trained(data))) > COUNT / 2
+
+
+def test_the_digest_is_equal_for_copies_and_differs_after_a_change(stream, write):
+    write("corpus/a.jsonl", FILES["a.jsonl"])
+    write("corpus/b.jsonl", jsonl(documents(first=COUNT)))
+    shutil.copytree("corpus", "copy", copy_function=shutil.copy)
+    digests = [stream("corpus").digest]
+    assert stream("copy").digest == digests[0]
+    write("copy/a.jsonl", FILES["a.jsonl"].replace(b"<1499>", b"<9999>"))
+    digests.append(stream("copy").digest)
+    write("copy/c.jsonl", jsonl(["more"]))
+    assert len({*digests, stream("copy").digest}) == 3
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "groups.parquet", "a.txt.gz"])
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("change", [lambda path: os.utime(path, (1, 1)), os.remove])
+def test_a_file_that_changes_during_a_run_is_an_error(stream, write, server, name, is_local, change):
+    path = write(f"served/{name}", FILES[name])
+    data = stream(path if is_local else f"{server.endpoint}/files/{name}")
+    change(path)
+    with pytest.raises(UsageError, match="was changed or removed after the run listed it"):
+        blocks_of(data)
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+def test_a_shard_fetches_little_more_than_its_own_bytes(stream, write, server, monkeypatch, suffix):
+    monkeypatch.setattr(parts, "PARTS_WANTED", 40)
+    texts = [text * 20 for text in documents(4000)]
+    size = Path(write(f"served/a.{suffix}", jsonl(texts) if suffix == "jsonl" else parquet(texts, 50))).stat().st_size
+    monkeypatch.setattr(source_module, "SAMPLE_CHARS", 4096)
+    [source] = stream(f"{server.endpoint}/files/a.{suffix}").mixture.sources
+    assert server.num_bytes < size / 10
+    server.sent.clear()
+    assert sum(len(block.examples) for block in source.blocks(7, 0, 1))
+    assert 0 < server.num_bytes < 1.6 * size / 40
+
+
+def test_a_large_row_group_is_fetched_in_pieces(stream, write, server, monkeypatch):
+    monkeypatch.setattr(records, "ROW_GROUP_BYTES_MAX", 1000)
+    monkeypatch.setattr(records, "COLUMN_BUFFER_BYTES", 20_000)
+    table = pa.table({"text": [text + "y" * 500 for text in documents()]})
+    pq.write_table(
+        table, "served/a.parquet", compression="none", use_dictionary=False, data_page_size=10_000, write_batch_size=8
+    )
+    assert_read_once(stream(f"{server.endpoint}/files/a.parquet"))
+    assert max(size for *_, size in server.sent) <= 1 << 16
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "groups.parquet", "a.jsonl.gz"])
+def test_temporary_errors_lose_nothing(stream, write, server, name):
+    write(f"served/{name}", FILES[name])
+    faults = Counter()
+    server.fault = lambda path: faults.update([0]) or (503, 429, "cut", None, None)[faults[0] % 5]
+    assert_read_once(stream(f"{server.endpoint}/files/{name}"))
+    assert server.num_failed > 3
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "groups.parquet"])
+def test_a_lasting_outage_and_a_stop_are_errors_and_skip_nothing(stream, write, server, name):
+    write(f"served/{name}", FILES[name])
+    data, stop = stream(f"{server.endpoint}/files/{name}"), threading.Event()
+    for seconds, fault, text in ((0.0, lambda _: 503, "status 503"), (1e9, lambda _: stop.set() or 503, "Stopped")):
+        server.fault, token = fault, retry.PATIENCE.set(retry.Patience(stop, seconds))
+        with pytest.raises(UnreachableError, match=text):
+            blocks_of(data)
+        retry.PATIENCE.reset(token)
+
+
+def test_numbered_urls_are_one_source_and_their_signature_stays_secret(stream, write, server, caplog):
+    for number in range(3):
+        write(f"served/part-{number:02}.jsonl", jsonl(documents(500, 500 * number)))
+    server.signature = SECRET
+    data = stream(f"{server.endpoint}/files/part-{{00..02}}.jsonl?{SECRET}")
+    assert_read_once(data)
+    faults = [None, 503]
+    server.signature, server.fault = "expired", lambda _: faults.pop()
+    with pytest.raises(UsageError, match=r"status 403.*may have expired") as caught:
+        blocks_of(data)
+    assert "Retrying" in caplog.text
+    assert caught.value.__context__ is None
+    assert "5ecre7" not in f"{caught.value} {caplog.text} {data.summary} {data.pinned} {data.mixture.labels}"
+
+
+def test_a_server_without_range_requests_is_refused(stream, write, server):
+    write("served/a.jsonl", FILES["a.jsonl"])
+    server.has_ranges = False
+    with pytest.raises(UsageError, match="does not support range requests"):
+        stream(f"{server.endpoint}/files/a.jsonl")
+
+
+@pytest.fixture
+def hub(server, write, monkeypatch, tmp_path):
+    for number in range(10):
+        write(f"served/data/train-{number:05}-of-00010.parquet", parquet(documents(150, 150 * number), 50))
+    write("served/data/test-00000-of-00001.parquet", parquet(documents(10, COUNT), 50))
+    server.use_as_hub(monkeypatch, tmp_path / "hf")
+    return server
+
+
+def test_a_hub_dataset_is_listed_in_pages_and_pinned(stream, hub):
+    data = stream(DATASET)
+    assert data.pinned == {"data": f"hf://datasets/{DATASET}", "data_revision": COMMIT}
+    assert hub.num_pages >= 4
+    assert not list(Path("hf").rglob("*.parquet"))
+    assert_read_once(data)
+
+
+@pytest.mark.parametrize("name", [DATASET, "served/data"])
+def test_a_very_large_source_gets_a_hint_before_any_download(load, hub, monkeypatch, name):
+    monkeypatch.setattr(sources, "LARGE_BYTES", 50_000)
+    hints = []
+    monkeypatch.setattr(sources.sys.stderr, "write", lambda text: hints.append((text, hub.num_bytes)), raising=False)
+    load(name)
+    assert [fetched for text, fetched in hints if "--streaming" in text] == [0]
+
+
+@pytest.mark.parametrize(
+    ("data", "settings", "text"),
+    [
+        ("table.csv", {}, "cannot be streamed; convert it"),
+        ("ftp://host/a.jsonl", {}, "unknown scheme"),
+        ("s3://id:5ecre7/x@bucket/a", {}, "s3://bucket/a takes no credentials"),
+        ("https://host.invalid/a.jsonl?***", {}, "not stored. Pass --data again"),
+        ("a.jsonl", {"eval_data": "a.jsonl"}, "names all files"),
+        ("a.jsonl\na.jsonl", {}, "repeats an earlier one"),
+        *(("a.jsonl\nb.jsonl", {"data_weights": text}, "one number above 0") for text in ("1", "1,0", "a,b", "1,nan")),
+    ],
+)
+def test_bad_sources_get_a_clear_error(stream, write, data, settings, text):
+    write("table.csv", "text\nabc\n")
+    write("a.jsonl", FILES["a.jsonl"])
+    with pytest.raises(UsageError, match=text):
+        stream(data, **settings)
+
+
+def test_a_url_needs_streaming(load):
+    with pytest.raises(UsageError, match=r"^--data https://host\.invalid/a\.jsonl is a URL\. Add --streaming"):
+        load(f"https://me:pass@host.invalid/a.jsonl?{SECRET}")

@@ -1,0 +1,178 @@
+"""Combine several sources of text into one training set: joined, or mixed by their weights."""
+
+from __future__ import annotations
+
+import json
+import re
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, chain
+from statistics import fmean
+from typing import Any, Final
+
+import numpy as np
+
+from isles.proto.config.credentials import without_secrets
+from isles.proto.digests import digest_of
+from isles.proto.messages import SHARDS_MAX
+from isles.proto.observability.data_metrics import source_metrics
+from isles.workers.data.blocks import Block, BlockSource
+from isles.workers.data.mixed_stream import MixedStream
+from isles.workers.data.prepared import ExampleSet, PreparedData
+from isles.workers.data.sampler import ExampleSampler, shuffled_index
+from isles.workers.data.settings import joined_pins
+from isles.workers.data.text import TOKEN_TYPE, decode_example
+
+BLOCK_EXAMPLES: Final = 256
+SHARD_EXAMPLES: Final = 64
+"""A prepared source has shards of this size if that leaves as many shards, and if the broker has enough."""
+LABEL_CHARS: Final = 40
+
+Collate = Callable[[Sequence[Any]], Any]
+
+
+class Selection:
+    """The examples at evenly spaced indices of several sets, one set after the other."""
+
+    def __init__(self, sets: Sequence[ExampleSet], counts: Sequence[int] = ()) -> None:
+        self._sets = sets
+        self._firsts = list(accumulate(counts or map(len, sets), initial=0))
+
+    @property
+    def longest_bytes(self) -> int:
+        return max(one.longest_bytes for one in self._sets)
+
+    def source_of(self, index: int) -> int:
+        return bisect_right(self._firsts, index) - 1
+
+    def __len__(self) -> int:
+        return self._firsts[-1]
+
+    def __getitem__(self, index: int) -> Any:
+        index = range(len(self))[index]
+        source = self.source_of(index)
+        first, end = self._firsts[source : source + 2]
+        return self._sets[source][(index - first) * len(self._sets[source]) // (end - first)]
+
+    def __iter__(self) -> Iterator[Any]:
+        return (self[index] for index in range(len(self)))
+
+
+@dataclass(frozen=True)
+class WeightedSources:
+    """Sources that each get a share of the tokens, and repeat independently."""
+
+    sources: Sequence[BlockSource]
+    labels: Sequence[str]
+    weights: Sequence[float]
+
+    def batches(self, batch_size: int, collate: Collate, seed: int, shards: Mapping[int, int]) -> MixedStream:
+        def decode(examples: list[bytes]) -> Any:
+            return collate(list(map(decode_example, examples)))
+
+        stream = MixedStream(self.sources, self.labels, self.weights, batch_size, decode, seed=seed)
+        stream.replace(shards)
+        return stream
+
+
+@dataclass(frozen=True)
+class JoinedSources:
+    """Sources that form one data set, with common epochs."""
+
+    examples: Selection
+    labels: Sequence[str]
+
+    def batches(self, batch_size: int, collate: Collate, seed: int, shards: Mapping[int, int]) -> ExampleSampler:
+        return _CountingSampler(self, batch_size, collate, seed, shards)
+
+
+class _CountingSampler(ExampleSampler):
+    def __init__(
+        self, joined: JoinedSources, batch_size: int, collate: Collate, seed: int, shards: Mapping[int, int]
+    ) -> None:
+        self._labels, self._tokens = joined.labels, [0] * len(joined.labels)
+
+        def load(indices: list[int]) -> Any:
+            examples = [joined.examples[index] for index in indices]
+            for index, (ids, _) in zip(indices, examples, strict=True):
+                self._tokens[joined.examples.source_of(index)] += len(ids)
+            return collate(examples)
+
+        super().__init__(len(joined.examples), batch_size, load, seed=seed, shards=shards)
+
+    def metrics(self) -> dict[str, float]:
+        return source_metrics(self._labels, self._tokens)
+
+
+class PreparedSource:
+    """A `BlockSource` over prepared examples. Each pass deals them to the shards in its own random order."""
+
+    def __init__(self, examples: ExampleSet, num_shards_max: int) -> None:
+        self._examples = examples
+        self.num_shards = min(len(examples), num_shards_max, max(SHARD_EXAMPLES, len(examples) // SHARD_EXAMPLES))
+        self.pass_length = -(-len(examples) // self.num_shards)
+
+    def blocks(self, shard: int, cursor: int, seed: int) -> Iterator[Block]:
+        number, first = divmod(cursor, self.pass_length)
+        size, start = len(self._examples), number * self.pass_length
+        places = range(shard, size, self.num_shards)
+        for slot in range(first, max(first + 1, len(places)), BLOCK_EXAMPLES):
+            indices = (shuffled_index(place, size, f"{seed} {number}") for place in places[slot:][:BLOCK_EXAMPLES])
+            pairs = map(self._examples.__getitem__, indices)
+            examples = [np.where(labels < 0, ~ids, ids).astype(TOKEN_TYPE).tobytes() for ids, labels in pairs]
+            end = slot + BLOCK_EXAMPLES if slot + BLOCK_EXAMPLES < len(places) else self.pass_length
+            yield Block(start + slot, start + end, examples)
+
+
+def combine(
+    names: Sequence[str], parts: Sequence[PreparedData], weights: Sequence[float], *, has_eval: bool
+) -> PreparedData:
+    """Combine sources that were prepared one by one. With `has_eval`, each has the same validation examples."""
+    labels, train = short_labels(names), Selection([part.train for part in parts])
+    num_tokens = sum(part.num_tokens for part in parts)
+    shares = weights or [part.num_tokens / num_tokens for part in parts]
+    sources = [PreparedSource(part.train, SHARDS_MAX // len(parts)) for part in parts]
+    lines = (f"{label} ({share:.1%}): {part.summary}" for label, share, part in zip(labels, shares, parts, strict=True))
+    return PreparedData(
+        train=train,
+        validation=parts[0].validation if has_eval else mixed_validation([one.validation for one in parts], shares),
+        num_tokens=num_tokens,
+        digest=digest_of(json.dumps([part.digest for part in parts]).encode()),
+        layout=parts[shares.index(max(shares))].layout,
+        labels=(),
+        warnings=tuple(dict.fromkeys(chain.from_iterable(part.warnings for part in parts))),
+        summary="; ".join(lines),
+        pinned=joined_pins([part.pinned for part in parts]),
+        counts={name: sum(part.counts[name] for part in parts) for name in parts[0].counts},
+        previews=interleaved([part.previews for part in parts]),
+        stop_token_ids=tuple(sorted({token for part in parts for token in part.stop_token_ids})),
+        special_token_ids=tuple(sorted({token for part in parts for token in part.special_token_ids})),
+        chat_template=max(part.chat_template for part in parts),
+        mixture=WeightedSources(sources, labels, weights) if weights else JoinedSources(train, labels),
+    )
+
+
+def mixed_validation(sets: Sequence[ExampleSet], shares: Sequence[float]) -> Selection:
+    """Select as many examples as possible whose tokens have the given shares, and at least one of each set."""
+    probes = [Selection([one], [min(len(one), BLOCK_EXAMPLES)]) for one in sets]
+    sizes = [len(one) * fmean(len(ids) for ids, _ in probe) for one, probe in zip(sets, probes, strict=True)]
+    total = min(size / share for size, share in zip(sizes, shares, strict=True))
+    rows = zip(sets, sizes, shares, strict=True)
+    return Selection(sets, [max(1, round(len(one) * total * share / size)) for one, size, share in rows])
+
+
+def interleaved(lists: Sequence[Sequence[Any]]) -> list[Any]:
+    """Return the first item of each list, then the second, and so on."""
+    return [one[index] for index in range(max(map(len, lists))) for one in lists if index < len(one)]
+
+
+def short_labels(names: Sequence[str]) -> list[str]:
+    """Return the last part of each source's name, or its last two parts if that is not unique."""
+
+    def tail(name: str, count: int) -> str:
+        parts = [part for part in without_secrets(name).split("/") if part and "*" not in part]
+        return re.sub(r"[^!-~]", "_", "/".join(parts[-count:]))[-LABEL_CHARS:]
+
+    lasts = [tail(name, 1) for name in names]
+    return [last if lasts.count(last) == 1 else tail(name, 2) for name, last in zip(names, lasts, strict=True)]

@@ -1,0 +1,150 @@
+"""Open the sources of `--streaming`: list them, and read nothing but their validation samples."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from isles.proto.digests import digest_of
+from isles.proto.errors import UsageError
+from isles.proto.messages import SHARDS_MAX
+from isles.workers.data.mixed_stream import SHARDS_PER_INTERLEAVED
+from isles.workers.data.mixture import Selection, WeightedSources, interleaved, mixed_validation, short_labels
+from isles.workers.data.notes import Notes, counted
+from isles.workers.data.prepared import PreparedData
+from isles.workers.data.settings import DataSettings, joined_pins
+from isles.workers.data.streaming.listing import Listing, list_source
+from isles.workers.data.streaming.parts import PART_BYTES_MAX
+from isles.workers.data.streaming.source import Converter, StreamedSource
+from isles.workers.data.streaming.stores import File, FolderStore
+from isles.workers.data.text import TOKEN_TYPE, TextBuilder, decode_example
+
+
+@dataclass(frozen=True)
+class _Sample:
+    """Examples in memory. `longest_bytes` is the limit for the whole source."""
+
+    examples: Sequence[bytes]
+    longest_bytes: int
+
+    def __len__(self) -> int:
+        return len(self.examples)
+
+    def __getitem__(self, index: int) -> Any:
+        return decode_example(self.examples[index])
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(decode_example, self.examples)
+
+
+def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBuilder], context: int) -> PreparedData:
+    """Describe streamed data. Its `train`, counts and previews are those of the first records of a few parts.
+
+    Raises:
+        UsageError: If a source is missing or refuses access, or a sampled record is malformed.
+        UnreachableError: If a source's server does not answer.
+    """
+    notes, given, each = Notes(), settings.weights(), settings.per_source()
+    listings = [list_source(one, "data", notes) for one in each]
+    evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
+    if evaluation is not None:
+        listings = [_without(listing, evaluation, notes) for listing in listings]
+    converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
+    sources, samples, validation, previews = [], [], [], []
+
+    def sample(source: StreamedSource, listing: Listing) -> _Sample:
+        if not (examples := source.sample(notes)):
+            failure = f"{listing.store.label} has no usable examples at the start of its files."
+            raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
+        return _Sample(examples, context * TOKEN_TYPE.itemsize)
+
+    for listing in listings:
+        supplied = evaluation or listing
+        source = StreamedSource(
+            listing.store,
+            listing.train,
+            settings,
+            converter,
+            num_shards_max=SHARDS_MAX // len(listings),
+            holds_out=not supplied.validation,
+        )
+        sources.append(source)
+        samples.append(sample(source, listing))
+        previews.append(converter.builder.take_previews())
+        if not supplied.validation:
+            validation.append(samples[-1])
+        elif evaluation is None or not validation:
+            validation.append(
+                sample(StreamedSource(supplied.store, supplied.validation, settings, converter), supplied)
+            )
+            converter.builder.take_previews()
+    sizes = [source.parts.num_bytes for source in sources]
+    weights = given or [size / sum(sizes) for size in sizes]
+    held_out = Selection(validation) if evaluation else mixed_validation(validation, weights)
+    metadata = converter.builder.describe()
+    converter.new_warnings()  # those so far are returned below
+    digests = [one.digest() for one in (*listings, *filter(None, [evaluation]))]
+    digests += [digest_of(b"".join(one.examples)) for one in (*samples, *validation)]  # covers tokenizer and layout
+    described = "; ".join(map(_describe, labels, weights, listings, sources))
+    return PreparedData(
+        train=Selection(samples),
+        validation=held_out,
+        num_tokens=sum(len(example) for one in samples for example in one.examples) // TOKEN_TYPE.itemsize,
+        digest=digest_of(json.dumps(digests).encode()),
+        layout=metadata["layout"],
+        labels=(),
+        warnings=(*notes.sentences(), *filter(None, map(_few_shards_warning, labels, sources))),
+        summary=f"streaming {described}; {counted(len(held_out), 'example')} for validation",
+        pinned=joined_pins([one.pinned for one in listings]) | (evaluation.pinned if evaluation else {}),
+        counts={
+            "num_examples": metadata["num_records"],
+            "num_skipped_files": notes.totals["Skipped file"],
+            "num_skipped_rows": notes.totals["Skipped row"],
+            "num_truncated": notes.totals["Truncated row"],
+            "num_files": sum(len(one.train) for one in listings),
+            "num_bytes": sum(sizes),
+        },
+        previews=interleaved(previews),
+        stop_token_ids=tuple(metadata["stop_token_ids"]),
+        special_token_ids=tuple(metadata["special_token_ids"]),
+        chat_template=metadata["chat_template"],
+        mixture=WeightedSources(sources, labels, weights),
+    )
+
+
+def _without(listing: Listing, evaluation: Listing, notes: Notes) -> Listing:
+    """Do not train on the files of `--eval-data`, which may lie within a source under another relative name."""
+
+    def identity(owner: Listing, file: File) -> object:
+        if isinstance(owner.store, FolderStore):
+            return (owner.store.root / file.name).resolve()
+        return file.name.rpartition("/")[2], file.size, file.version
+
+    taken, rest = {identity(evaluation, file) for file in evaluation.validation}, []
+    for file in listing.train:
+        if identity(listing, file) in taken:
+            notes.add("Held out", "training file", "also named by --eval-data", file.name)
+        else:
+            rest.append(file)
+    if not rest:
+        raise UsageError(f"--eval-data names all files of {listing.store.label}. Leave it out to hold out a sample.")
+    return replace(listing, train=rest)
+
+
+def _describe(label: str, weight: float, listing: Listing, source: StreamedSource) -> str:
+    size = source.parts.num_bytes
+    power = min(4, max(1, (len(str(size)) - 1) // 3))
+    files = f"{counted(len(listing.train), 'file')} with {size / 1000**power:,.1f} {'kMGT'[power - 1]}B"
+    share = f" ({weight:.1%})" if weight < 1 else ""
+    return f"{label}{share}: {files} in {counted(source.num_shards, 'shard')}"
+
+
+def _few_shards_warning(label: str, source: StreamedSource) -> str:
+    if source.num_shards >= SHARDS_PER_INTERLEAVED or source.parts.num_bytes <= source.num_shards * PART_BYTES_MAX:
+        return ""
+    return (
+        f"At most {counted(source.num_shards, 'learner')} can read {label} at a time, because a compressed file is "
+        "leased whole. For more, split or decompress its files."
+    )

@@ -1,0 +1,233 @@
+"""Read the records of a span of a file with range requests, in bounded memory."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from isles.proto.errors import IslesError, UsageError
+from isles.workers.data.formats import HEAD_BYTES, decompressed, encoding_of, format_of
+from isles.workers.data.layouts import Layouts, Tokens
+from isles.workers.data.notes import Notes
+from isles.workers.data.readers import (
+    BLOCK_SIZE,
+    RECORD_CHARS_MAX,
+    TABLE_BATCH_ROWS,
+    Records,
+    batch_records,
+    file_records,
+    token_header,
+)
+from isles.workers.data.settings import DataSettings
+from isles.workers.data.streaming.parts import PART_BYTES_MAX, Span
+from isles.workers.data.streaming.stores import File, Store
+
+REQUEST_BYTES: Final = 2 * PART_BYTES_MAX
+"""Largest read-ahead. A part and the rest of its last line usually take one request."""
+FIRST_PROBE_BYTES: Final = 1024
+"""Bytes that are searched for a line break at first. Each further request is four times as large."""
+ROW_GROUP_BYTES_MAX: Final = 8 << 20
+"""Larger row groups are read in pieces, column by column."""
+COLUMN_BUFFER_BYTES: Final = 1 << 20
+HEADS_CACHED: Final = 256
+FOOTERS_CACHED: Final = 8
+
+Skip = Callable[[UsageError], None]
+
+
+class _Range(io.RawIOBase):
+    """A range of a listed file, as a seekable file. Every read is a request, except within `preload`."""
+
+    def __init__(self, store: Store, file: File, start: int, end: int) -> None:
+        self._store, self._file, self._start, self._size = store, file, start, end - start
+        self._position = self._loaded_at = 0
+        self._loaded = b""
+        self.failure: IslesError | None = None
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def preload(self, start: int, end: int) -> None:
+        end = min(end, self._size)
+        if not self._loaded_at <= start <= end <= self._loaded_at + len(self._loaded):
+            self._loaded_at, self._loaded = start, self._fetch(start, end)
+
+    def readinto(self, buffer: Any) -> int:
+        start, end = self._position, min(self._size, self._position + len(buffer))
+        if self._loaded_at <= start and end <= self._loaded_at + len(self._loaded):
+            data = self._loaded[start - self._loaded_at : end - self._loaded_at]
+        else:
+            data = self._fetch(start, end)
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+    def _fetch(self, start: int, end: int) -> bytes:
+        try:
+            return self._store.read(self._file, self._start + start, self._start + end) if start < end else b""
+        except IslesError as error:
+            self.failure = error
+            raise
+
+    @contextmanager
+    def keeping_failure(self) -> Iterator[None]:
+        """Raise the error of a failed request, which pyarrow may report as a damaged file."""
+        try:
+            yield
+        except Exception:
+            if self.failure is not None:
+                raise self.failure from None
+            raise
+
+
+class SpanReader:
+    """Reads the spans of one store. Thread-safe."""
+
+    def __init__(self, store: Store, settings: DataSettings) -> None:
+        self.store = store
+        self._settings = settings
+        self._head = lru_cache(HEADS_CACHED)(lambda file: store.read(file, 0, min(file.size, HEAD_BYTES)))
+        self._footer = lru_cache(FOOTERS_CACHED)(self._read_footer)
+
+    def records(self, span: Span, notes: Notes, skip: Skip, request_bytes: int = REQUEST_BYTES) -> Records:
+        """Yield `(place, record)` as `read_records` does. The spans of a file together yield each record once.
+
+        `skip` is called for a malformed line of JSONL, after which reading goes on.
+        """
+        file, start, end = span
+        path = Path(file.name)
+        kind, is_lines = format_of(path), False
+        if kind == "parquet":
+            content = _Range(self.store, file, 0, file.size)
+            with content.keeping_failure():
+                yield from self._row_groups(span, content)
+            return
+        if end - start < file.size:
+            head = self._head(file)
+            is_lines = kind == "json" and _is_json_lines(path, head)
+            if kind in ("npy", "bin") and _is_plain(head):
+                yield file.name, Tokens(self._tokens(span, request_bytes))
+                return
+            if is_lines or (kind in ("text", "other") and _is_plain(head) and encoding_of(head) == "utf-8-sig"):
+                start = self._line_start(file, start, end)
+                end = self._line_start(file, end, file.size) if start < end else end
+            else:  # such as UTF-16 or one JSON array, which only the first span can read
+                start, end = (end, end) if start else (0, file.size)
+        if start == end:
+            return
+        with self._open(file, start, end, request_bytes) as opened:
+            if kind != "json":
+                yield from file_records(path, opened, Layouts(self._settings), notes)
+                return
+            with decompressed(opened) as stream:
+                if is_lines or _is_json_lines(path, stream.peek(HEAD_BYTES)[:HEAD_BYTES]):
+                    yield from _json_lines(file.name + f" after byte {start:,}" * bool(start), stream, skip)
+                else:
+                    opened.seek(0)
+                    yield from file_records(path, opened, Layouts(self._settings), notes)
+
+    def _open(self, file: File, start: int, end: int, request_bytes: int) -> Any:
+        return io.BufferedReader(_Range(self.store, file, start, end), max(HEAD_BYTES, min(end - start, request_bytes)))
+
+    def _line_start(self, file: File, offset: int, limit: int) -> int:
+        """Return the first offset from `offset` on at which a line begins, or `limit` if none does before it."""
+        position, size = offset - 1, FIRST_PROBE_BYTES
+        while 0 <= position < limit - 1:
+            data = self.store.read(file, position, min(position + size, limit))
+            if (found := data.find(b"\n")) >= 0:
+                return position + found + 1
+            position, size = position + len(data), min(4 * size, REQUEST_BYTES)
+        return limit if offset else 0
+
+    def _tokens(self, span: Span, request_bytes: int) -> Iterator[Any]:
+        file, head = span.file, io.BufferedReader(io.BytesIO(self._head(span.file)), HEAD_BYTES)
+        dtype, expected = token_header(Path(file.name), head, self._settings.token_dtype)
+        offset = head.tell()
+        count, rest = divmod(file.size - offset, dtype.itemsize)
+        if rest or expected not in (None, count):
+            raise EOFError(f"its {file.size:,} bytes do not fit its header or a whole number of tokens")
+        start, end = (max(offset, at + (offset - at) % dtype.itemsize) for at in (span.start, span.end))
+        with self._open(file, start, end, request_bytes) as opened:
+            while block := opened.read(BLOCK_SIZE):
+                yield np.frombuffer(block, dtype)
+
+    def _read_footer(self, file: File) -> Any:
+        import pyarrow.parquet as pq
+
+        content = _Range(self.store, file, 0, file.size)
+        with content.keeping_failure():
+            return pq.read_metadata(content)
+
+    def _row_groups(self, span: Span, content: _Range) -> Records:
+        import pyarrow.parquet as pq
+
+        file, first_row = span.file, 0
+        if is_small := span.end - span.start == file.size <= PART_BYTES_MAX:
+            content.preload(0, file.size)
+        footer = None if is_small else self._footer(file)
+        table = pq.ParquetFile(content, metadata=footer, buffer_size=COLUMN_BUFFER_BYTES, pre_buffer=False)
+        for index in range(table.num_row_groups):
+            group = table.metadata.row_group(index)
+            start = _column_start(group.column(0))
+            if group.num_rows and span.start <= min(start, file.size - 1) < span.end:
+                last = group.column(group.num_columns - 1)
+                if (end := _column_start(last) + last.total_compressed_size) - start <= ROW_GROUP_BYTES_MAX:
+                    content.preload(start, end)
+                rows = max(1, min(TABLE_BATCH_ROWS, PART_BYTES_MAX * group.num_rows // max(1, group.total_byte_size)))
+                batches = table.iter_batches(rows, row_groups=[index], use_threads=False)
+                yield from batch_records(Path(file.name), batches, first_row)
+            first_row += group.num_rows
+
+
+def _column_start(column: Any) -> int:
+    return int(column.dictionary_page_offset or column.data_page_offset)
+
+
+def _is_plain(head: bytes) -> bool:
+    """Return whether a file is not compressed, whatever its name."""
+    file = io.BytesIO(head)
+    with decompressed(file) as stream:
+        return stream is file
+
+
+def _is_json_lines(path: Path, head: bytes) -> bool:
+    """Return whether a file has one JSON object per line in UTF-8, judging by its first line."""
+    line, _, rest = head.removeprefix(codecs.BOM_UTF8).lstrip().partition(b"\n")
+    if not line.startswith(b"{") or b"\0" in head:
+        return False
+    if not rest.strip():  # a .json file may be one object that holds the records
+        return ".json" not in map(str.lower, path.suffixes[-2:])
+    with suppress(ValueError, RecursionError):
+        return isinstance(json.loads(line), dict)
+    return False
+
+
+def _json_lines(name: str, stream: Any, skip: Skip) -> Records:
+    for number, line in enumerate(iter(lambda: stream.readline(RECORD_CHARS_MAX), b""), 1):
+        place = f"{name}, line {number}"
+        if len(line) == RECORD_CHARS_MAX and not line.endswith(b"\n"):
+            skip(UsageError(f"{place}: the record is larger than {RECORD_CHARS_MAX:,} bytes. Split it into several."))
+            while (rest := stream.readline(BLOCK_SIZE)) and not rest.endswith(b"\n"):
+                pass
+        elif line.removeprefix(codecs.BOM_UTF8).strip():
+            try:
+                record = json.loads(line)
+            except (ValueError, RecursionError) as error:
+                skip(UsageError(f"{place}: invalid JSON ({getattr(error, 'msg', error)}). Fix or remove the record."))
+            else:
+                yield place, record

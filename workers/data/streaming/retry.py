@@ -1,0 +1,83 @@
+"""Repeat requests to a data source after temporary errors, in waits that a stop request ends."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable
+from contextvars import ContextVar
+from threading import Event
+from time import monotonic
+from typing import Final, NamedTuple, TypeVar
+
+from isles.proto.errors import UnreachableError, UsageError
+
+FIRST_DELAY_SECONDS: Final = 0.5
+DELAY_SECONDS_MAX: Final = 8.0
+START_SECONDS: Final = 330.0
+"""Time for which a starting process repeats a request. The Hub counts requests in windows of five minutes."""
+TRAINING_SECONDS: Final = 1800.0
+"""The same during training, where giving up costs a restart."""
+FIRST_CONTACT_SECONDS: Final = 5.0
+"""The same for a server that has never answered, whose address is probably wrong."""
+LOG_SECONDS: Final = 60.0
+
+_Result = TypeVar("_Result")
+
+
+class Patience(NamedTuple):
+    """How long the current thread repeats a request, and the event that ends its waits."""
+
+    stop: Event
+    seconds: float = START_SECONDS
+
+
+PATIENCE: Final[ContextVar[Patience]] = ContextVar("patience")
+
+
+class SourceError(UsageError):
+    """A source has changed or refuses access. Unlike a damaged record, this is never skipped."""
+
+
+class TemporaryError(Exception):
+    """A request may succeed later. The message must hold no URL, since that may be signed."""
+
+    def __init__(self, cause: str, *, has_answered: bool = True, asked_seconds: float = 0.0) -> None:
+        super().__init__(cause)
+        self.has_answered = has_answered
+        self.asked_seconds = asked_seconds
+
+
+def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool = False) -> _Result:
+    """Return the result of `call`, which is repeated after a `TemporaryError`.
+
+    Raises:
+        UnreachableError: If the errors outlast the thread's `PATIENCE`, or a stop is requested.
+    """
+    stop, seconds = PATIENCE.get(Patience(Event()))
+    started, delay, log_at = monotonic(), FIRST_DELAY_SECONDS, 0.0
+    while not stop.is_set():
+        try:
+            return call()
+        except TemporaryError as error:
+            waited = monotonic() - started
+            is_first_contact = is_first_contact and not error.has_answered
+            wait = max(error.asked_seconds, delay * random.uniform(0.5, 1.0))  # learners must not retry in step
+            if waited + wait > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
+                raise UnreachableError(
+                    f"Cannot read {what} ({error}), after trying for {waited:.0f} s. Check the server and the network."
+                ) from None
+            if waited >= log_at:
+                log_at = waited + LOG_SECONDS
+                logging.getLogger(__name__).warning("Cannot read %s (%s). Retrying.", what, error)
+        stop.wait(wait)
+        delay = min(2 * delay, DELAY_SECONDS_MAX)
+    raise UnreachableError(f"Stopped while reading {what}.")
+
+
+def changed(what: str) -> SourceError:
+    """Return the error for a file that is no longer the listed one."""
+    return SourceError(
+        f"{what} was changed or removed after the run listed it. Restore it, or start a new run from this one's "
+        "weights with `isles init`."
+    )

@@ -1,0 +1,250 @@
+"""Read byte ranges of listed files from folders, buckets and web servers. A file that has changed is an error."""
+
+from __future__ import annotations
+
+import os
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from isles.workers.data.hub_retry import asked_seconds
+from isles.workers.data.streaming.retry import SourceError, TemporaryError, changed, retrying
+
+REQUEST_SECONDS: Final = 60
+ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
+BUCKET_CAUSES: Final = re.compile(
+    r"(?<=<Code>)\w+(?=</Code>)|(?<=status code: )\d{3}[A-Za-z ]*|Connection re(?:fused|set)|TimedOut|dns error"
+    r"|InvalidCertificate|incorrectly configured region"
+)
+"""The parts of obstore's errors that are shown. A server's reply may repeat the access key and the session token."""
+BUCKET_REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region|AccessDenied")
+BUCKET_REMEDIES: Final = {
+    "s3": "Check the bucket, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For a public bucket, set "
+    "AWS_SKIP_SIGNATURE=true.",
+    "gs": "Check the bucket and GOOGLE_APPLICATION_CREDENTIALS. For a public bucket, set GOOGLE_SKIP_SIGNATURE=true.",
+}
+
+
+class File(NamedTuple):
+    """A file as it was listed."""
+
+    name: str
+    """Relative to the source, with forward slashes."""
+    size: int
+    version: str
+    """An ETag or content hash; for a local file, the time of its last change."""
+
+
+class Store(ABC):
+    """The files of one source. Thread-safe. `label` names it in messages, and holds no credentials."""
+
+    def __init__(self, label: str) -> None:
+        self.label = label
+
+    def read(self, file: File, start: int, end: int) -> bytes:
+        """Return a non-empty range of a file, retrying after temporary errors.
+
+        Raises:
+            SourceError: If the file has changed, or access is refused.
+            UnreachableError: If temporary errors last.
+        """
+
+        def attempt() -> bytes:
+            if len(data := self._read(file, start, end)) != end - start:
+                raise TemporaryError(f"got {len(data):,} of {end - start:,} bytes")
+            return data
+
+        return retrying(attempt, self.place(file))
+
+    def place(self, file: File) -> str:
+        return f"{file.name} of {self.label}"
+
+    @abstractmethod
+    def _read(self, file: File, start: int, end: int) -> bytes: ...
+
+
+class FolderStore(Store):
+    """Files on a local or network file system."""
+
+    def __init__(self, label: str, root: Path) -> None:
+        super().__init__(label)
+        self.root = root
+
+    def describe(self, path: Path) -> File:
+        stat = path.stat()
+        return File(os.path.relpath(path, self.root), stat.st_size, str(stat.st_mtime_ns))
+
+    def _read(self, file: File, start: int, end: int) -> bytes:
+        try:
+            with (self.root / file.name).open("rb") as opened:
+                opened.seek(start)
+                data, stat = opened.read(end - start), os.fstat(opened.fileno())
+        except FileNotFoundError:
+            raise changed(self.place(file)) from None
+        except PermissionError:
+            raise SourceError(f"Cannot read {self.place(file)}: permission denied. Check its permissions.") from None
+        except OSError as error:
+            raise TemporaryError(error.strerror or "read error") from None
+        if (stat.st_size, str(stat.st_mtime_ns)) != (file.size, file.version):
+            raise changed(self.place(file))
+        return data
+
+
+class BucketStore(Store):
+    """Objects in S3 or Google Cloud Storage, below the folder `root`. Credentials come from the environment."""
+
+    def __init__(self, label: str, scheme: str, bucket: str, root: str) -> None:
+        from obstore.store import GCSStore, S3Store
+
+        super().__init__(label)
+        self._scheme, self._root = scheme, root
+        config = _s3_config(label) if scheme == "s3" else {}
+        options: Any = {"timeout": timedelta(seconds=REQUEST_SECONDS)}
+        if config.get("endpoint", "").startswith("http:"):
+            options["allow_http"] = True
+        kind: Any = S3Store if scheme == "s3" else GCSStore
+        try:
+            self._client = kind(bucket, client_options=options, retry_config={"max_retries": 0}, **config)
+        except Exception:  # noqa: BLE001 - the text may quote a credentials file
+            raise SourceError(f"Cannot set up a client for {label}. {BUCKET_REMEDIES[scheme]}") from None
+
+    def list(self, folder: str) -> list[File]:
+        """List the objects below a folder. A failed page is requested again, without starting over."""
+        files: list[File] = []
+
+        def proceed() -> None:
+            after = self._root + files[-1].name if files else None
+            with self._errors(self.label):
+                for page in self._client.list(self._root + folder or None, offset=after, chunk_size=1000):
+                    files.extend(map(self._file, page))
+
+        retrying(proceed, self.label, is_first_contact=True)
+        return files
+
+    def find(self, name: str) -> File | None:
+        """Return the object with exactly this name, if there is one."""
+
+        def head() -> File | None:
+            with self._errors(self.label):
+                try:
+                    return self._file(self._client.head(self._root + name))
+                except FileNotFoundError:
+                    return None
+
+        return retrying(head, self.label, is_first_contact=True)
+
+    def _file(self, found: Mapping[str, Any]) -> File:
+        return File(found["path"].removeprefix(self._root), found["size"], (found["e_tag"] or "").strip('"'))
+
+    def _read(self, file: File, start: int, end: int) -> bytes:
+        from obstore.exceptions import PreconditionError
+
+        options = {"range": (start, end)} | ({"if_match": f'"{file.version}"'} if file.version else {})
+        with self._errors(self.place(file)):
+            try:
+                reply = self._client.get(self._root + file.name, options=options)
+            except (PreconditionError, FileNotFoundError):
+                raise changed(self.place(file)) from None
+            found = self._file(reply.meta)  # not every server honours the condition
+            if found.size != file.size or (file.version and found.version not in ("", file.version)):
+                raise changed(self.place(file))
+            return bytes(reply.bytes())
+
+    @contextmanager
+    def _errors(self, what: str) -> Iterator[None]:
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            cause = ", ".join(dict.fromkeys(map(str.strip, BUCKET_CAUSES.findall(str(error))))) or "request failed"
+            if BUCKET_REFUSED.search(f"{cause} "):
+                raise SourceError(f"Cannot read {what} ({cause}). {BUCKET_REMEDIES[self._scheme]}") from None
+            raise TemporaryError(cause, has_answered="status code: " in str(error)) from None
+
+
+def _s3_config(label: str) -> dict[str, Any]:
+    endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "").strip()
+    config = {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint}
+    for name in ("access_key_id", "secret_access_key", "session_token"):
+        config[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # a secret made from a file ends in a newline
+    keys = config["access_key_id"], config["secret_access_key"]
+    is_public = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in ("1", "true", "yes", "on")
+    may_have_role = not endpoint or ".amazonaws.com" in endpoint or any(map(os.environ.get, ROLE_VARIABLES))
+    if not is_public and not all(keys) and (any(keys) or not may_have_role):
+        raise SourceError(f"There are no credentials for {label}. {BUCKET_REMEDIES['s3']}")
+    return {name: value for name, value in config.items() if value}
+
+
+class WebStore(Store):
+    """Files on a server that supports range requests.
+
+    Args:
+        label: See `Store`.
+        url_of: Returns the URL of a file's name.
+        remedy: The advice when access is refused.
+        headers: Sent with each request. httpx drops the authorisation on a redirect to another host.
+        is_pinned: Whether the URLs name an immutable revision, so that versions need no check.
+    """
+
+    def __init__(
+        self,
+        label: str,
+        url_of: Callable[[str], str],
+        remedy: str,
+        headers: Mapping[str, str] | None = None,
+        *,
+        is_pinned: bool = False,
+    ) -> None:
+        from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
+
+        super().__init__(label)
+        self._url_of, self._remedy, self._is_pinned = url_of, remedy, is_pinned
+        self._httpx = httpx
+        headers = {**(headers or {}), "Accept-Encoding": "identity"}
+        self._client = httpx.Client(headers=headers, follow_redirects=True, timeout=REQUEST_SECONDS)
+
+    def describe(self, name: str) -> File:
+        """Look up a file with a GET of one byte, since a presigned URL allows no HEAD."""
+        request = partial(self._get, File(name, -1, ""), 0, 1)
+        return retrying(request, self.place(File(name, 0, "")), is_first_contact=True)[0]
+
+    def _read(self, file: File, start: int, end: int) -> bytes:
+        return self._get(file, start, end)[1]
+
+    def _get(self, file: File, start: int, end: int) -> tuple[File, bytes]:
+        try:
+            with self._client.stream(
+                "GET", self._url_of(file.name), headers={"Range": f"bytes={start}-{end - 1}"}
+            ) as reply:
+                found = self._check(file, start, reply.status_code, reply.headers)
+                return found, b"".join(reply.iter_raw()) if found.size else b""
+        except (self._httpx.InvalidURL, self._httpx.UnsupportedProtocol, self._httpx.TooManyRedirects) as error:
+            raise SourceError(f"Cannot read {self.place(file)} ({type(error).__name__}). Check the URL.") from None
+        except self._httpx.HTTPError as error:
+            raise TemporaryError(type(error).__name__, has_answered=False) from None
+
+    def _check(self, file: File, start: int, status: int, headers: Mapping[str, str]) -> File:
+        """Return the file that a reply describes, before its body is read. An unlisted `file` has the size -1."""
+        what, is_listed = self.place(file), file.size >= 0
+        if status in (408, 429) or status >= 500:
+            raise TemporaryError(f"status {status}", asked_seconds=asked_seconds(headers))
+        if is_listed and status in (404, 410, 416):
+            raise changed(what)
+        if not is_listed and (status == 416 or (status == 200 and headers.get("Content-Length") == "0")):
+            return file._replace(size=0)
+        if status >= 300:
+            raise SourceError(f"Cannot read {what} (status {status}). {self._remedy}")
+        span = re.fullmatch(r"bytes (\d+)-\d+/(\d+)", headers.get("Content-Range", ""))
+        if status != 206 or span is None or int(span[1]) != start:
+            raise SourceError(f"The server of {what} does not support range requests. Download the file first.")
+        found = File(file.name, int(span[2]), headers.get("ETag") or headers.get("Last-Modified", ""))
+        if is_listed and (found.size != file.size or not (self._is_pinned or found.version == file.version)):
+            raise changed(what)
+        return found
