@@ -20,7 +20,7 @@ from isles.workers.data.dataset import load_text
 from isles.workers.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer
-from support.servers import FaultyS3, free_ports, s3, s3_server  # noqa: F401
+from support.servers import FaultyS3, free_ports
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -49,7 +49,7 @@ def rows(source, number, count):
 
 
 @pytest.fixture
-def web(s3):  # noqa: F811
+def web(s3):
     """The URL of JSONL files in S3."""
     url = s3.url().partition("?")[0]
     for number in range(WEB_FILES):
@@ -71,7 +71,7 @@ def hub(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_s3_sources_are_folders_globs_or_objects_and_must_not_change(s3, web, monkeypatch):  # noqa: F811
+def test_s3_sources_are_folders_globs_or_objects_and_must_not_change(s3, web, monkeypatch):
     def stream(url):
         return load_text(DataSettings(data=url, streaming=True), None, 64)
 
@@ -95,7 +95,7 @@ def test_s3_sources_are_folders_globs_or_objects_and_must_not_change(s3, web, mo
     "outage_seconds", [pytest.param(2, marks=pytest.mark.long), pytest.param(60, marks=pytest.mark.soak)]
 )
 def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_errors(
-    s3,  # noqa: F811
+    s3,
     web,
     hub,
     small_run,

@@ -27,7 +27,7 @@ class Hub(BaseHTTPRequestHandler):
     def do_GET(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         status, headers, body = 200, {}, json.dumps({"id": "owner/name", "sha": COMMIT})
-        if self.server.faults and self.server.part in self.path:
+        if self.server.faults and self.server.part in self.path and "owner" in self.path:  # not the library's own
             status, headers = self.server.faults.pop(0)
         elif "/tree/" in self.path or "/paths-info/" in self.path:
             body = json.dumps([{"type": "file", "path": FILE, "size": len(TEXT), "oid": "0" * 40}])

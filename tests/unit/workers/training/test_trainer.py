@@ -349,7 +349,7 @@ def test_a_shard_that_is_leased_straight_back_is_read_for_another_pass():
     harness.task.loss = lambda model, _: model(torch.ones(3)).mean()
     harness.trainer = harness.make_trainer(reader)
 
-    def lease_back(num_wanted, returned, *, total):
+    def lease_back(num_wanted, returned, *, total, groups=()):
         harness.learner.requests.append(returned)
         harness.learner._answer = (0.0, returned or {0: 0})
 
