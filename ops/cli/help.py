@@ -21,7 +21,7 @@ class ShortHelp(NamedTuple):
 SHORT_HELP: Final = {
     "up": ShortHelp(
         "isles up --model ./base-model --data train.jsonl --workers 2 --epochs 1",
-        "--model --data --lora-rank --workers --ranks --parallel --device --epochs --tokens "
+        "--model --data --lora-rank --hosts --workers --ranks --device --epochs --tokens "
         "--batch-size --learning-rate --run-dir --config --set",
     ),
     "data": ShortHelp(
