@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 import numpy as np
 
 from benchmarks.measure.host import announce
-from isles.ops.cli.history import pages
+from isles.ops.monitor.history import pages
 from isles.ops.monitor.history_reader import open_history
 from isles.ops.planning.goodput.event_driven import GoodputSimulator
 from isles.ops.planning.goodput.results import Outcome

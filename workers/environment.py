@@ -15,7 +15,8 @@ from pydantic import BaseModel
 
 from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import Route
-from isles.proto.config.loader import RunSettings, public_key, resolve, variable_name
+from isles.proto.config.loader import public_key, resolve, variable_name
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.settings import WorkerSettings

@@ -21,7 +21,8 @@ from isles.ops.admin.reconfigure import (
     write_record,
 )
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.proto.config.loader import Config, RunSettings, from_assignment, resolve
+from isles.proto.config.loader import Config, from_assignment, resolve
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.run_record import RunRecord, SyncSettings
 

@@ -17,7 +17,8 @@ from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
 from isles.proto.automatic import AUTO, AUTO_CODEC, AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
-from isles.proto.config.loader import Config, Override, RunSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
 from isles.proto.messages import BUDGET_PROTOCOL, BudgetRaised, RaiseBudget
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings

@@ -10,11 +10,9 @@ from pathlib import Path
 import click
 
 from isles.brokers.store.urls import IndexUrl
-from isles.ops.admin.export import (  # noqa: F401 - old import path
+from isles.ops.admin.export import (
     local_settings,
     open_parameters,
-    read_description,
-    stream_parameters,
     write_model,
     write_parameters,
 )

@@ -16,7 +16,6 @@ from isles.ops.monitor.history import (
     as_json,
     describe,
     newest,
-    pages,  # noqa: F401 - old import path
 )
 
 if TYPE_CHECKING:

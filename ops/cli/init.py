@@ -19,7 +19,8 @@ from isles.ops.cli.options import (
 )
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.settings import section_models
-from isles.proto.config.loader import Config, Override, RunSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.workers.tasks.base import PRETRAINED
 from isles.workers.training.run_task import task_name
 

@@ -17,7 +17,6 @@ from isles.proto.automatic import AUTO
 from isles.proto.config.loader import (
     Config,
     Override,
-    RunSettings,
     allowed_values,
     flag_name,
     from_assignment,
@@ -28,6 +27,7 @@ from isles.proto.config.loader import (
     resolve,
     variable_name,
 )
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.workers.data.settings import DataSettings
 from isles.workers.tasks.base import BUILT_IN_TASKS

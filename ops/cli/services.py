@@ -29,7 +29,8 @@ from isles.ops.cli.options import load_config, set_option, setting_options, sett
 from isles.ops.settings import LogSettings
 from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import read_client_key
-from isles.proto.config.loader import Config, Override, RunSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.transport.hop_failures import HOP_FAILURES

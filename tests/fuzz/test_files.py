@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save
 
 from isles.brokers.store.index import DamagedEntryError
 from isles.brokers.store.sql.encoding import decode, decode_version, encode, encode_version
-from isles.ops.cli.chaos_options import read_file as read_plan_file
+from isles.ops.chaos.plan_file import read_file as read_plan_file
 from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,
     read_allow_list,
@@ -25,7 +25,8 @@ from isles.proto.auth.key_files import (
     write_client_key,
 )
 from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey
-from isles.proto.config.loader import CustomTaskSettings, Override, resolve
+from isles.proto.config.loader import Override, resolve
+from isles.proto.config.settings import CustomTaskSettings
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, UsageError
 from isles.proto.ids import ContributionId

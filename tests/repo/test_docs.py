@@ -17,7 +17,7 @@ from typing import NamedTuple
 import click
 import pytest
 
-from isles.ops.cli.chaos_options import read_file
+from isles.ops.chaos.plan_file import read_file
 from isles.ops.cli.main import isles
 from isles.ops.cli.main import run as run_isles
 from isles.ops.cli.options import flag_overrides

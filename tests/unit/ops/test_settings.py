@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.ops.settings import SECTIONS, UpSettings, parse_workers, section_models
-from isles.proto.config.loader import CustomTaskSettings
+from isles.proto.config.settings import CustomTaskSettings
 
 
 def test_workers_are_numbered_within_their_region() -> None:

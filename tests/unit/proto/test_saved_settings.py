@@ -8,8 +8,8 @@ import tomllib
 import pytest
 
 from isles.ops.admin.reconfigure import record_overrides
-from isles.ops.cli.history import as_json
 from isles.ops.launcher.run_config import merge_with_stored, with_derived
+from isles.ops.monitor.history import as_json
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings

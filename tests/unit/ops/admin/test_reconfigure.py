@@ -19,7 +19,8 @@ from isles.ops.admin.reconfigure import (
     record_overrides,
     write_record,
 )
-from isles.proto.config.loader import Config, Override, RunSettings, resolve
+from isles.proto.config.loader import Config, Override, resolve
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, StoreLockedError
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 

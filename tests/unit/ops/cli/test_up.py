@@ -13,7 +13,8 @@ from isles.ops.cli.options import load_config
 from isles.ops.launcher.run_config import merge_with_stored
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
-from isles.proto.config.loader import Config, Override, RunSettings
+from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 

@@ -13,12 +13,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from isles.proto.config.loader import (
-    DEFAULT_TOKENS,
     FORMER_SETTINGS,
     Config,
-    CustomTaskSettings,
     Override,
-    RunSettings,
     allowed_values,
     flag_name,
     from_assignment,
@@ -26,6 +23,7 @@ from isles.proto.config.loader import (
     toml_value,
     variable_name,
 )
+from isles.proto.config.settings import DEFAULT_TOKENS, CustomTaskSettings, RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.ids import Name, NameOrNone
 from isles.proto.run_record import SyncSettings

@@ -11,7 +11,7 @@ from huggingface_hub import ModelCard
 from safetensors.torch import load_file
 from torch import nn
 
-from isles.ops.cli.export import read_description
+from isles.ops.admin.export import read_description
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
