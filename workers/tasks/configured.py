@@ -35,9 +35,11 @@ Batch = dict[str, Tensor]
 
 
 class ConfiguredTask:
-    """AdamW, 8-bit AdamW or Muon, with a warm-up and a cosine schedule."""
+    """AdamW, 8-bit AdamW or Muon, with a learning-rate schedule."""
 
     def __init__(self, settings: TaskSettings) -> None:
+        if settings.lr_scheduler_type != "wsd":
+            settings.refuse(frozenset({"decay_fraction"}), "needs --lr-scheduler-type wsd.")
         self._settings = settings
 
     @property
@@ -129,6 +131,9 @@ class MicroBatchTask(ConfiguredTask, ABC):
 
     def set_checkpointing(self, model: nn.Module, is_on: bool) -> None:
         """Switch gradient checkpointing on or off."""
+
+    def before_compiling(self) -> None:
+        """Keep code out of `torch.compile` that would be compiled again for every batch."""
 
     def inspect(self, model: nn.Module) -> list[str]:
         """Return sentences for the log on how the model is trained. May run the model, without gradients."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from isles.workers.tensors.optimizers import single_optimizer
 HELD_OUT_FRACTION: Final = 0.05
 TRAINING_SETTINGS: Final = (ALWAYS_RECORDED - GPT_ONLY - {"context"}) | {"private_data"}
 """The settings of the built-in tasks that the defaults obey."""
+SCHEDULE_SETTINGS: Final = frozenset({"lr_scheduler_type", "decay_fraction"})
 
 
 class CustomTask:
@@ -40,8 +42,9 @@ class _Defaults(ConfiguredTask):
     corpus_digest = ""
 
     def __init__(self, task: CustomTask, own: Any, settings: Mapping[str, Scalar]) -> None:
-        # A task that makes its own optimizer may give `optimizer` any meaning.
+        # A task that makes its own optimizer may give `optimizer` any meaning, and likewise for its own schedule.
         self._obeyed = TRAINING_SETTINGS if defines(own, "make_optimizer") else TRAINING_SETTINGS | {"optimizer"}
+        self._obeyed |= frozenset() if defines(own, "schedule") else SCHEDULE_SETTINGS
         super().__init__(parse_settings({name: settings[name] for name in self._obeyed & settings.keys()}))
         self._task = task
         self._own = own
@@ -62,13 +65,12 @@ class _Defaults(ConfiguredTask):
     @cached_property
     def schedule(self) -> LearningRateSchedule:
         """A schedule that peaks at the rate of the user's optimizer, unless `--learning-rate` is given."""
-        settings = self._settings
-        peak = settings.learning_rate
+        peak = self._settings.learning_rate
         if defines(self._own, "make_optimizer") and "learning_rate" not in self._given:
             with torch.random.fork_rng(devices=[]):
                 groups = single_optimizer(self._own.make_optimizer(self._own.build_model(0))).param_groups
             peak = max(float(group["lr"]) for group in groups)
-        return LearningRateSchedule(peak, settings.warmup_fraction, settings.floor_fraction)
+        return replace(super().schedule, peak=peak)
 
     @cached_property
     def _splits(self) -> tuple[Any, Any]:

@@ -25,6 +25,7 @@ SHOWN_IF_SET: Final = (
     "load_in_4bit",
     "private_data",
     "data_weights",
+    "lr_scheduler_type",
 )
 
 

@@ -10,6 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import NotNegative, Positive, Scalar, Share
 from isles.workers.data.settings import DataSettings, Text
+from isles.workers.optim.lr_schedule import SchedulerType
 
 
 class _TrainingSettings(BaseModel):
@@ -39,8 +40,17 @@ class _TrainingSettings(BaseModel):
         description="peak inner learning rate; with --model the default is 5e-5, 2e-4 for LoRA, 6e-4 from scratch; "
         "8e-3 for the built-in GPT with muon",
     )
+    lr_scheduler_type: SchedulerType = Field(
+        default="cosine",
+        description="learning rate after the warm-up; wsd holds the peak until a final linear decay, so that a run can "
+        "be extended",
+    )
     warmup_fraction: Annotated[float, Field(ge=0, lt=1)] = Field(
-        default=0.05, description="fraction of the run spent on learning-rate warm-up"
+        default=0.05,
+        description="fraction of the run spent on learning-rate warm-up; with constant and wsd, of its first budget",
+    )
+    decay_fraction: Annotated[float, Field(gt=0, le=1)] = Field(
+        default=0.2, description="fraction at the end of the run over which the wsd schedule decays"
     )
     floor_fraction: Share = Field(default=0.1, description="final learning rate as a fraction of the peak")
     weight_decay: NotNegative = Field(
@@ -63,6 +73,11 @@ class _TrainingSettings(BaseModel):
             raise ValueError(
                 f"task.width = {self.width} does not split into task.heads = {self.heads} heads of an even width: "
                 f"make the width a multiple of {2 * self.heads}"
+            )
+        if self.lr_scheduler_type == "wsd" and self.warmup_fraction + self.decay_fraction > 1:
+            raise ValueError(
+                f"task.warmup_fraction = {self.warmup_fraction:g} and task.decay_fraction = {self.decay_fraction:g} "
+                "overlap: make their sum at most 1"
             )
         return self
 

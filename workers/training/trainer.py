@@ -211,7 +211,10 @@ class Trainer:
     # ------------------------------------------------------------------------------------------------- the inner step
 
     def _set_learning_rate(self) -> float:
-        rate = self._task.schedule.at(self._learner.progress)
+        schedule = self._task.schedule
+        if getattr(schedule, "has_fixed_warmup", False) and (record := self._learner.record).past_budgets:
+            schedule = schedule.extended(record.budget.amount / record.past_budgets[0].amount)
+        rate = schedule.at(self._learner.progress)
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
             if isinstance(group.get("lr"), Tensor):
                 group["lr"].fill_(rate * share)
