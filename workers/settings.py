@@ -167,6 +167,9 @@ class WorkerSettings(_ClientSettings):
     micro_batch_size: Annotated[int, Field(ge=0, le=65_536)] = Field(
         default=0, description="most examples per forward pass; does not change the gradient; 0 = as memory allows"
     )
+    torch_compile: bool = Field(
+        default=False, description="compile the repeated blocks of a built-in task's model with torch.compile"
+    )
     step_seconds: NotNegative = Field(default=0.0, description="minimum seconds per inner step; 0 = full speed")
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=16, description="number of data shards to lease at a time"

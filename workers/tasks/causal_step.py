@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -14,13 +14,42 @@ from torch._subclasses.fake_tensor import is_fake
 
 from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
 from isles.workers.models.expert_adapters import extend_grouped_products
-from isles.workers.models.packing import LENGTHS_ARGUMENT
+from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
 from isles.workers.tasks.configured import Batch, TextTask, select_rows
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length, pack
 
 
+class _HiddenLengths:
+    """The lengths of a row's examples. torch would compile again for each size of a tuple that is only passed on."""
+
+    def __init__(self, values: Sequence[int]) -> None:
+        self.values = values
+
+
+@cache
+def _leave_packed_attention_uncompiled() -> None:
+    """It calls a fused kernel for each example of a row, so compiled code would depend on their number and lengths."""
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    enable_packed_attention()
+    attend = ALL_ATTENTION_FUNCTIONS["sdpa"]
+
+    def revealed(*inputs: Any, **options: Any) -> Any:
+        return attend(*inputs, **options | {LENGTHS_ARGUMENT: options[LENGTHS_ARGUMENT].values})
+
+    uncompiled = torch.compiler.disable(revealed)  # type: ignore[no-untyped-call]
+
+    def choose(*inputs: Any, **options: Any) -> Any:
+        is_hidden = isinstance(options.get(LENGTHS_ARGUMENT), _HiddenLengths)
+        return (uncompiled if is_hidden else attend)(*inputs, **options)
+
+    ALL_ATTENTION_FUNCTIONS["sdpa"] = choose
+
+
 class CausalStep(TextTask):
     """The part of a task that runs the model, with the shortcuts that the model was found to allow."""
+
+    _is_compiled = False
 
     @cached_property
     def _abilities(self) -> WeakKeyDictionary[nn.Module, Abilities]:
@@ -39,6 +68,10 @@ class CausalStep(TextTask):
         loss = "computed in chunks, on trained positions" if found.chunked_loss else "the model's own, on all logits"
         layout = "packed into rows" if found.packing else "grouped by length"
         return [*super().inspect(model), f"The loss is {loss}. Examples are {layout}."]
+
+    def before_compiling(self) -> None:
+        _leave_packed_attention_uncompiled()
+        self._is_compiled = True
 
     def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
         abilities, lengths = self.abilities(model), batch["attention_mask"].sum(dim=1).tolist()
@@ -75,4 +108,6 @@ class CausalStep(TextTask):
         if is_fake(next(model.parameters())):  # transformers cannot see in fake positions that no mask is needed
             extend_grouped_products()
             batch = replace(batch, inputs={LENGTHS_ARGUMENT: (batch.labels.shape[1],), **batch.inputs})
+        elif self._is_compiled and (lengths := batch.inputs.get(LENGTHS_ARGUMENT)):
+            batch = replace(batch, inputs={**batch.inputs, LENGTHS_ARGUMENT: _HiddenLengths(lengths)})
         return CausalLoss(model, abilities)(batch)

@@ -60,6 +60,8 @@ class ConfiguredTask:
             peak=self._settings.learning_rate,
             warmup_fraction=self._settings.warmup_fraction,
             floor_fraction=self._settings.floor_fraction,
+            kind=self._settings.lr_scheduler_type,
+            decay_fraction=self._settings.decay_fraction,
         )
 
     def make_optimizer(self, model: nn.Module) -> Optimizer:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from isles.proto.errors import ConfigError
 from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
@@ -21,6 +22,7 @@ from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.configured import MicroBatchTask
 from isles.workers.tasks.micro_batches import Part
 from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.training.compilation import check_compiler, compile_blocks, explain_compile_errors
 from isles.workers.training.device_memory import release_cache
 from isles.workers.training.memory_plan import MemoryPlan, initial_plan
 from isles.workers.training.parallel.model import LocalModel
@@ -84,6 +86,21 @@ class InnerStep:
             self._adopt(plan or initial_plan(task, self._model.module, settings.micro_batch_size))
             with torch.no_grad(), self._autocast():
                 self.notes = self._model.infer(partial(task.inspect, self._model.module))
+        self._compiling: Callable[[], AbstractContextManager[None]] = nullcontext
+        if settings.torch_compile:
+            self._compile()
+
+    def _compile(self) -> None:
+        if not isinstance(self._task, MicroBatchTask):
+            raise ConfigError(
+                "--torch-compile needs a built-in task. In a custom task, call .compile() on the model or its blocks "
+                "in build_model."
+            )
+        check_compiler(self._device)
+        self._task.before_compiling()
+        module = self._model.module
+        self.notes.append(compile_blocks(module, can_checkpoint=self._task.can_checkpoint(module)))
+        self._compiling = explain_compile_errors
 
     def run(self, stream: Batches) -> StepResult:
         """Train on the next batches of `stream`; fewer than usual if the stream reports `is_exhausted`."""
@@ -143,7 +160,8 @@ class InnerStep:
         """Run `_backward`, and again with a leaner plan whenever it runs out of memory."""
         while True:
             try:
-                return self._backward(batches, weights)
+                with self._compiling():
+                    return self._backward(batches, weights)
             except (MemoryError, RuntimeError) as error:
                 if not is_out_of_memory(error) or self._plan is None or (plan := self._plan.leaner()) is None:
                     raise
