@@ -52,6 +52,6 @@ def test_a_worker_that_knows_only_the_cosine_is_told_at_the_join(kind):
     run = NewRun("main", SyncSettings(), Budget(tokens=9), task="own:Task", task_settings={"lr_scheduler_type": kind})
     record = run.record(run.manifest(describe(torch.nn.Linear(64, 64))))
     older = tuple(feature for feature in FEATURES if feature != LR_SCHEDULER)
-    fault = _hello_fault(Hello(role="worker", id="old", features=older), record)
+    fault = _hello_fault(Hello(role="worker", id="old", incarnation="aa" * 8, features=older), record)
     assert fault is None if kind == "cosine" else "feature lr-scheduler, which worker old lacks" in fault.text
-    assert _hello_fault(Hello(role="worker", id="new", features=FEATURES), record) is None
+    assert _hello_fault(Hello(role="worker", id="new", incarnation="aa" * 8, features=FEATURES), record) is None
