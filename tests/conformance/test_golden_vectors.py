@@ -48,6 +48,8 @@ from isles.proto.messages import (
     RunState,
     ScreeningStats,
     Settle,
+    ShardGroup,
+    Shards,
     VersionInfo,
     VersionReply,
     pack,
@@ -59,6 +61,11 @@ ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)
 
 MESSAGES_BY_NAME: dict[str, Message] = {
+    "shards_in_groups": Shards(
+        num_wanted=3,
+        num_shards=20,
+        groups=(ShardGroup(first=0, end=8, num_wanted=1), ShardGroup(first=8, end=20, num_wanted=2, pass_length=64)),
+    ),
     "ask_status": AskStatus(request=1, reports_after=7),
     "ask_status_newest": AskStatus(request=1, wants_newest=True),
     "hello": Hello(request=1, role="worker", id="us-0", incarnation="0123456789abcdef", region="us"),

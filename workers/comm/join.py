@@ -117,7 +117,9 @@ class NewRun:
             raise ConfigError(
                 f"The broker speaks protocol {major}.{minor}, which lacks sync.bounded_influence. Upgrade isles there."
             )
-        is_mixed = self.task_settings.get("streaming") or "\n" in str(self.task_settings.get("data"))
+        is_mixed = any(map(self.task_settings.get, ("streaming", "data_weights"))) or "\n" in str(
+            self.task_settings.get("data")
+        )
         has_sources = self.task in BUILT_IN_TASKS and bool(is_mixed)
         if has_sources and self.broker_protocol < GROUPS_PROTOCOL:
             major, minor = self.broker_protocol

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from contextvars import ContextVar
-from threading import Event
+from concurrent.futures import Future, wait
+from contextvars import ContextVar, copy_context
+from threading import Event, Thread, current_thread, main_thread
 from time import monotonic
 from typing import Final, NamedTuple, TypeVar
 
@@ -21,6 +22,7 @@ TRAINING_SECONDS: Final = 1800.0
 FIRST_CONTACT_SECONDS: Final = 5.0
 """The same for a server that has never answered, whose address is probably wrong."""
 LOG_SECONDS: Final = 60.0
+POLL_SECONDS: Final = 0.1
 
 _Result = TypeVar("_Result")
 
@@ -58,21 +60,38 @@ def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool =
     started, delay, log_at = monotonic(), FIRST_DELAY_SECONDS, 0.0
     while not stop.is_set():
         try:
-            return call()
+            return _interruptibly(call, stop, what) if current_thread() is main_thread() else call()
         except TemporaryError as error:
             waited = monotonic() - started
             is_first_contact = is_first_contact and not error.has_answered
-            wait = max(error.asked_seconds, delay * random.uniform(0.5, 1.0))  # learners must not retry in step
-            if waited + wait > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
+            pause = max(error.asked_seconds, delay * random.uniform(0.5, 1.0))  # learners must not retry in step
+            if waited + pause > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
                 raise UnreachableError(
                     f"Cannot read {what} ({error}), after trying for {waited:.0f} s. Check the server and the network."
                 ) from None
             if waited >= log_at:
                 log_at = waited + LOG_SECONDS
                 logging.getLogger(__name__).warning("Cannot read %s (%s). Retrying.", what, error)
-        stop.wait(wait)
+        stop.wait(pause)
         delay = min(2 * delay, DELAY_SECONDS_MAX)
     raise UnreachableError(f"Stopped while reading {what}.")
+
+
+def _interruptibly(call: Callable[[], _Result], stop: Event, what: str) -> _Result:
+    """Make a call in another thread, so that a server that does not answer cannot delay a signal."""
+    future: Future[_Result] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:  # noqa: BLE001 - raised by `result`
+            future.set_exception(error)
+
+    Thread(target=copy_context().run, args=(run,), name="data-request", daemon=True).start()
+    while not wait([future], POLL_SECONDS).done:
+        if stop.is_set():
+            raise UnreachableError(f"Stopped while reading {what}.")
+    return future.result()
 
 
 def changed(what: str) -> SourceError:

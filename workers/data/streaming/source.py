@@ -21,6 +21,7 @@ import numpy as np
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
+from isles.proto.messages import COUNT_MAX, SHARDS_MAX
 from isles.workers.data.blocks import Block
 from isles.workers.data.layouts import Document, Tokens
 from isles.workers.data.notes import Notes
@@ -111,13 +112,18 @@ class StreamedSource:
         settings: DataSettings,
         converter: Converter,
         *,
-        num_shards_max: int = 1,
+        num_shards_max: int = SHARDS_MAX,
         holds_out: bool = False,
     ) -> None:
         self.parts = Parts(files)
         self.num_shards = min(len(self.parts), num_shards_max)
         self._num_slots = -(-len(self.parts) // self.num_shards)
         self.pass_length = self._num_slots * BLOCKS_MAX * EXAMPLES_MAX
+        if self.pass_length > COUNT_MAX:
+            raise UsageError(
+                f"{store.label} has {len(self.parts):,} parts, too many for the cursors of {self.num_shards:,} shards. "
+                "Compress its files, or mix fewer sources."
+            )
         self._reader, self._converter = SpanReader(store, settings), converter
         self._sampled = self.parts.spread(min(SAMPLE_PARTS, -(-len(self.parts) // 2) if holds_out else SAMPLE_PARTS))
         limit = int(HELD_OUT_SHARE * self.parts.num_bytes / len(self._sampled)) if holds_out else SAMPLE_CHARS

@@ -272,6 +272,18 @@ def test_a_lasting_outage_and_a_stop_are_errors_and_skip_nothing(stream, write, 
         retry.PATIENCE.reset(token)
 
 
+def test_a_stop_does_not_wait_for_a_server_that_hangs(stream, server):
+    stop, release = threading.Event(), threading.Event()
+    server.fault = lambda _: stop.set() or (release.wait() and None)
+    token = retry.PATIENCE.set(retry.Patience(stop))
+    try:
+        with pytest.raises(UnreachableError, match="Stopped"):
+            stream(f"{server.endpoint}/files/a.jsonl")
+    finally:
+        retry.PATIENCE.reset(token)
+        release.set()
+
+
 def test_numbered_urls_are_one_source_and_their_signature_stays_secret(stream, write, server, caplog):
     for number in range(3):
         write(f"served/part-{number:02}.jsonl", jsonl(documents(500, 500 * number)))
