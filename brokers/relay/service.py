@@ -32,6 +32,7 @@ from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.io_pool import IoThreadPool
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.auth.keys import BrokerKey, ClientKey
+from isles.proto.client.sender import Sender
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, MessageError, refusal_error
 from isles.proto.messages import Welcome, pack, unpack
@@ -54,6 +55,7 @@ class LinkThread:
         """Create the thread without starting it. After `start`, it owns the transport."""
         self._number = number
         self._transport = transport
+        self._sender = Sender(SystemClock())
         # Bounded by the proxy's request limits and by chunk credit.
         self._instructions: queue.SimpleQueue[SendUp] = queue.SimpleQueue()
         self._arrivals: queue.SimpleQueue[Arrival] = queue.SimpleQueue()
@@ -107,7 +109,7 @@ class LinkThread:
             self._wake_owner()
 
     def _turn(self) -> None:
-        arrivals = self._transport.poll(LINK_POLL_SECONDS)
+        arrivals = self._transport.poll(self._sender.wait(LINK_POLL_SECONDS))
         for arrival in arrivals:
             self._arrivals.put(arrival)
         while True:
@@ -115,7 +117,8 @@ class LinkThread:
                 instruction = self._instructions.get_nowait()
             except queue.Empty:
                 break
-            self._transport.send(instruction.channel, pack(instruction.message), instruction.payload)
+            self._sender.send(self._transport, instruction.channel, instruction.message, instruction.payload)
+        self._sender.retry(self._transport)
         if arrivals or self._transport.denial is not None:
             self._wake_owner()
 

@@ -19,6 +19,7 @@ from isles.proto.client.protocol import (
     Send,
     Welcomed,
 )
+from isles.proto.client.sender import Sender
 from isles.proto.errors import MessageError, PayloadError, UnreachableError, refusal_error, unanswered
 from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack, unpack
 from isles.proto.runtime.clock import Clock
@@ -68,6 +69,7 @@ class Connection:
         """Keeps downloads across restarts of the process."""
         self._transport = transport
         self._clock = clock
+        self._sender = Sender(clock)
         self._events: list[ClientEvent] = []
         self._dropped = Dropped()
         self._last_hint: Hint | None = None
@@ -115,7 +117,7 @@ class Connection:
             wait = max(0.0, min(wait, deadline - self._clock.now()))
         if not self._is_sent:
             wait = min(wait, DIAL_SECONDS)
-        for arrival in self._transport.poll(wait):
+        for arrival in self._transport.poll(self._sender.wait(wait)):
             try:
                 message = unpack(arrival.header)
             except MessageError:
@@ -125,6 +127,7 @@ class Connection:
         if self._transport.denial is not None:
             self._execute(self.client.deny(self._transport.denial))
         self._execute(self.client.tick(self._clock.now()))
+        self._dropped.unsent += self._sender.retry(self._transport)
         self._retry_unsent()
         events, self._events = self._events, []
         if self.client.is_refused and self._refusal is not None and self._refusal not in events:
@@ -207,7 +210,7 @@ class Connection:
                 if isinstance(instruction, Refused):
                     self._refusal = instruction
                 continue
-            is_sent = self._transport.send(instruction.channel, pack(instruction.message), instruction.payload)
+            is_sent = self._sender.send(self._transport, instruction.channel, instruction.message, instruction.payload)
             if not is_sent:
                 self._dropped.unsent += 1
             if isinstance(instruction.message, AskStatus):

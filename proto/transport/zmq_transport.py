@@ -10,7 +10,7 @@ tunnels (`websocket_tunnel.py`).
 from __future__ import annotations
 
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -51,12 +51,6 @@ REOPEN_SECONDS: Final = 5.0
 REOPEN_POLL_SECONDS: Final = 0.01
 KEY_CHECK_SECONDS: Final = 2.0
 """Interval between checks of the client's key file for a rotated key."""
-EARLY_SECONDS: Final = 5.0
-"""Time for which bulk messages wait for their WebSocket once control is open. The two can open seconds apart, and a
-dropped chunk is sent again only after the protocol's stall timeout.
-"""
-EARLY_MAX: Final = 256
-"""Maximum number of such messages. The first window of a transfer has a few."""
 
 
 def websocket_options(address: WebSocketAddress, key: ClientKey | None) -> WebSocketOptions:
@@ -102,8 +96,6 @@ class ZmqClient(Sockets):
         self._handshake = HandshakeState(key, has_name=isinstance(address, Address) and address.has_name)
         self._monitors: dict[Channel, Monitor] = {}
         self._probe: Probe | None = None
-        self._early: deque[tuple[float, list[Bytes]]] = deque()
-        """Bulk messages that wait for their connection, each with its deadline."""
         for channel in Channel:
             self._dial(channel)
 
@@ -117,23 +109,7 @@ class ZmqClient(Sockets):
         socket = self._channels.get(channel)
         if socket is None:
             return False
-        frames: list[Bytes] = [header] if payload is None else [header, payload]
-        if channel is not Channel.BULK or self._bridge is None:
-            return self._send_frames(socket, frames)
-        if not self._early and self._send_frames(socket, frames):
-            return True
-        is_kept = len(self._early) < EARLY_MAX and bool(self._channels[Channel.CONTROL].poll(0, zmq.POLLOUT))
-        if is_kept:
-            self._early.append((time.monotonic() + EARLY_SECONDS, frames))
-        return is_kept
-
-    def _send_early(self, now: float) -> None:
-        socket = self._channels.get(Channel.BULK)
-        while self._early:
-            deadline, frames = self._early[0]
-            if socket is not None and now < deadline and not self._send_frames(socket, frames):
-                return
-            self._early.popleft()
+        return self._send_frames(socket, [header] if payload is None else [header, payload])
 
     def _read(self, channel: Channel, frames: list[zmq.Frame]) -> Arrival | None:
         if len(frames) > 2:
@@ -173,7 +149,7 @@ class ZmqClient(Sockets):
         self._close_channel(channel)
 
     def _wait(self, timeout_seconds: float) -> float:
-        wait = REOPEN_POLL_SECONDS if self._early else self._handshake.wait(time.monotonic())
+        wait = self._handshake.wait(time.monotonic())
         return timeout_seconds if wait is None else min(timeout_seconds, wait)
 
     def _service(self, ready: Ready) -> None:
@@ -182,7 +158,6 @@ class ZmqClient(Sockets):
             if monitor.socket in ready:
                 for outcome in monitor.outcomes():
                     self._handshake.handle(channel, outcome, now)
-        self._send_early(now)
         if self.denial is not None:
             self._end_probe()
             for channel in list(self._monitors):

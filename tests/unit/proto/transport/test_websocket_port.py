@@ -188,25 +188,6 @@ def test_an_invite_moves_to_a_websocket_address_once_that_is_usable(served, keys
         receive(client, Channel.EVENTS, b"notice")
 
 
-def test_bulk_messages_wait_for_a_websocket_that_opens_after_control(served, dial, monkeypatch):
-    may_open, open_websocket = threading.Event(), websocket_bridge.open_websocket
-
-    async def open_late(options, channel, seconds):
-        if channel is Channel.BULK:
-            await asyncio.to_thread(may_open.wait, WAIT_SECONDS)
-        return await open_websocket(options, channel, seconds)
-
-    monkeypatch.setattr(websocket_bridge, "open_websocket", open_late)
-    monkeypatch.setattr(zmq_transport, "EARLY_SECONDS", WAIT_SECONDS)
-    monkeypatch.setattr(zmq_transport, "EARLY_MAX", 2)
-    client, received = dial(served.address), []
-    echo(client)
-    assert [client.send(Channel.BULK, header) for header in (b"1", b"2", b"3")] == [True, True, False]
-    may_open.set()
-    until(lambda: received.extend(one for one in client.poll(0.02) if one.channel is Channel.BULK) or received[1:])
-    assert [one.header for one in received] == [b"1", b"2"]
-
-
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_neither_breaks_the_tunnels_nor_keeps_them_open(served, dial):
     client = dial(served.address)
