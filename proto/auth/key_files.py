@@ -85,30 +85,33 @@ class KeyWatch:
 
     def __init__(self, key: ClientKey) -> None:
         self._key = key
-        self._stamp: tuple[int, int, int] | None = None
+        self._stamp: tuple[int, ...] | None = None
+        self.fault = ""
+        """Reason why the file was unusable when it was last read, or empty."""
 
     def newer(self) -> ClientKey | None:
         """Return the key in the file if it has changed, else None. An unusable file is ignored."""
         stamp = self._read_stamp()
         if stamp is None or stamp == self._stamp:
             return None
-        self._stamp = stamp
+        self._stamp, self.fault = stamp, ""
         try:
             key = read_client_key(Path(self._key.path))
             key = key.for_relay() if self._key.is_for_relay else key
-        except ConfigError:
+        except ConfigError as error:
+            self.fault = str(error)
             return None
         is_same, self._key = key.model_dump() == self._key.model_dump(), key
         return None if is_same else key
 
-    def _read_stamp(self) -> tuple[int, int, int] | None:
+    def _read_stamp(self) -> tuple[int, ...] | None:
         if not self._key.path:
             return None
         try:
             found = Path(self._key.path).stat()
         except OSError:
             return None
-        return found.st_mtime_ns, found.st_size, found.st_ino
+        return found.st_mtime_ns, found.st_size, found.st_ino, found.st_mode, found.st_uid, found.st_gid
 
 
 def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool) -> _Model:

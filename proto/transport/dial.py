@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,9 +14,10 @@ from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
 from isles.proto.transport.broker_group import BrokerGroup
+from isles.proto.transport.curve_auth import check_pair
 from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.interface import ClientTransport
-from isles.proto.transport.zmq_transport import ZmqClient, websocket_options
+from isles.proto.transport.zmq_transport import RECONNECT_MILLISECONDS_MAX, ZmqClient, websocket_options
 
 STANDBY_RECONNECT_MILLISECONDS_MAX: Final = 500
 """Maximum interval between attempts to reach one of several brokers. It adds to the failover time."""
@@ -41,7 +43,7 @@ def dial_with_key(address: str, key: ClientKey | None) -> ClientTransport:
     if len(addresses) == 1:
         return ZmqClient(addresses[0], key)
     check_dial(address, key)  # before any is opened
-    return BrokerGroup(addresses, partial(_dial_member, key), SystemClock())
+    return BrokerGroup(addresses, partial(_dial_member, key, STANDBY_RECONNECT_MILLISECONDS_MAX), SystemClock())
 
 
 def check_dial(address: str, key: ClientKey | None) -> None:
@@ -51,9 +53,11 @@ def check_dial(address: str, key: ClientKey | None) -> None:
             websocket_options(one, key)
 
 
-def _dial_member(key: ClientKey | None, address: AnyAddress) -> ZmqClient:
-    newest = None if key is None else KeyWatch(key).newer() or key  # it may have been rotated since the start
-    return ZmqClient(address, newest, STANDBY_RECONNECT_MILLISECONDS_MAX)
+def _dial_member(key: ClientKey | None, reconnect_milliseconds_max: int, address: AnyAddress) -> ZmqClient:
+    if key is not None and (newer := KeyWatch(key).newer()) is not None:  # it may have been rotated since the start
+        with suppress(ConfigError):  # a damaged key or certificate must not end a running client
+            return ZmqClient(address, newer, reconnect_milliseconds_max)
+    return ZmqClient(address, key, reconnect_milliseconds_max)
 
 
 class InviteFollower:
@@ -74,22 +78,34 @@ class InviteFollower:
         """Connect like the function `dial`."""
         self._reread()
         addresses = Address.parse_all(self.address)
-        return BrokerGroup(addresses, lambda one: _dial_member(self._key, one), SystemClock(), self._reread)
+        return BrokerGroup(addresses, self._dial_one, SystemClock(), self._reread)
+
+    def _dial_one(self, address: AnyAddress) -> ZmqClient:
+        has_standby = len(Address.parse_all(self.address)) > 1
+        milliseconds_max = STANDBY_RECONNECT_MILLISECONDS_MAX if has_standby else RECONNECT_MILLISECONDS_MAX
+        return _dial_member(self._key, milliseconds_max, address)
 
     def _reread(self) -> Sequence[AnyAddress] | None:
-        """Return the invite's addresses if the file has changed. An unusable file, as during a copy, is ignored."""
+        """Return the invite's addresses if the file has changed. An unusable file is logged once, and ignored."""
         key = self._watch.newer()
         if key is None:
+            if self._watch.fault:
+                self._report(self._watch.fault)
             return None
         address = self._address_in(key)
         try:
+            check_pair(key, f"The key in {key.path}")
             check_dial(address, key)
         except ConfigError as error:
-            advice = f"the invite's new address is not used, and {self.address} is still tried"
-            HOP_FAILURES.record(address, HopFailure("connect", str(error).rstrip("."), advice))
+            self._report(str(error))
             return None
+        HOP_FAILURES.clear(key.path)
         self._key, self.address = key, address
         return Address.parse_all(address)
+
+    def _report(self, fault: str) -> None:
+        advice = f"the invite's new address is not used, and {self.address} is still tried"
+        HOP_FAILURES.record(self._key.path, HopFailure("connect", fault.rstrip("."), advice))
 
     def _address_in(self, key: ClientKey) -> str:
         if key.invite is None:
