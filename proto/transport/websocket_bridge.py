@@ -42,7 +42,9 @@ class WebSocketBridge:
         """Start the bridge's thread. Raises ConfigError if it cannot listen."""
         self._options = options
         self._retry_seconds_max = retry_seconds_max
-        self._retry_seconds = RETRY_SECONDS
+        self._retry_seconds = dict.fromkeys(Channel, RETRY_SECONDS)
+        self._failed: Channel | None = Channel.CONTROL
+        """The channel that failed last, or None once it or control has opened. At first, that is control."""
         self._listeners: dict[Channel, socket.socket] = {}
         self._tunnels: set[asyncio.Task[None]] = set()
         self._pid = os.getpid()
@@ -105,17 +107,21 @@ class WebSocketBridge:
     async def _open(self, channel: Channel) -> ClientEnd | None:
         address, deadline = str(self._options.address), time.monotonic() + HOLD_SECONDS
         while time.monotonic() < deadline:
+            # While control fails, it explains the outage. Another channel can fail alone, as at a connection limit.
+            failed_before = self._failed
             try:
                 remote = await open_websocket(self._options, channel, OPEN_SECONDS)
             except DialError as error:
-                if channel is Channel.CONTROL:
+                if channel is Channel.CONTROL or {failed_before, self._failed} <= {None, channel}:
+                    self._failed = channel
                     HOP_FAILURES.record(address, error.failure)
-                    self._retry_seconds = min(self._retry_seconds_max, 2 * self._retry_seconds)
-                await asyncio.sleep(self._retry_seconds * random.uniform(0.5, 1))
+                self._retry_seconds[channel] = min(self._retry_seconds_max, 2 * self._retry_seconds[channel])
+                await asyncio.sleep(self._retry_seconds[channel] * random.uniform(0.5, 1))
             else:
-                if channel is Channel.CONTROL:
+                if channel in (Channel.CONTROL, self._failed):
+                    self._failed = None
                     HOP_FAILURES.clear(address)
-                    self._retry_seconds = RETRY_SECONDS
+                self._retry_seconds[channel] = RETRY_SECONDS
                 return remote
         return None
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import ssl
 import urllib.request
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib import metadata
 from importlib.util import find_spec
 from typing import Final, Self
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from isles.proto.errors import ConfigError
 from isles.proto.transport.address import WebSocketAddress
@@ -19,15 +21,23 @@ CA_VARIABLE: Final = "SSL_CERT_FILE"
 """OpenSSL's variable for a file of trusted certificates."""
 PROXY_PORTS: Final = {"http": 80, "https": 443, "socks4": 1080, "socks4a": 1080, "socks5": 1080, "socks5h": 1080}
 """The supported proxy schemes, with their default ports."""
+WEBSOCKETS_MIN: Final = (17, 4)
+"""Oldest supported release of websockets. Other packages often install an older one."""
 
 
 def require_websockets(purpose: str, library: str = "websockets") -> None:
-    """Raise ConfigError if a library of the extra `websocket` is missing."""
+    """Raise ConfigError if a library of the extra `websocket` is missing or too old."""
+    remedy = "Run `pip install '.[websocket]'` in the isles checkout."
     if find_spec(library) is None:
-        raise ConfigError(
-            f"{purpose} needs {library}, which is not installed. Run `pip install '.[websocket]'` in the isles "
-            "checkout."
-        )
+        raise ConfigError(f"{purpose} needs {library}, which is not installed. {remedy}")
+    with suppress(metadata.PackageNotFoundError):  # a bundled copy has no metadata
+        if library == "websockets" and _release(found := metadata.version(library)) < WEBSOCKETS_MIN:
+            needed = ".".join(map(str, WEBSOCKETS_MIN))
+            raise ConfigError(f"{purpose} needs {library} {needed} or newer, but {found} is installed. {remedy}")
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)))
 
 
 @dataclass(frozen=True)
@@ -51,6 +61,7 @@ class Proxy:
             if scheme in PROXY_PORTS and url.hostname and url.path in ("", "/") and not (url.query or url.fragment):
                 host = f"[{url.hostname}]" if ":" in url.hostname else url.hostname
                 credentials = f"{url.username}:{url.password or ''}@" if url.username else ""
+                unquote(credentials, errors="strict")  # the library's error would show a byte of the password
                 return cls(variable, scheme, host, url.port or PROXY_PORTS[scheme], credentials)
         raise ConfigError(
             f"{variable} is not a valid proxy. Use SCHEME://[USER:PASSWORD@]HOST:PORT with one of "

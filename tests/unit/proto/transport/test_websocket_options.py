@@ -1,6 +1,7 @@
 """WebSocket addresses, and the choice of a proxy and of certificates for them."""
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -85,7 +86,9 @@ def test_no_proxy_matches_domains_ports_and_networks(environment, no_proxy, addr
     assert (find_proxy(WebSocketAddress.parse(address)) is None) == is_exempt
 
 
-@pytest.mark.parametrize("value", ["ftp://me:hunter2@p", "me:hunter2/x@p:1", "me:12#hunter2@p", "http://[hunter2"])
+@pytest.mark.parametrize(
+    "value", ["ftp://me:hunter2@p", "me:hunter2/x@p:1", "me:12#hunter2@p", "http://[hunter2", "me:hunter2%ab@p"]
+)
 def test_an_invalid_proxy_is_named_without_its_value(environment, value):
     environment(HTTPS_PROXY=value)
     with pytest.raises(ConfigError, match=r"^HTTPS_PROXY is not a valid proxy") as found:
@@ -127,3 +130,15 @@ def test_a_timeout_at_a_websocket_address_does_not_speak_of_three_ports():
 def test_the_settings_of_the_port_are_checked(settings, text):
     with pytest.raises(ValueError, match=text):
         BrokerSettings(**settings)
+
+
+@pytest.mark.parametrize("version", ["9.1", "15.0.1", "17.3"])
+def test_an_old_library_names_the_extra(environment, monkeypatch, version):
+    monkeypatch.setattr(websocket_options.metadata, "version", lambda _: version)
+    with pytest.raises(ConfigError, match=rf"or newer, but {version} is installed.*\[websocket\]"):
+        WebSocketOptions.of(SECURE)
+
+
+def test_the_oldest_accepted_library_is_that_of_the_extra():
+    project = (Path(__file__).parents[4] / "pyproject.toml").read_text()
+    assert '"websockets>={}.{},'.format(*websocket_options.WEBSOCKETS_MIN) in project

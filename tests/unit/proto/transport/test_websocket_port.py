@@ -31,7 +31,8 @@ from isles.proto.transport import (
 )
 from isles.proto.transport.address import WebSocketAddress
 from isles.proto.transport.dial import InviteFollower, dial_with_key
-from isles.proto.transport.hop_failures import HOP_FAILURES
+from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
+from isles.proto.transport.websocket_dial import DialError
 from isles.proto.transport.websocket_tunnel import MESSAGE_BYTES_MAX, SUBPROTOCOL, LoopThread
 from isles.proto.transport.zmq_transport import ZmqBroker
 from support.keyed_broker import WAIT_SECONDS, echo, echo_broker, make_keys, receive, until
@@ -159,6 +160,25 @@ def test_an_outage_is_logged_once_and_explained_but_denies_nothing(keys, dial, l
             assert not HOP_FAILURES.explain(address)
             assert sum("Connection refused" in fields["text"] for _, _, fields in log.records) == num_outages
     assert client.denial is None
+
+
+def test_a_channel_that_fails_alone_is_logged_and_backs_off(served, dial, monkeypatch, log):
+    may_open, open_websocket = threading.Event(), websocket_bridge.open_websocket
+
+    async def refuse_bulk(options, channel, seconds):
+        if channel is Channel.BULK and not may_open.is_set():
+            raise DialError(HopFailure("websocket", "too many connections", "allow more"))
+        return await open_websocket(options, channel, seconds)
+
+    monkeypatch.setattr(websocket_bridge, "open_websocket", refuse_bulk)
+    client = dial(served.address)
+    poll_until(client, lambda: log.records)
+    assert "too many connections" in HOP_FAILURES.explain(str(served.address))
+    poll_until(client, lambda: client._bridge._retry_seconds[Channel.BULK] > websocket_bridge.RETRY_SECONDS)
+    may_open.set()
+    echo(client, Channel.BULK)
+    assert not HOP_FAILURES.explain(str(served.address))
+    assert len(log.records) == 1
 
 
 def test_a_list_fails_over_between_schemes(keys, dial, monkeypatch):

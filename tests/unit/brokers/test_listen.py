@@ -1,0 +1,40 @@
+"""A broker that alternates between standby and active opens and closes its WebSocket port each time."""
+
+import os
+import socket
+from contextlib import closing
+
+import pytest
+
+from isles.brokers.listen import open_ports
+from isles.brokers.settings import BrokerSettings
+from isles.proto.messages import Channel
+from isles.proto.observability.logs import SilentLogger
+from isles.proto.transport.dial import dial_with_key
+from support.keyed_broker import WAIT_SECONDS, make_keys, until
+from support.servers import free_ports
+
+
+def test_the_websocket_port_is_open_only_while_the_broker_is_active(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    (key, worker), [port] = make_keys(), free_ports(1)
+    settings = BrokerSettings(keys="keys", websocket_port=port)
+
+    def listen():
+        return closing(open_ports(settings, (0, 0, 0), key, lambda public: public == worker.public, SilentLogger()))
+
+    with listen():  # a standby's trial at its start
+        pass
+    with closing(dial_with_key(f"ws://127.0.0.1:{port}", worker)) as client:
+        for _ in range(2):
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", port), WAIT_SECONDS)
+            with listen() as broker:
+
+                def exchange(broker=broker):
+                    client.poll(0.02)
+                    client.send(Channel.CONTROL, b"hello")
+                    return broker.poll(0.02)
+
+                assert until(exchange)[0].key == worker.public
